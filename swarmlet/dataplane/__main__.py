@@ -22,9 +22,13 @@ from swarmlet.dataplane.workers import run_worker
 def main() -> None:
     """Read the start parameters from stdin, drop privileges and run the main or a worker process."""
     start = StartupState.unpack(sys.stdin.buffer.read())
-    if start.setup.virtual and start.helps is None and not any(row[:2] == RAW_SOCKET for row in start.listeners):
+
+    # Opening the raw socket needs a capability that is dropped below. A successor inherits it.
+    is_worker = start.helps is not None
+    if start.setup.virtual and not is_worker and not any(row[:2] == RAW_SOCKET for row in start.listeners):
         with suppress(OSError):  # `HandshakeGate` tries again and logs the error
             start = start._replace(listeners=(*start.listeners, (*RAW_SOCKET, open_raw_socket().detach())))
+
     directory = drop_privileges(Path(sys.argv[1]))
     interpreter.forbid_core_dumps()
     if start.ready >= 0:  # an agent without CAP_SYS_RESOURCE cannot raise the predecessor's limit
@@ -32,7 +36,8 @@ def main() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     interpreter.tune_interpreter()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run((run_worker if start.helps else DataPlaneProcess.run)(directory, start))
+        run_process = run_worker if start.helps else DataPlaneProcess.run
+        runner.run(run_process(directory, start))
 
 
 if __name__ == "__main__":

@@ -66,6 +66,8 @@ class DataPlane:
         memory_bytes_max = compute_bytes_max(host_bytes, start.setup.cores)
         self._budget = ConnectionBudget.from_descriptor_limit(interpreter.raise_descriptor_limit(), memory_bytes_max)
         self._subnet = ""
+
+        # Connections to other nodes.
         self._contexts = PeerTlsContexts(*start.certificates)
         self._nodes = NodeConnector(start.setup.node, self._serving_nodes)
         self._network = PeerNetwork(
@@ -79,6 +81,8 @@ class DataPlane:
         self._nodes.open_direct_relay = self._network.open_relay
         self._nodes.has_path = self._network.can_relay_to
         self._offers: dict[NodeId, int] = {}
+
+        # Sockets that a predecessor has passed on.
         inherited = {Address(host, port): socket.socket(fileno=number) for host, port, number in start.listeners}
         self._relay_listener = inherited.pop(start.setup.relays, None)
         self._relay_problem = ""
@@ -86,9 +90,11 @@ class DataPlane:
         host = start.setup.listen_host
         published = self._budget.published
         # Take this listener before the proxy closes it for not being in the routing table.
-        names_at = Address(ALL_ADDRESSES, self._names_port)
-        self._names_listener = inherited.pop(names_at, None) if start.setup.virtual else None
-        of_handshakes = {key: inherited.pop(key) for key in (RAW_SOCKET, LOG_SOCKET) if key in inherited}
+        dns_address = Address(ALL_ADDRESSES, self._names_port)
+        self._names_listener = inherited.pop(dns_address, None) if start.setup.virtual else None
+        handshake_sockets = {key: inherited.pop(key) for key in (RAW_SOCKET, LOG_SOCKET) if key in inherited}
+
+        # The proxy for this node's clients, and the relay server for those of other nodes.
         self._table = RoutingTable()
         self._local_endpoints = dict[tuple[TaskId, int], Address]()
         self._serving_nodes_cache: tuple[object, set[NodeId]] = None, set()
@@ -104,6 +110,8 @@ class DataPlane:
         self._apply_peer_message(ControlKind.RELAY_RESTRICTIONS, start.guarded)
         self._network.on_relay(self._relays)
         self._network.list_warm_peers = self._list_distant_nodes
+
+        # DNS, service IPs and the firewall belong to the main process, not to its workers.
         virtual = start.setup.virtual if start.helps is None else ""
         self._task_network = self._create_task_network(virtual) if virtual else None
         self.notes = self._task_network.notes if self._task_network is not None else TaskNetworkLog()
@@ -112,7 +120,8 @@ class DataPlane:
         if self._task_network is not None:
             self.proxy.client_at = self._task_network.service_of_task_ip
             self._task_network.set_wake_callback(self._report_service_use)
-            self._task_network.hold_handshakes(self.proxy.port_checker.is_open, of_handshakes)
+            self._task_network.hold_handshakes(self.proxy.port_checker.is_open, handshake_sockets)
+
         self._ingress: Ingress | None = None
         """Loaded lazily with the first ingress rule."""
         self.proxy.tasks.on_use = self._report_service_use
@@ -134,19 +143,16 @@ class DataPlane:
         await self._network.start(self._relay_listener)
         self._network.inbound.batch_max = BATCH_MAX  # accept relays as fast as clients of published ports
         self._network.inbound.open()
+
         self.apply_message(ControlKind.PEERS, (start.peers,))
         if start.rules:
-            self.apply_message(
-                ControlKind.INGRESS, start.rules
-            )  # before the table, which closes all unclaimed listeners
+            # Before the table, which closes all unclaimed listeners.
+            self.apply_message(ControlKind.INGRESS, start.rules)
             self.apply_message(ControlKind.HOST_CERTIFICATES, start.host_certificates)
         if start.table:
             self.apply_message(ControlKind.ROUTING_UPDATE, (start.table,))
-        for kind, fields in zip(
-            (ControlKind.SERVICES, ControlKind.LOCAL_TASKS, ControlKind.NODES, ControlKind.EGRESS),
-            start.names,
-            strict=False,
-        ):
+        discovery_kinds = ControlKind.SERVICES, ControlKind.LOCAL_TASKS, ControlKind.NODES, ControlKind.EGRESS
+        for kind, fields in zip(discovery_kinds, start.names, strict=False):
             self.apply_message(kind, fields)
         if self._task_network is not None:
             await self._task_network.open(self._names_listener)
@@ -167,23 +173,20 @@ class DataPlane:
                 self._update_peers(fields[0])
             case ControlKind.INGRESS:
                 self._update_ingress_rules(*fields)
-            case ControlKind.HOST_CERTIFICATES | ControlKind.CHALLENGES if self._ingress is not None:
-                certificates = self._ingress.certificates
-                (certificates.apply_update if kind == ControlKind.HOST_CERTIFICATES else certificates.set_challenges)(
-                    *fields
-                )
+            case ControlKind.HOST_CERTIFICATES if self._ingress is not None:
+                self._ingress.certificates.apply_update(*fields)
+            case ControlKind.CHALLENGES if self._ingress is not None:
+                self._ingress.certificates.set_challenges(*fields)
             case ControlKind.CANARY_COUNTS_REQUEST if self._ingress is not None:
                 self.on_canary_counts(self._ingress.canaries.poll(fields[0]))
             case ControlKind.SERVICES:
                 self._update_services(StateVersion(*fields[0]), *fields[1:])
             case ControlKind.LOCAL_TASKS:
                 self._update_clients(*fields)
-            case ControlKind.NODES | ControlKind.EGRESS if self._task_network is not None:
-                (
-                    self._task_network.update_nodes
-                    if kind == ControlKind.NODES
-                    else self._task_network.update_egress_policy
-                )(*fields)
+            case ControlKind.NODES if self._task_network is not None:
+                self._task_network.update_nodes(*fields)
+            case ControlKind.EGRESS if self._task_network is not None:
+                self._task_network.update_egress_policy(*fields)
             case _:
                 self._apply_peer_message(kind, fields)
         return True
@@ -231,17 +234,20 @@ class DataPlane:
     def _apply_table_update(self, update: RoutingUpdate) -> bool:
         if not self._table.apply_update(update):
             return False
+
+        # Ingress backends and the route to local tasks have no listener.
         routes = {
             published: route
             for published, route in self._table.routes.items()
             if not published.host_address.startswith(BACKEND_PREFIX)
         }
-        here = routes.pop(LOCAL_TASKS_KEY, None)
-        self._local_endpoints = {
-            (endpoint.task, endpoint.target_port): endpoint.local_address
-            for endpoint in (here.endpoints if here else ())
-            if endpoint.local_address is not None
-        }
+        local_route = routes.pop(LOCAL_TASKS_KEY, None)
+        self._local_endpoints = {}
+        if local_route:
+            for endpoint in local_route.endpoints:
+                if endpoint.local_address is not None:
+                    self._local_endpoints[endpoint.task, endpoint.target_port] = endpoint.local_address
+
         self.proxy.update(routes, self._table.service_ip_by_task_ip, is_whole=update.is_full)
         if self._task_network is not None:
             self._task_network.on_table_changed()
@@ -332,12 +338,13 @@ class DataPlane:
     async def tick(self) -> None:
         """Run periodic housekeeping. Call about once a second."""
         self._budget.memory.tick()
-        sleepers = self.proxy.busy_scale_to_zero_services()
+        busy_services = self.proxy.busy_scale_to_zero_services()
         if self._ingress is not None:
             self._ingress.tick()
-            sleepers |= self._ingress.busy_scale_to_zero_services()
-        for service in sleepers:
+            busy_services |= self._ingress.busy_scale_to_zero_services()
+        for service in busy_services:
             self._report_service_use(service)
+
         self.proxy.tasks.here.tick(self._subnet, self._setup.containers)
         now = time.monotonic()
         if now >= self._lost_check_at:
@@ -405,18 +412,19 @@ class DataPlane:
 
     def _list_distant_nodes(self) -> list[NodeId]:
         """Return the distant nodes that new connections may go to, starting with the one that has most endpoints."""
-        endpoints = (endpoint for route in self._table.routes.values() for endpoint in route.endpoints)
-        counts = Counter(
-            endpoint.node
-            for endpoint in endpoints
-            if endpoint.distance_ms and not (endpoint.is_far or endpoint.is_unconfirmed)
-        )
+        counts = Counter[NodeId]()
+        for route in self._table.routes.values():
+            for endpoint in route.endpoints:
+                is_last_resort = endpoint.is_far or endpoint.is_unconfirmed
+                if endpoint.distance_ms and not is_last_resort:
+                    counts[endpoint.node] += 1
         return [node for node, _ in counts.most_common()]
 
     def _serving_nodes(self) -> set[NodeId]:
         """Return the nodes that have serving tasks."""
         if self._serving_nodes_cache[0] is not self._table.routes:
-            routes = self._table.routes.values()
-            nodes = {endpoint.node for route in routes for endpoint in route.endpoints if not endpoint.is_unconfirmed}
+            nodes: set[NodeId] = set()
+            for route in self._table.routes.values():
+                nodes.update(endpoint.node for endpoint in route.endpoints if not endpoint.is_unconfirmed)
             self._serving_nodes_cache = self._table.routes, nodes
         return self._serving_nodes_cache[1]

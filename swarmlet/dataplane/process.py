@@ -81,6 +81,7 @@ class DataPlaneProcess:
         log.info("data_plane_started", pid=os.getpid(), version=start.setup.version)
         if problem := describe_excess_privileges():
             log.warning("data_plane_privileged", problem=problem)
+
         while process._tick() is not LifecycleStage.OVER:
             await asyncio.sleep(TICK_S)
             await process._plane.tick()
@@ -90,6 +91,8 @@ class DataPlaneProcess:
     async def _open(self, start: StartupState) -> None:
         await self._plane.open(start)
         self._workers.start()
+
+        # The socket is bound under a temporary name, so that it replaces a predecessor's in one step.
         name = f"{SOCKET_NAME}.{os.getpid()}"
         control = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         with short_socket_path(self._directory, name) as path:
@@ -149,6 +152,7 @@ class DataPlaneProcess:
         self._served = None
         if previous is not None:
             previous.close()
+
         self._plane.expect_new_agent()
         write_message(writer, ControlKind.SETUP, self._setup, os.getpid())
         self._plane.on_firewall_installed(partial(write_message, writer, ControlKind.FIREWALL_INSTALLED))
@@ -193,6 +197,7 @@ class DataPlaneProcess:
         start = self._plane.build_start_parameters(
             setup, listening, ready=ready_writer, shared=self._plane.share_udp_ports()
         )
+
         inherited = (ready_writer, *(listener.fileno() for listener in listening.values()))
         try:
             self._successor = launch_process(argv, environment, start, self._directory / OUTPUT_FILE_NAME, inherited)
@@ -219,9 +224,9 @@ class DataPlaneProcess:
         report = self._workers.merge_reports(self._plane.report())
         if self._agent is not None and time.monotonic() >= self._alive_at + HEARTBEAT_INTERVAL_S:
             self._alive_at = time.monotonic()
-            if (served := self._workers.merge_ingress_metrics(self._plane.ingress_metrics())) != self._served:
-                self._served = served
-                write_message(self._agent, ControlKind.INGRESS_METRICS, served)
+            if (metrics := self._workers.merge_ingress_metrics(self._plane.ingress_metrics())) != self._served:
+                self._served = metrics
+                write_message(self._agent, ControlKind.INGRESS_METRICS, metrics)
             write_message(self._agent, ControlKind.HEARTBEAT)  # last, since it confirms that the metrics are current
         if self._agent is not None and report != self._reported:
             self._reported = report

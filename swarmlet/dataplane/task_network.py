@@ -92,9 +92,8 @@ class TaskNetwork:
 
     async def open(self, inherited: socket.socket | None) -> None:
         """Start serving, on the predecessor's listener if there is one."""
-        self._known.set_directory(
-            self._received.directory
-        )  # the previous process has already installed the rules for it
+        # The previous process has already installed the rules for this directory.
+        self._known.set_directory(self._received.directory)
         if inherited is not None:
             self._listen(inherited)
         await self._reconcile()
@@ -137,9 +136,11 @@ class TaskNetwork:
             self._datagrams.open()
         except (CannotListen, OSError) as error:
             unavailable["services can't be reached by name over UDP on this node"] = str(error)
+
         has_tasks = self._received.subnet or self._received.clients
         if self._handshakes is not None and self._listener is not None and has_tasks:
             self._handshakes.open()
+
         had_tasks = self._applied_rules is not None and bool(self._applied_rules.tasks)
         self._applied_rules = self._desired_rules()
         if self._applied_rules.tasks and not had_tasks:
@@ -151,6 +152,7 @@ class TaskNetwork:
         if self.on_firewall_installed is not None and self._applied_rules.subnet:
             self.on_firewall_installed()
             self.on_firewall_installed = None
+
         unavailable |= self._rules.problems
         for feature, reason in unavailable.items():
             if self._unavailable.get(feature) != reason:
@@ -181,11 +183,12 @@ class TaskNetwork:
     def _callers(self) -> dict[ServiceId, tuple[AllowedCaller, ...]]:
         """Return the allowed callers of each service that has local tasks and a network policy."""
         local_services = {service.id: service for service in self._received.directory.services_by_task_ip.values()}
-        return {
-            id_: callers
-            for id_, service in local_services.items()
-            if (callers := self._known.allowed_callers(service)) is not None
-        }
+        callers_by_service = {}
+        for id_, service in local_services.items():
+            callers = self._known.allowed_callers(service)
+            if callers is not None:
+                callers_by_service[id_] = callers
+        return callers_by_service
 
     @property
     def problems(self) -> list[str]:

@@ -93,8 +93,8 @@ class WorkerPool:
 
     def broadcast(self, kind: str, fields: tuple[object, ...]) -> None:
         """Forward a control message to all workers."""
-        for helper in self._connected:
-            write_message(helper.control, kind, *fields)
+        for worker in self._connected:
+            write_message(worker.control, kind, *fields)
 
     def collect_ports(self, reply: Callable[[list[PortStats]], None]) -> None:
         """Collect the ports served by all processes, and pass them to the callback after a short wait for replies."""
@@ -102,30 +102,33 @@ class WorkerPool:
         if not self._ready:
             reply(own)
             return
-        for helper in self._ready:
-            write_message(helper.control, ControlKind.PORT_STATS_REQUEST)
+        for worker in self._ready:
+            write_message(worker.control, ControlKind.PORT_STATS_REQUEST)
 
         def reply_for_all() -> None:
-            reply(merge_port_stats([own, *(helper.shown for helper in self._ready)]))
+            reply(merge_port_stats([own, *(worker.shown for worker in self._ready)]))
 
         asyncio.get_running_loop().call_later(REPLY_WAIT_S, reply_for_all)
 
     def merge_reports(self, own: DataPlaneReport) -> DataPlaneReport:
         """Merge the workers' counters and problems into the main process's report, except for ports."""
         counters, ports, problems, firewall = own
-        for worker_counters, _, worker_problems, _ in (helper.report for helper in self._ready):
-            counters = {
-                name: count + (worker_counters.get(name, 0) if name != "ports" else 0)
-                for name, count in counters.items()
-            }
-            problems = [*problems, *(problem for problem in worker_problems if problem not in problems)]
+        counters = dict(counters)
+        for worker in self._ready:
+            worker_counters, _, worker_problems, _ = worker.report
+            for name in counters:
+                if name != "ports":  # only the main process listens
+                    counters[name] += worker_counters.get(name, 0)
+            new_problems = [problem for problem in worker_problems if problem not in problems]
+            problems = [*problems, *new_problems]
         return counters, ports, problems, firewall
 
     def merge_ingress_metrics(self, own: list[RouteMetrics]) -> list[RouteMetrics]:
         """Merge the workers' ingress metrics into those of the main process."""
-        return together_served([own, *(helper.served for helper in self._ready)]) if self._ready else own
+        return together_served([own, *(worker.served for worker in self._ready)]) if self._ready else own
 
     def _dispatch_client(self, published: PublishedAddress, client: socket.socket) -> bool:
+        # The index after the last worker stands for the main process.
         self._next_index = (self._next_index + 1) % (len(self._ready) + 1)
         if self._next_index == len(self._ready) or self._plane.proxy.has_connection_limit(published):
             return False
@@ -146,9 +149,8 @@ class WorkerPool:
 
     async def _run_worker(self) -> None:
         """Start one worker and handle its messages until it disconnects."""
-        (control, worker_control), (clients, worker_clients) = (
-            socket.socketpair(socket.AF_UNIX, kind) for kind in (socket.SOCK_STREAM, socket.SOCK_SEQPACKET)
-        )
+        control, worker_control = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        clients, worker_clients = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with clients:
             clients.setblocking(False)
             with worker_control, worker_clients:
@@ -158,15 +160,15 @@ class WorkerPool:
                     control.close()
                     raise
             reader, writer = await asyncio.open_unix_connection(sock=control)
-            helper = _Worker(writer, clients)
-            self._connected.append(helper)
+            worker = _Worker(writer, clients)
+            self._connected.append(worker)
             try:
                 async for kind, fields in read_messages(reader):
-                    self._on_message(helper, kind, fields)
+                    self._on_message(worker, kind, fields)
             finally:
-                self._connected.remove(helper)
-                if helper in self._ready:
-                    self._ready.remove(helper)
+                self._connected.remove(worker)
+                if worker in self._ready:
+                    self._ready.remove(worker)
                 writer.close()
                 self._disconnected = [child for child in (*self._disconnected, process) if child.poll() is None]
         log.warning("data_plane_worker_exited", pid=process.pid, hint="starting a replacement")
@@ -179,17 +181,17 @@ class WorkerPool:
         argv = build_command_line(Path(sys.argv[-1]))  # the data directory identifies the process in `ps`
         return launch_process(argv, build_environment(), start, self._directory / OUTPUT_FILE_NAME, inherited)
 
-    def _on_message(self, helper: _Worker, kind: str, fields: tuple[object, ...]) -> None:
+    def _on_message(self, worker: _Worker, kind: str, fields: tuple[object, ...]) -> None:
         match kind:
             case ControlKind.SETUP:
-                self._ready.append(helper)
+                self._ready.append(worker)
                 log.info("data_plane_worker_started", pid=fields[1])
             case ControlKind.REPORT:
-                helper.report = fields  # type: ignore[assignment]
+                worker.report = fields  # type: ignore[assignment]
             case ControlKind.INGRESS_METRICS:
-                helper.served = [RouteMetrics(*row) for row in fields[0]]  # type: ignore[attr-defined]
+                worker.served = [RouteMetrics(*row) for row in fields[0]]  # type: ignore[attr-defined]
             case ControlKind.PORT_STATS:
-                helper.shown = decode_port_stats(fields[0])  # type: ignore[arg-type]
+                worker.shown = decode_port_stats(fields[0])  # type: ignore[arg-type]
             case ControlKind.SERVICE_USED:
                 self._plane.on_service_used(*fields)  # type: ignore[arg-type]
             case ControlKind.CANARY_COUNTS:
@@ -207,6 +209,7 @@ async def run_worker(directory: Path, start: StartupState) -> None:
     clients.setblocking(False)
     reader, main_process = await asyncio.open_unix_connection(sock=control)
     forward_logs(lambda *event: write_message(main_process, ControlKind.LOG, *event))
+
     plane = DataPlane(start)
     plane.proxy.listens = False
     plane.on_service_used = lambda service: write_message(main_process, ControlKind.SERVICE_USED, service)
@@ -215,18 +218,20 @@ async def run_worker(directory: Path, start: StartupState) -> None:
         main_process, ControlKind.CONNECTION_REFUSED, *refusal
     )
     await plane.open(start)
+
     loop = asyncio.get_running_loop()
-    life = DataPlaneLifecycle(0.0, time.monotonic())
+    lifecycle = DataPlaneLifecycle(0.0, time.monotonic())
     loop.add_signal_handler(signal.SIGTERM, main_process.close)
     loop.add_reader(clients, _receive_clients, clients, plane)
     write_message(main_process, ControlKind.SETUP, start.setup, os.getpid())
     receiver = asyncio.create_task(_receive_messages(reader, main_process, plane))
+
     reported = None
-    served = list[RouteMetrics]()
+    reported_metrics = list[RouteMetrics]()
     while True:
         now = time.monotonic()
         has_main_process = not receiver.done()
-        stage = life.tick(now, has_agent=has_main_process, can_be_found=False, connections=plane.connections)
+        stage = lifecycle.tick(now, has_agent=has_main_process, can_be_found=False, connections=plane.connections)
         if stage is LifecycleStage.OVER:
             break
         if stage is LifecycleStage.DRAINING:
@@ -235,9 +240,9 @@ async def run_worker(directory: Path, start: StartupState) -> None:
         elif (report := plane.report()) != reported:
             write_message(main_process, ControlKind.REPORT, *report)
             reported = report
-        if (measured := plane.ingress_metrics()) != served:
-            write_message(main_process, ControlKind.INGRESS_METRICS, measured)
-            served = measured
+        if (metrics := plane.ingress_metrics()) != reported_metrics:
+            write_message(main_process, ControlKind.INGRESS_METRICS, metrics)
+            reported_metrics = metrics
         await asyncio.sleep(TICK_S)
         await plane.tick()
     await receiver

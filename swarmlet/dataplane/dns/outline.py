@@ -29,23 +29,23 @@ def scan_dns_records(message: bytes) -> DnsRecordLayout | None:
     """Scan a DNS message for record offsets and TTLs. Returns None if it is cut short."""
     try:
         questions, answers, authorities = COUNTS.unpack_from(message)
-        at = COUNTS.size
+        offset = COUNTS.size
         for _ in range(questions):
-            at = _skip_name(message, at) + TYPE_AND_CLASS_BYTES
-        ends = [at]
+            offset = _skip_name(message, offset) + TYPE_AND_CLASS_BYTES
+        ends = [offset]
         ttls_s = []
         for _ in range(answers + authorities):
-            at = _skip_name(message, at)
-            ttl_s, size_bytes = RECORD.unpack_from(message, at)
-            at += RECORD.size + size_bytes
-            ends.append(at)
+            offset = _skip_name(message, offset)
+            ttl_s, size_bytes = RECORD.unpack_from(message, offset)
+            offset += RECORD.size + size_bytes
+            ends.append(offset)
             ttls_s.append(ttl_s)
     except (IndexError, struct.error):
         return None
-    return DnsRecordLayout(ends[: 1 + answers], ttls_s) if at <= len(message) else None
+    return DnsRecordLayout(ends[: 1 + answers], ttls_s) if offset <= len(message) else None
 
 
-def _skip_name(message: bytes, at: int) -> int:
-    while 0 < message[at] < POINTER:
-        at += 1 + message[at]
-    return at + (POINTER_BYTES if message[at] else 1)
+def _skip_name(message: bytes, offset: int) -> int:
+    while 0 < message[offset] < POINTER:
+        offset += 1 + message[offset]
+    return offset + (POINTER_BYTES if message[offset] else 1)

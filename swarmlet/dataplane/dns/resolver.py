@@ -68,40 +68,43 @@ def resolve_query(
         return QueryAction.IGNORE
     name = str(request.q.qname).lower().rstrip(".")
     if name.endswith(REVERSE):
-        return _reverse_lookup(
-            request, ".".join(reversed(name.removesuffix(REVERSE).split("."))), client, directory, routes
-        )
+        octets = name.removesuffix(REVERSE).split(".")
+        return _reverse_lookup(request, ".".join(reversed(octets)), client, directory, routes)
+
+    # A service name, such as `web`.
     service = directory.resolve_service(name, client)
     if service is not None:
         if at and client is not None and service.id == client.id and service.is_single:
+            # Programs bind to their own name, which fails for a service IP.
             return _pack_response(request, [_address_record(request.q.qname, at, TASK_TTL_S)])
         lists_tasks = service.has_dns_round_robin or request.q.qtype == QTYPE.SRV
         tasks = _ready_endpoints(list_task_endpoints(service, routes)) if lists_tasks else []
         if service.has_dns_round_robin and tasks:
-            return _pack_response(
-                request, [*_task_address_records(request, tasks), *_srv_records(request, service, tasks)]
-            )
-        return _pack_response(
-            request, [_address_record(request.q.qname, service.address, TTL_S), *_srv_records(request, service, tasks)]
-        )
+            address_records = _task_address_records(request, tasks)
+        else:
+            address_records = [_address_record(request.q.qname, service.address, TTL_S)]
+        return _pack_response(request, [*address_records, *_srv_records(request, service, tasks)])
+
+    # One port of a service, such as `_http._tcp.web`.
     port, service = _split_port_name(name, client, directory)
     if service is not None:
         tasks = list_task_endpoints(service, routes)
-        return _pack_response(
-            request, _srv_records(request, service._replace(ports=(port,)), _ready_endpoints(tasks) or tasks)
-        )
+        tasks = _ready_endpoints(tasks) or tasks
+        return _pack_response(request, _srv_records(request, service._replace(ports=(port,)), tasks))
+
     if node := directory.resolve_node_name(name):
         return _pack_response(request, [_address_record(request.q.qname, node, TTL_S)])
+
+    # Tasks, such as `tasks.web` or `2.web`. While none is ready all count, so that cluster members find each other.
     selector, service = directory.resolve_tasks(name, client, routes)
     if service is not None:
         tasks = list_task_endpoints(service, routes, selector)
         tasks = _ready_endpoints(tasks) or tasks
         return _pack_response(request, [*_task_address_records(request, tasks), *_srv_records(request, service, tasks)])
-    return (
-        build_error_response(request, RCODE.NXDOMAIN)
-        if f".{name}".endswith(f".{DOMAIN}")
-        else _forward_or_refuse(request, client)
-    )
+
+    if f".{name}".endswith(f".{DOMAIN}"):
+        return build_error_response(request, RCODE.NXDOMAIN)
+    return _forward_or_refuse(request, client)
 
 
 def _is_one_question(query: bytes) -> bool:
@@ -110,10 +113,11 @@ def _is_one_question(query: bytes) -> bool:
         return False
     flags, questions, *records = HEAD.unpack_from(query)
     name = query[HEAD.size : HEAD.size + NAME_BYTES_MAX]
-    at = 0
-    while at < len(name) and 0 < name[at] <= LABEL_BYTES_MAX:
-        at += 1 + name[at]
-    return not flags & IS_REPLY and questions == 1 and sum(records) <= EXTRA_RECORDS_MAX and name[at : at + 1] == b"\0"
+    offset = 0
+    while offset < len(name) and 0 < name[offset] <= LABEL_BYTES_MAX:
+        offset += 1 + name[offset]
+    is_name_uncompressed = name[offset : offset + 1] == b"\0"
+    return not flags & IS_REPLY and questions == 1 and sum(records) <= EXTRA_RECORDS_MAX and is_name_uncompressed
 
 
 def find_queried_service(
@@ -127,7 +131,10 @@ def find_queried_service(
     name = str(question.qname).lower().rstrip(".")
     if (service := directory.resolve_service(name, client)) is not None:
         return service, question.qtype == QTYPE.SRV
-    return _split_port_name(name, client, directory)[1] or directory.resolve_tasks(name, client, NO_ROUTES)[1], True
+    _, service = _split_port_name(name, client, directory)
+    if service is None:
+        _, service = directory.resolve_tasks(name, client, NO_ROUTES)
+    return service, True
 
 
 def _split_port_name(
@@ -138,8 +145,12 @@ def _split_port_name(
     service = directory.resolve_service(service_name, client) if name.startswith("_") else None
     if service is None:
         return 0, None
-    numbered = {f"_{port}._{protocol}": port for port in service.ports for protocol in (TCP, UDP)}
-    port = {**numbered, **service.port_names}.get(".".join(labels), 0)
+    port_by_name = {}
+    for port in service.ports:
+        for protocol in (TCP, UDP):
+            port_by_name[f"_{port}._{protocol}"] = port
+    port_by_name.update(service.port_names)
+    port = port_by_name.get(".".join(labels), 0)
     return port, service if port else None
 
 
@@ -148,30 +159,29 @@ def _reverse_lookup(
 ) -> bytes | QueryAction:
     """Answer a reverse lookup of a service IP or task IP, as databases do for their clients."""
     service = directory.service_by_ip(address)
-    task = ""
-    for published, route in routes.items() if service is None else ():
-        slot = next((endpoint.slot for endpoint in route.endpoints if endpoint.own_address == address), 0)
-        if slot and published.port == ANY_PORT:
-            service = directory.service_by_ip(published.host_address)
-            task = f"{slot}."
-            break
+    slot_prefix = ""
+    if service is None:
+        for published, route in routes.items():
+            slot = next((endpoint.slot for endpoint in route.endpoints if endpoint.own_address == address), 0)
+            if slot and published.port == ANY_PORT:
+                service = directory.service_by_ip(published.host_address)
+                slot_prefix = f"{slot}."
+                break
+
     if service is not None and directory.may_reach(client, service):
-        name = f"{task}{_fqdn(service)}"
-        return _pack_response(
-            request, [RR(request.q.qname, QTYPE.PTR, rdata=PTR(name), ttl=TASK_TTL_S if task else TTL_S)]
-        )
-    return (
-        build_error_response(request, RCODE.NXDOMAIN)
-        if directory.is_cluster_address(address)
-        else _forward_or_refuse(request, client)
-    )
+        name = f"{slot_prefix}{_fqdn(service)}"
+        ttl_s = TASK_TTL_S if slot_prefix else TTL_S
+        return _pack_response(request, [RR(request.q.qname, QTYPE.PTR, rdata=PTR(name), ttl=ttl_s)])
+    if directory.is_cluster_address(address):
+        return build_error_response(request, RCODE.NXDOMAIN)
+    return _forward_or_refuse(request, client)
 
 
 def _forward_or_refuse(request: DNSRecord, client: ServiceEntry | None) -> bytes | QueryAction:
     """Forward a query, or refuse it for an isolated client, which must not leak data through DNS."""
-    return (
-        build_error_response(request, RCODE.REFUSED) if client is not None and client.isolated else QueryAction.FORWARD
-    )
+    if client is not None and client.isolated:
+        return build_error_response(request, RCODE.REFUSED)
+    return QueryAction.FORWARD
 
 
 def _ready_endpoints(tasks: Iterable[RoutedEndpoint]) -> list[RoutedEndpoint]:
@@ -216,17 +226,20 @@ def truncate_for_udp(reply: bytes, query: bytes) -> bytes:
     limit_bytes = max([DATAGRAM_BYTES, *(record.edns_len for record in request.ar if record.rtype == QTYPE.OPT)])
     if len(reply) <= limit_bytes:
         return reply
-    empty = _reply(request)
-    empty.header.tc = 1
-    option = DNSRecord(ar=empty.ar).pack()[HEAD.size :]
+
+    # Cut after the last answer that leaves room for the OPT record.
+    empty_reply = _reply(request)
+    empty_reply.header.tc = 1
+    opt_record = DNSRecord(ar=empty_reply.ar).pack()[HEAD.size :]
     outline = scan_dns_records(reply)
-    ends = [end for end in outline.ends if end + len(option) <= limit_bytes] if outline else []
+    ends = [end for end in outline.ends if end + len(opt_record) <= limit_bytes] if outline else []
     if not ends:
-        return bytes(empty.pack())
+        return bytes(empty_reply.pack())
+
     # Compression pointers only point backwards, so the remaining records stay valid.
     flags, questions, *_ = HEAD.unpack_from(reply)
-    head = reply[:2] + HEAD.pack(flags | IS_TRUNCATED, questions, len(ends) - 1, 0, len(empty.ar))[2:]
-    return head + reply[HEAD.size : ends[-1]] + bytes(option)
+    head = reply[:2] + HEAD.pack(flags | IS_TRUNCATED, questions, len(ends) - 1, 0, len(empty_reply.ar))[2:]
+    return head + reply[HEAD.size : ends[-1]] + bytes(opt_record)
 
 
 def build_error_response(query: DNSRecord, code: int) -> bytes:

@@ -102,14 +102,15 @@ class DiscoveryState:
     def name_servers(self, client: ServiceEntry, at: str) -> list[str]:
         """Return a service's `dns` servers as this node must address them.
 
-        Loopback means the task at `service_at`. Services that the task may not call are omitted, because the node can
+        Loopback means the task at the IP `at`. Services that the task may not call are omitted, because the node can
         reach all of them.
         """
         servers = []
         for configured in self.egress.for_service(client.id).name_servers:
             host = self.translate_static_ip(Address(unmap_ipv4(configured), DNS_PORT), client).host
             if (service := self.service_at(host)) is not None:
-                servers += [service.address] if self.is_connection_allowed(service, DNS_PORT, at, client) else []
+                if self.is_connection_allowed(service, DNS_PORT, at, client):
+                    servers.append(service.address)
             elif host != DOCKER_DNS_ADDRESS and not self.directory.is_cluster_address(host):
                 is_itself = host.startswith("127.") or host.partition("%")[0] in ("::1", "::", "0.0.0.0")
                 servers.append(at if is_itself else host)
@@ -123,7 +124,7 @@ class DiscoveryState:
     def is_connection_allowed(self, service: ServiceEntry, port: int, host: str, client: ServiceEntry | None) -> bool:
         """Return whether network policy lets a client at `host` reach a service port.
 
-        `wait_for_client_service` is the calling service, or None for the node itself.
+        `client` is the calling service, or None for the node itself.
         """
         callers = callers_for_ports(self.allowed_callers(service), port)
         return client is None or (
@@ -241,25 +242,25 @@ class DnsServer:
                 continue  # `_send`, inlined for speed
 
     def _on_query(self, data: bytes, source: tuple[str, int]) -> None:
-        at = source[0]
-        client = self._discovery.directory.service_of_task_ip(at)
-        result = None if client is None else self._resolve_locally(data, client, at)
+        task_ip = source[0]
+        client = self._discovery.directory.service_of_task_ip(task_ip)
+        result = None if client is None else self._resolve_locally(data, client, task_ip)
         stack = UNKNOWN_STACK if client is None else stack_of(client.id)
         if isinstance(result, bytes):
             self._send(truncate_for_udp(result, data), source)
-        elif not self._slots.has_room(stack) or self._waiting[at] >= PENDING_PER_TASK_MAX:
+        elif not self._slots.has_room(stack) or self._waiting[task_ip] >= PENDING_PER_TASK_MAX:
             self.refused += 1
         elif result is not QueryAction.IGNORE:
-            self._waiting[at] += 1
+            self._waiting[task_ip] += 1
             self._slots.take(stack)
             answering = self._scope.spawn(self._answer_later(data, source))
-            answering.add_done_callback(lambda _: self._finish_pending(at, stack))
+            answering.add_done_callback(lambda _: self._finish_pending(task_ip, stack))
 
-    def _finish_pending(self, at: str, stack: str) -> None:
+    def _finish_pending(self, task_ip: str, stack: str) -> None:
         self._slots.give_back(stack)
-        self._waiting[at] -= 1
-        if not self._waiting[at]:
-            del self._waiting[at]
+        self._waiting[task_ip] -= 1
+        if not self._waiting[task_ip]:
+            del self._waiting[task_ip]
 
     async def _answer_later(self, data: bytes, source: tuple[str, int]) -> None:
         client = await self._discovery.wait_for_client_service(source[0])
@@ -276,7 +277,7 @@ class DnsServer:
     # TCP
 
     async def serve_tcp(self, accepted: socket.socket, client: ServiceEntry, at: str) -> None:
-        """Answer DNS queries on a TCP connection from the task with IP `service_at`."""
+        """Answer DNS queries on a TCP connection from the task with the IP `at`."""
         stack = stack_of(client.id)
         if self._streams[at] >= CONNECTIONS_PER_TASK_MAX or not self._slots.has_room(stack):
             self.refused += 1
@@ -291,14 +292,14 @@ class DnsServer:
             self._streams[at] -= 1
             self._streams = +self._streams  # drop zero counts
 
-    async def _answer_stream(self, accepted: socket.socket, client: ServiceEntry, at: str) -> None:
+    async def _answer_stream(self, accepted: socket.socket, client: ServiceEntry, task_ip: str) -> None:
         reader, writer = await asyncio.open_connection(sock=accepted)
         writer.transport.set_write_buffer_limits(0)  # makes `drain` wait until the kernel has the whole response
         try:
             while True:
                 async with asyncio.timeout(STREAM_IDLE_S):
                     (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
-                    response = await self._resolve(await reader.readexactly(length), client, at, by_stream=True)
+                    response = await self._resolve(await reader.readexactly(length), client, task_ip, by_stream=True)
                     if response is None:
                         return
                     writer.write(LENGTH.pack(len(response)) + response)
@@ -310,48 +311,50 @@ class DnsServer:
 
     # Shared by UDP and TCP
 
-    async def _resolve(self, data: bytes, client: ServiceEntry, at: str, *, by_stream: bool) -> bytes | None:
+    async def _resolve(self, data: bytes, client: ServiceEntry, task_ip: str, *, by_stream: bool) -> bytes | None:
         """Resolve a query locally or upstream. Returns None if no response should be sent."""
-        result = self._resolve_locally(data, client, at)
+        result = self._resolve_locally(data, client, task_ip)
         if isinstance(result, ServiceEntry):
             await self._discovery.wait_until_awake(result)
-            result = resolve_query(data, client, self._discovery.directory, self._discovery.routes, at)
+            result = resolve_query(data, client, self._discovery.directory, self._discovery.routes, task_ip)
         if result is QueryAction.FORWARD:
             response = await self._upstream.resolve(
-                data, by_stream=by_stream, servers=self._discovery.name_servers(client, at)
+                data, by_stream=by_stream, servers=self._discovery.name_servers(client, task_ip)
             )
             result = response or build_error_response(DNSRecord.parse(data), RCODE.SERVFAIL)
-            self._discovery.notes.record_lookup(at, data, result)
+            self._discovery.notes.record_lookup(task_ip, data, result)
         return result if isinstance(result, bytes) else None
 
-    def _resolve_locally(self, data: bytes, client: ServiceEntry, at: str) -> bytes | QueryAction | ServiceEntry:
+    def _resolve_locally(self, data: bytes, client: ServiceEntry, task_ip: str) -> bytes | QueryAction | ServiceEntry:
         """Resolve a query locally. Returns a service if the response must wait for its first task."""
         discovery = self._discovery
-        result = resolve_query(data, client, discovery.directory, discovery.routes, at)
+        result = resolve_query(data, client, discovery.directory, discovery.routes, task_ip)
         if not isinstance(result, bytes):
             return result
         if int.from_bytes(result[ANSWER_COUNT]) > 1:  # not cached, so that the record order rotates
-            discovery.notes.record_lookup(at, data, result)
+            discovery.notes.record_lookup(task_ip, data, result)
             return result
+
         service, lists_tasks = find_queried_service(data, client, discovery.directory)
-        discovery.notes.record_lookup(at, data, result, service.id if service else "")
+        discovery.notes.record_lookup(task_ip, data, result, service.id if service else "")
         if (
             service is not None
             and discovery.is_scaled_to_zero(service)
-            and is_caller_allowed(discovery.allowed_callers(service), at, client)
+            and is_caller_allowed(discovery.allowed_callers(service), task_ip, client)
         ):
             self.wake(service.id)
             return service if lists_tasks else result
+
         # A TCP connection may outlive its task's directory entry.
-        if max(len(data), len(result)) <= DATAGRAM_BYTES and discovery.directory.service_of_task_ip(at) is client:
-            self._current_cache()[at, data[2:]] = result[2:]
+        if max(len(data), len(result)) <= DATAGRAM_BYTES and discovery.directory.service_of_task_ip(task_ip) is client:
+            self._current_cache()[task_ip, data[2:]] = result[2:]
         return result
 
     def _current_cache(self) -> dict[tuple[str, bytes], bytes]:
         directory = self._discovery.directory
         routes = self._discovery.routes
-        of_directory, of_routes = self._cache_source
-        if of_directory is not directory or of_routes is not routes or len(self._answers) > CACHE_SIZE_MAX:
+        cached_directory, cached_routes = self._cache_source
+        if cached_directory is not directory or cached_routes is not routes or len(self._answers) > CACHE_SIZE_MAX:
             self._answers = {}
             self._cache_source = (directory, routes)
         return self._answers

@@ -71,9 +71,10 @@ class UpstreamResolver:
 
         `servers`, if given, replaces the host's servers.
         """
+        # The first two bytes of a message are its ID, which differs between otherwise identical queries.
         key = " ".join(servers).encode() + bytes([by_stream]) + query[2:]
-        until, answer = self._cache.get(key, (0.0, b""))
-        if until < time.monotonic():
+        expires_at, answer = self._cache.get(key, (0.0, b""))
+        if expires_at < time.monotonic():
             pending = self._waiting.get(key)
             if pending is None:
                 if len(self._waiting) >= WAITING_MAX:
@@ -115,6 +116,7 @@ class UpstreamResolver:
             return answer[2:]
 
         now = time.monotonic()
+        # Recently silent servers go last, so that they delay only a few queries.
         ordered = sorted(listed, key=lambda server: self._silent_until.get((listed, server), 0.0) > now)
         response = await find_first_result(ordered, ask_server, QUERY_TIMEOUT_S)
         if response is not None:  # otherwise the name may be at fault

@@ -44,7 +44,10 @@ DESTINATION_PORT = 3
 ORIG_FLAGS = 1
 BY_PROTOCOL = struct.pack("I", 1 << 3)
 SEEN_REPLY = 1 << 1
-MESSAGE_HEAD, NETFILTER_HEAD, ATTRIBUTE, PORT = (struct.Struct(layout) for layout in ("IHHII", "BBH", "HH", "!H"))
+MESSAGE_HEAD = struct.Struct("IHHII")
+NETFILTER_HEAD = struct.Struct("BBH")
+ATTRIBUTE = struct.Struct("HH")
+PORT = struct.Struct("!H")
 ERROR_NUMBER = struct.Struct("i")
 NESTED = 0x8000
 KIND_BITS = 0x3FFF
@@ -91,12 +94,11 @@ class Conntrack:
 
     def original_udp_destination(self, client: Address, arrived_at: Address) -> Address | None:
         """Return a UDP datagram's destination before NAT, or None if the flow is not tracked."""
-        addresses = pack_attribute(SOURCE, socket.inet_aton(arrived_at.host)) + pack_attribute(
-            DESTINATION, socket.inet_aton(client.host)
-        )
-        ports = pack_attribute(SOURCE_PORT, PORT.pack(arrived_at.port)) + pack_attribute(
-            DESTINATION_PORT, PORT.pack(client.port)
-        )
+        # The flow is looked up by its reply tuple, which leads from the translated destination back to the client.
+        addresses = pack_attribute(SOURCE, socket.inet_aton(arrived_at.host))
+        addresses += pack_attribute(DESTINATION, socket.inet_aton(client.host))
+        ports = pack_attribute(SOURCE_PORT, PORT.pack(arrived_at.port))
+        ports += pack_attribute(DESTINATION_PORT, PORT.pack(client.port))
         reply_tuple = pack_attribute(IP | NESTED, addresses) + _protocol("udp", ports)
         try:
             entry = next(self._request(GET, 0, pack_attribute(TUPLE_REPLY | NESTED, reply_tuple)))
@@ -113,12 +115,14 @@ class Conntrack:
         conditions += pack_attribute(FILTER | NESTED, pack_attribute(ORIG_FLAGS, BY_PROTOCOL))
         if not with_answered:
             conditions += pack_attribute(STATUS, bytes(4)) + pack_attribute(STATUS_MASK, SEEN_REPLY.to_bytes(4))
-        return [
-            _parse_entry(protocol, entry)
-            for entry in self._request(GET, DUMP, conditions)
-            if parse_netlink_attributes(parse_netlink_attributes(entry[TUPLE_ORIG])[PROTOCOL])[NUMBER]
-            == PROTOCOL_NUMBERS[protocol]
-        ]
+
+        flows = []
+        for entry in self._request(GET, DUMP, conditions):
+            original_tuple = parse_netlink_attributes(entry[TUPLE_ORIG])
+            protocol_number = parse_netlink_attributes(original_tuple[PROTOCOL])[NUMBER]
+            if protocol_number == PROTOCOL_NUMBERS[protocol]:
+                flows.append(_parse_entry(protocol, entry))
+        return flows
 
     def delete(self, flow: ConntrackEntry) -> bool:
         """Delete a flow. Returns False if it no longer exists."""
@@ -135,20 +139,22 @@ class Conntrack:
         self._socket.send(MESSAGE_HEAD.pack(MESSAGE_HEAD.size + len(body), kind, REQUEST | flags, 0, 0) + body)
         while True:
             response = self._socket.recv(RESPONSE_BYTES_MAX)
-            at = 0
-            while at < len(response):
-                length, kind, *_ = MESSAGE_HEAD.unpack_from(response, at)
+            offset = 0
+            while offset < len(response):
+                length, kind, *_ = MESSAGE_HEAD.unpack_from(response, offset)
                 if kind in (ERROR, DONE):
-                    if number := -ERROR_NUMBER.unpack_from(response, at + MESSAGE_HEAD.size)[0]:
-                        raise OSError(number, os.strerror(number))
+                    if error_number := -ERROR_NUMBER.unpack_from(response, offset + MESSAGE_HEAD.size)[0]:
+                        raise OSError(error_number, os.strerror(error_number))
                     return
-                yield parse_netlink_attributes(response[at + MESSAGE_HEAD.size + NETFILTER_HEAD.size : at + length])
-                at += length
+                yield parse_netlink_attributes(
+                    response[offset + MESSAGE_HEAD.size + NETFILTER_HEAD.size : offset + length]
+                )
+                offset += length
 
 
 def _parse_entry(protocol: str, entry: dict[int, bytes]) -> ConntrackEntry:
-    (client, destination) = _parse_tuple(entry[TUPLE_ORIG])
-    (translated, _) = _parse_tuple(entry[TUPLE_REPLY])
+    client, destination = _parse_tuple(entry[TUPLE_ORIG])
+    translated, _ = _parse_tuple(entry[TUPLE_REPLY])
     is_answered = bool(int.from_bytes(entry[STATUS]) & SEEN_REPLY)
     key = pack_attribute(TUPLE_ORIG | NESTED, entry[TUPLE_ORIG]) + pack_attribute(ID, entry[ID])
     return ConntrackEntry(protocol, client, destination, translated, is_answered, key)

@@ -24,12 +24,11 @@ def find_overlapping_network(virtual: str, routes: str) -> str:
 
     Routes of /8 or wider are ignored, since they do not show that an address is in use.
     """
-    used = (
-        network
-        for link, network in _networks(routes)
-        if network.prefixlen > CATCH_ALL_BITS and link[:3] != TASK_BRIDGE_PREFIX
-    )
-    return str(next((network for network in used if network.overlaps(IPv4Network(virtual))), ""))
+    for link, network in _networks(routes):
+        is_in_use = network.prefixlen > CATCH_ALL_BITS and link[:3] != TASK_BRIDGE_PREFIX
+        if is_in_use and network.overlaps(IPv4Network(virtual)):
+            return str(network)
+    return ""
 
 
 def find_host_network(address: str, routes: str) -> IPv4Network | None:

@@ -24,9 +24,9 @@ def list_own_addresses(*, with_ipv6: bool) -> list[str]:
     addresses = []
     buffer = array.array("B", bytes(IFREQ.size * INTERFACES_MAX))
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as kernel:
-        size_bytes, _ = IFCONF.unpack(
-            fcntl.ioctl(kernel, SIOCGIFCONF, IFCONF.pack(len(buffer), buffer.buffer_info()[0]))
-        )
+        buffer_address, _ = buffer.buffer_info()
+        request = IFCONF.pack(len(buffer), buffer_address)
+        size_bytes, _ = IFCONF.unpack(fcntl.ioctl(kernel, SIOCGIFCONF, request))
         for name, packed in IFREQ.iter_unpack(buffer[:size_bytes]):
             if not name.decode(errors="replace").startswith(INTERNAL_PREFIXES):
                 addresses.append(ip_address(packed))

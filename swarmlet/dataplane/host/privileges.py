@@ -85,42 +85,48 @@ def _user_exists() -> bool:
 
 def _is_world_readable() -> bool:
     files = [Path(path) for path in (__file__, os.__file__, msgpack.__file__, sys.executable)]
-    return all(
-        file.stat().st_mode & stat.S_IROTH and all(folder.stat().st_mode & stat.S_IXOTH for folder in file.parents)
-        for file in (*files, *map(Path.resolve, files))
-    )
+    for file in (*files, *map(Path.resolve, files)):
+        if not file.stat().st_mode & stat.S_IROTH:
+            return False
+        if not all(folder.stat().st_mode & stat.S_IXOTH for folder in file.parents):
+            return False
+    return True
 
 
 def _make_own_directory(data: Path) -> None:
     """Create the process's directory, and the link by which the agent finds its socket."""
-    own = data / DIRECTORY_NAME
+    own_directory = data / DIRECTORY_NAME
     socket = data / SOCKET_NAME
-    link = data / f"{SOCKET_NAME}.{os.getpid()}"
-    own.mkdir(exist_ok=True)
-    os.chown(own, DATA_PLANE_UID, DATA_PLANE_UID)
+    temporary_link = data / f"{SOCKET_NAME}.{os.getpid()}"
+    own_directory.mkdir(exist_ok=True)
+    os.chown(own_directory, DATA_PLANE_UID, DATA_PLANE_UID)
     if not socket.is_symlink():
-        link.unlink(missing_ok=True)
-        link.symlink_to(Path(DIRECTORY_NAME, SOCKET_NAME))
-        link.replace(socket)
+        temporary_link.unlink(missing_ok=True)
+        temporary_link.symlink_to(Path(DIRECTORY_NAME, SOCKET_NAME))
+        temporary_link.replace(socket)
 
 
-def _become_user(kept: Collection[int]) -> None:
-    for capability in _capabilities("CapBnd").difference(kept):
+def _become_user(capabilities: Collection[int]) -> None:
+    for capability in _capabilities("CapBnd").difference(capabilities):
         prctl(PR_CAPBSET_DROP, capability)
     prctl(PR_SET_KEEPCAPS, 1)
     os.setgroups([])
     os.setresgid(DATA_PLANE_UID, DATA_PLANE_UID, DATA_PLANE_UID)
     os.setresuid(DATA_PLANE_UID, DATA_PLANE_UID, DATA_PLANE_UID)
-    mask = sum(1 << bit for bit in kept)
+
+    # Changing the user has cleared the effective set. The ambient set passes capabilities on to child processes.
+    mask = sum(1 << bit for bit in capabilities)
     header = struct.pack("Ii", CAPABILITY_VERSION, 0)
     sets = struct.pack("6I", mask, mask, mask, 0, 0, 0)
     if ctypes.CDLL(None, use_errno=True).capset(header, sets):
         raise OSError(ctypes.get_errno(), f"capset: {os.strerror(ctypes.get_errno())}")
-    for capability in kept:
+    for capability in capabilities:
         prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, capability)
 
 
 def _capabilities(kind: str, process: str = "self") -> set[int]:
     """Read a process's capability set, named as in proc_pid_status(5)."""
-    mask = int(Path("/proc", process, "status").read_text().partition(f"{kind}:")[2].split()[0], 16)
+    status = Path("/proc", process, "status").read_text()
+    hex_digits = status.partition(f"{kind}:")[2].split()[0]
+    mask = int(hex_digits, 16)
     return {bit for bit in range(mask.bit_length()) if mask >> bit & 1}

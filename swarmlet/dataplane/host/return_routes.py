@@ -83,6 +83,8 @@ def has_return_route(family: socket.AddressFamily = socket.AF_INET) -> bool:
     """Return whether the kernel delivers marked replies locally. Raises `OSError`."""
     if family is socket.AF_INET and VALID_MARKS.read_text().strip() != "0":
         return False  # the kernel would drop the replies as spoofed
+
+    # Ask the kernel how it would route a marked packet to an address that no host has.
     destination = socket.inet_pton(family, PROBE_ADDRESSES[family])
     body = ROUTE.pack(family, 8 * len(destination), 0, 0, 0, 0, 0, 0, 0)
     body += pack_attribute(DESTINATION_KIND, destination) + pack_attribute(MARK_KIND, struct.pack("I", MARK))
@@ -90,9 +92,12 @@ def has_return_route(family: socket.AddressFamily = socket.AF_INET) -> bool:
         netlink.settimeout(TIMEOUT_S)
         netlink.send(HEAD.pack(HEAD.size + len(body), GETROUTE, REQUEST, 1, 0) + body)
         response = netlink.recv(RESPONSE_BYTES_MAX)
-    if HEAD.unpack_from(response)[1] != NEWROUTE:
+
+    message_type = HEAD.unpack_from(response)[1]
+    if message_type != NEWROUTE:
         return False  # no route at all
-    return bool(ROUTE.unpack_from(response, HEAD.size)[7] == LOCAL)
+    route_type = ROUTE.unpack_from(response, HEAD.size)[7]
+    return bool(route_type == LOCAL)
 
 
 def install_return_route(family: socket.AddressFamily = socket.AF_INET) -> None:

@@ -24,7 +24,13 @@ class ActiveRule:
         """The display name: host and path."""
         self.policies = RequestPolicies(rule, internal, budgets.patterns)
         self.basic_auth = BasicAuth(dict(rule.users), self.name) if rule.users else None
-        self._auth_headers = HeaderEdits((name, "") for auth in rule.auth_services for name in auth.response_headers)
+
+        # A client must not be able to send the headers with which an auth service vouches for it.
+        removed_headers: list[tuple[str, str]] = []
+        for auth in rule.auth_services:
+            removed_headers += [(name, "") for name in auth.response_headers]
+        self._auth_headers = HeaderEdits(removed_headers)
+
         self._request_edits = HeaderEdits(rule.request_headers)
         self._response_edits = HeaderEdits(rule.response_headers)
         self._prefix = rule.path.rstrip("/").encode() if rule.strips_path else b""
@@ -63,9 +69,9 @@ class ActiveRule:
         """Edit a response's headers in place, and return the encoder for its body if it is to be compressed."""
         if self._response_edits:
             head.fields = self._response_edits.apply(head.fields)
-        if self.rule.is_sticky and cookies.sticky_token(task) not in cookies.parse_sticky_tokens(
-            request.get(b"cookie")
-        ):
-            cookie = cookies.format_set_cookie(task, self.rule.path, is_secure=client.is_secure)
-            head.fields.append((b"Set-Cookie", cookie))
+        if self.rule.is_sticky:
+            token = cookies.sticky_token(task)
+            if token not in cookies.parse_sticky_tokens(request.get(b"cookie")):
+                cookie = cookies.format_set_cookie(task, self.rule.path, is_secure=client.is_secure)
+                head.fields.append((b"Set-Cookie", cookie))
         return start_compression(request, head, self._budgets.compression) if self.rule.compresses else None

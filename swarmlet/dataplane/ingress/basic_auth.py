@@ -76,6 +76,7 @@ class BasicAuth:
 def _verify_password(users: Mapping[str, str], name: str, password: bytes) -> bool:
     import bcrypt
 
+    # An unknown name is checked against another user's hash, so that timing does not reveal which names exist.
     hashed = users.get(name, next(iter(users.values())))
     try:
         matches = bcrypt.checkpw(password[:PASSWORD_BYTES_MAX], hashed.encode())

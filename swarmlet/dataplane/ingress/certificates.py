@@ -87,6 +87,8 @@ class Certificates:
         host = self._match_host(name)
         if host is None:
             return None
+
+        # Inserting the context again keeps the least recently used one first.
         context = self._contexts.pop(host, None) or _build_context(self.told[host].pem, self._protocols)
         self._contexts[host] = context
         if len(self._contexts) > CONTEXTS_MAX:
@@ -106,8 +108,12 @@ class Certificates:
     def _inspect_client_hello(
         self, connection: ssl.SSLObject, direction: str, _version: int, content: int, message: int, data: bytes
     ) -> None:
-        if (direction, content, message) == ("read", HANDSHAKE, CLIENT_HELLO):
-            (self._acme_connections.add if _ACME_ALPN_BYTES in data else self._acme_connections.discard)(id(connection))
+        if (direction, content, message) != ("read", HANDSHAKE, CLIENT_HELLO):
+            return
+        if _ACME_ALPN_BYTES in data:
+            self._acme_connections.add(id(connection))
+        else:
+            self._acme_connections.discard(id(connection))
 
     def _select_certificate(
         self, connection: ssl.SSLObject, server_name: str | None, _context: ssl.SSLContext

@@ -61,15 +61,20 @@ def start_compression(request: RequestHead, head: ResponseHead, budget: CpuBudge
         or b"no-transform" in headers.get(b"cache-control", b"")
     ):
         return None
+
     head.fields.append((b"Vary", b"Accept-Encoding"))
     if not ACCEPTS_GZIP.search(request.get(b"accept-encoding").lower()) or budget.is_exhausted(time.monotonic()):
         return None
+
     # Byte ranges and strong validators refer to the original bytes.
-    head.fields = [
-        (name, value.rstrip().removesuffix(b'"') + ETAG_END if name.lower() == b"etag" and value[:1] == b'"' else value)
-        for name, value in head.fields
-        if name.lower() != b"accept-ranges"
-    ]
+    fields = []
+    for name, value in head.fields:
+        lowered = name.lower()
+        if lowered == b"etag" and value[:1] == b'"':
+            fields.append((name, value.rstrip().removesuffix(b'"') + ETAG_END))
+        elif lowered != b"accept-ranges":
+            fields.append((name, value))
+    head.fields = fields
     head.fields.append((b"Content-Encoding", b"gzip"))
     head.body_bytes = UNKNOWN_LENGTH
     return Compressor(budget)

@@ -23,14 +23,15 @@ class RuleDispatcher:
         self.rule = rule
         self._pools = pools[: len(rule.backends)]
         self.active = ActiveRule(rule, internal, budgets)
-        self.authorizers: Sequence[Authorizer] = [
-            ForwardAuthClient(
-                auth, RuleDispatcher(Rule(rule.host, rule.path, (backend,)), [pool], (), budgets), rule.original_hosts
-            ).authorize
-            for auth, backend, pool in zip(
-                rule.auth_services, rule.all_backends[len(rule.backends) :], pools[len(rule.backends) :], strict=True
-            )
-        ]
+
+        auth_backends = rule.all_backends[len(rule.backends) :]
+        auth_pools = pools[len(rule.backends) :]
+        authorizers: list[Authorizer] = []
+        for auth, backend, pool in zip(rule.auth_services, auth_backends, auth_pools, strict=True):
+            # A request to an auth service is an ordinary exchange, under a rule that has no policies.
+            auth_dispatcher = RuleDispatcher(Rule(rule.host, rule.path, (backend,)), [pool], (), budgets)
+            authorizers.append(ForwardAuthClient(auth, auth_dispatcher, rule.original_hosts).authorize)
+        self.authorizers: Sequence[Authorizer] = authorizers
 
     @property
     def is_sticky(self) -> bool:
@@ -48,9 +49,9 @@ class RuleDispatcher:
 
     def dispatch(self, exchange: HttpExchange, tried: Collection[EndpointLoad]) -> None:
         """Send a request to the task in its sticky session cookie, or else to the client's backend."""
-        if self.rule.is_sticky and (desired := cookies.parse_sticky_tokens(exchange.request.get(b"cookie"))):
+        if self.rule.is_sticky and (tokens := cookies.parse_sticky_tokens(exchange.request.get(b"cookie"))):
             for pool in self._pools:
-                if (load := pool.find_sticky_endpoint(desired)) is not None and load not in tried:
+                if (load := pool.find_sticky_endpoint(tokens)) is not None and load not in tried:
                     pool.dispatch(exchange, tried, load)
                     return
         self._pool_for(exchange.client.address).dispatch(exchange, tried)

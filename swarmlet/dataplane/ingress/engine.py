@@ -94,21 +94,23 @@ class Ingress:
         if not should_accept_version(self._stamp, stamp, is_certain):
             return
         self._stamp = stamp
-        before = self._rules
+        previous_dispatchers = self._rules
         rules = [decode_rule(fields) for fields in reported]
-        desired = {
-            backend_route_key(target.service, target.port): target.service
-            for rule in rules
-            for target in rule.all_backends
-        }
-        for removed in self._pools.keys() - desired.keys():
+
+        service_by_backend: dict[PublishedAddress, ServiceId] = {}
+        for rule in rules:
+            for backend in rule.all_backends:
+                service_by_backend[backend_route_key(backend.service, backend.port)] = backend.service
+        for removed in self._pools.keys() - service_by_backend.keys():
             self._pools.pop(removed).update(NO_ROUTE)  # in-flight requests continue
-        for published in desired.keys() - self._pools.keys():
+        for published in service_by_backend.keys() - self._pools.keys():
             route = self._routes.get(published, NO_ROUTE)
             self._pools[published] = UpstreamPool(
-                self._pool_resources, desired[published], route, self._proxy.balancer_offset
+                self._pool_resources, service_by_backend[published], route, self._proxy.balancer_offset
             )
-        self._rules = {rule: before.get(rule) or self._build_dispatcher(rule) for rule in rules}
+
+        # An unchanged rule keeps its dispatcher, and with it its metrics, rate limits and verified passwords.
+        self._rules = {rule: previous_dispatchers.get(rule) or self._build_dispatcher(rule) for rule in rules}
         self._index = RuleIndex(self._rules.values())
         self._passthrough.update(self._rules.values())
         self._proxy.set_ingress_ports(self._port_factories() if rules else {})
@@ -153,25 +155,37 @@ class Ingress:
         """
         if (answer := self.certificates.challenges.http01_response(request.path, request.host)) is not None:
             raise IngressGeneratedResponse(200, "", body=answer)
+
         path = normalize_path(request.path)
-        served = self._index.find(request.host, path)
-        if served is None:
+        dispatcher = self._index.find(request.host, path)
+        if dispatcher is None:
             raise IngressGeneratedResponse(404, "no route matches this host and path")
+
         if path != request.path:
             # A service that takes `/;x/public` literally must not get it through the rule for `/public`.
-            literal = self._index.find(request.host, decode_path(request.path))
-            is_strict = served.rule.is_exact or served.rule.is_string_prefix
-            if literal is not served and (is_strict if literal is None else literal.rule.restricts_access):
+            literal_match = self._index.find(request.host, decode_path(request.path))
+            if literal_match is None:
+                is_ambiguous = dispatcher.rule.is_exact or dispatcher.rule.is_string_prefix
+            else:
+                is_ambiguous = literal_match is not dispatcher and literal_match.rule.restricts_access
+            if is_ambiguous:
                 raise IngressGeneratedResponse(400, AMBIGUOUS_ROUTE)
-        if served.rule.is_string_prefix and served.rule.strips_path:
+
+        if dispatcher.rule.is_string_prefix and dispatcher.rule.strips_path:
             # Without the prefix, `/apiadmin` is the same request as `/api/admin`.
-            prefix = served.rule.path.rstrip("/").encode()
-            same = self._index.find(request.host, normalize_path(prefix + strip_path_prefix(request.path, prefix)))
-            if same is not None and same is not served and same.rule.restricts_access:
+            prefix = dispatcher.rule.path.rstrip("/").encode()
+            segmented_path = normalize_path(prefix + strip_path_prefix(request.path, prefix))
+            segmented_match = self._index.find(request.host, segmented_path)
+            if (
+                segmented_match is not None
+                and segmented_match is not dispatcher
+                and segmented_match.rule.restricts_access
+            ):
                 raise IngressGeneratedResponse(400, AMBIGUOUS_ROUTE)
-        if not client.is_secure and self._setup.https_port and self._redirects(served.rule.plain, request.host):
+
+        if not client.is_secure and self._setup.https_port and self._redirects(dispatcher.rule.plain, request.host):
             raise redirect_to_https(request, self._setup.https_port)
-        return served
+        return dispatcher
 
     def _redirects(self, plain: str, host: bytes) -> bool:
         return plain == "redirect" or (plain == "auto" and self.certificates.is_trusted(host.decode()))
@@ -190,9 +204,9 @@ class Ingress:
     def collect_metrics(self) -> list[RouteMetrics]:
         """Return the metrics of all routes that have served requests."""
         return [
-            RouteMetrics(rule.host, rule.path, rule.service, *served.active.metrics.snapshot)
-            for rule, served in self._rules.items()
-            if served.active.metrics.seconds
+            RouteMetrics(rule.host, rule.path, rule.service, *dispatcher.active.metrics.snapshot)
+            for rule, dispatcher in self._rules.items()
+            if dispatcher.active.metrics.seconds
         ]
 
     def tick(self) -> None:

@@ -367,6 +367,7 @@ class HttpExchange:
         self._finish()
         if upstream is not None:
             _close_or_reset(upstream, is_proper=self.status == SWITCHING_PROTOCOLS and error is None)
+
         # A background step can keep this exchange for seconds, during which no account pays for it.
         self.request.path = self.request.query = self.path = b""
         self.request.fields = []
@@ -384,6 +385,7 @@ class HttpExchange:
         """Retry the request or respond with 504 if the response deadline has passed. Call about once a second."""
         if now <= self._deadline or self.rule is None:
             return
+
         upstream = self._upstream
         is_silent = self._avoid_silent_task(now, 0.0)
         is_repeatable = self.request.method in SAFE_METHODS and not (self._has_sent_body or self._tried)
@@ -401,6 +403,7 @@ class HttpExchange:
             upstream.reset()
             self._dispatcher.dispatch(self, self._tried)
             return
+
         reason = RESPONSE_TIMED_OUT.format(service=self.service, limit=f"{self.rule.rule.response_timeout_s:g}")
         self.send_local_reply(IngressGeneratedResponse(504, reason))
 
@@ -457,11 +460,11 @@ class HttpExchange:
         if self.status == SWITCHING_PROTOCOLS:
             _set_backpressure(self._downstream, is_full)  # the request is complete, but the upgraded stream continues
         elif not self._is_complete and self.rule is not None:
-            self._deadline = (
-                time.monotonic() + (self.rule.rule.response_timeout_s or NEVER)
-                if is_full and self.status < FINAL_STATUS_MIN
-                else NEVER
-            )
+            # A task that neither reads the request nor responds must time out too.
+            if is_full and self.status < FINAL_STATUS_MIN:
+                self._deadline = time.monotonic() + (self.rule.rule.response_timeout_s or NEVER)
+            else:
+                self._deadline = NEVER
             _set_backpressure(self._downstream, is_full)
 
     def upstream_lost(self, error: Exception | None, unprocessed: bytes | None = None) -> None:
@@ -475,9 +478,10 @@ class HttpExchange:
             self._context.canaries.count(self.task, 502, 0.0)
             self.task = None
         self._upstream = None
-        is_repeatable = unprocessed is not None or (
-            self.request.method in IDEMPOTENT_METHODS and not self._has_sent_body
-        )
+
+        is_repeatable = True
+        if unprocessed is None:  # the task may have acted on the request
+            is_repeatable = self.request.method in IDEMPOTENT_METHODS and not self._has_sent_body
         if self.status == SWITCHING_PROTOCOLS:
             self._finish()
             _close_or_reset(self._downstream, is_proper=error is None)
@@ -517,7 +521,10 @@ class HttpExchange:
         for authorize in self._dispatcher.authorizers:
             if not self.is_finished:
                 for field in await authorize(self, forwarded):
-                    (self._auth_cookies if field[0].lower() == b"set-cookie" else approved).append(field)
+                    if field[0].lower() == b"set-cookie":
+                        self._auth_cookies.append(field)
+                    else:
+                        approved.append(field)
         if not self.is_finished:
             self._forward(rule, forwarded, approved)
 
@@ -570,6 +577,7 @@ class HttpExchange:
             self._abort_upstream()
             self._downstream.reset()
             return
+
         route = self.rule.name if self.rule is not None else ""
         head, body = render_reply(reply, route, self.request_id, self.request.get(b"accept"))
         # The traceback would keep this exchange alive in a cycle.
@@ -577,6 +585,7 @@ class HttpExchange:
         self.status = head.status
         self.took_s = time.monotonic() - self.started_at
         self._abort_upstream()
+
         head.date = http_date()
         head.fields = self._auth_cookies + head.fields
         self._downstream.respond(head)

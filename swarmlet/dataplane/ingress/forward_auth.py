@@ -71,6 +71,7 @@ class ForwardAuthClient:
             raise IngressGeneratedResponse(504, reason) from None
         finally:
             subrequest.client_lost(None)
+
         if len(response.body) > BODY_BYTES_MAX:
             raise IngressGeneratedResponse(502, f"the response of {self._service} exceeds {BODY_BYTES_MAX} bytes")
         if response.head is None:
@@ -80,12 +81,15 @@ class ForwardAuthClient:
         return [field for field in response.head.fields if field[0].lower() in self._copied_names]
 
     def _build_request(self, original: RequestHead, forwarded: ForwardingInfo, host: bytes, path: bytes) -> RequestHead:
-        own = [field for field in original.fields if not self._sent_names or field[0].lower() in self._sent_names]
-        fields = [
-            field
-            for field in (*own, *forwarded.fields)
-            if normalize_header_name(field[0]) not in ORIGINAL_REQUEST_HEADERS
+        # Without a list of header names, the auth service gets all of the client's headers.
+        client_fields = [
+            field for field in original.fields if not self._sent_names or field[0].lower() in self._sent_names
         ]
+        fields = []
+        for field in (*client_fields, *forwarded.fields):
+            if normalize_header_name(field[0]) not in ORIGINAL_REQUEST_HEADERS:
+                fields.append(field)
+
         port = original.authority[len(original.host) :].lstrip(b".")
         fields += (
             (b"X-Forwarded-Method", original.method),

@@ -91,23 +91,28 @@ def _resolve_via_proxy(proxy: ClientInfo, authority: bytes, apart: ControlHeader
     address = _original_client(chain, trusted) or proxy.address
     is_hidden = address != chain[0] if chain else not CLIENT_ADDRESS_HEADERS.isdisjoint(apart)
     client = proxy._replace(address=address, is_behind_untrusted_proxy=is_hidden)
+
     proto = apart.get(b"x-forwarded-proto", b"").lower()
     if proto in (b"http", b"https"):
         client = client._replace(is_secure=proto == b"https", port=443 if proto == b"https" else 80)
     port = apart.get(b"x-forwarded-port", b"")
     if port.isdigit() and len(port) <= len("65535"):
         client = client._replace(port=int(port))
+
     host = apart.get(b"x-forwarded-host", b"")  # many proxies pass on the client's value unchecked
     host = host if AUTHORITY.fullmatch(host) else authority
     request_id = apart.get(b"x-request-id", b"").decode("latin-1")
     if not request_id or len(request_id) > REQUEST_ID_MAX:
         request_id = f"{_process}{next(_requests):08x}"
+
     fields = dict(_forwarding_headers(client, host))
     fields |= {name.title(): value for name, value in apart.items() if name in PROXY_ASSERTED_HEADERS}
     fields[b"X-Forwarded-For"] = ", ".join([*chain, proxy.address]).encode()
-    before = apart.get(b"forwarded") or b", ".join([b"for=" + _format_node(address.encode()) for address in chain])
-    own = _forwarded(proxy.address.encode(), authority, b"https" if proxy.is_secure else b"http")
-    fields[b"Forwarded"] = b", ".join(filter(None, (before, own)))
+    earlier_hops = apart.get(b"forwarded")
+    if not earlier_hops:
+        earlier_hops = b", ".join([b"for=" + _format_node(address.encode()) for address in chain])
+    last_hop = _forwarded(proxy.address.encode(), authority, b"https" if proxy.is_secure else b"http")
+    fields[b"Forwarded"] = b", ".join(filter(None, (earlier_hops, last_hop)))
     return ForwardingInfo(client, request_id, [*fields.items(), (b"X-Request-Id", request_id.encode("latin-1"))])
 
 

@@ -44,8 +44,11 @@ FORWARDING_HEADERS = PROXY_ASSERTED_HEADERS | frozenset(
 
 def _list_spellings(names: frozenset[bytes]) -> frozenset[bytes]:
     """Return every spelling of the header names. CGI treats `-` and `_` as equal, PHP also `.`."""
-    spellings = (product(*("-_." if letter == "-" else letter for letter in name.decode())) for name in names)
-    return frozenset("".join(letters).encode() for variants in spellings for letters in variants)
+    spellings: set[bytes] = set()
+    for name in names:
+        choices = ["-_." if letter == "-" else letter for letter in name.decode()]
+        spellings.update("".join(letters).encode() for letters in product(*choices))
+    return frozenset(spellings)
 
 
 _PUNCTUATION_TO_DASH = bytes(byte if bytes([byte]).isalnum() else ord("-") for byte in range(256)).lower()

@@ -52,15 +52,19 @@ class _HostRules(Generic[T]):
         entry = self.exact.get(path)
         if entry is not None:
             return entry
-        whole = path
+
+        # Find the longest prefix of whole segments, by removing segments from the end.
+        full_path = path
         if len(path) > self.longest:
             # Truncate at the last slash before which a prefix could end.
             path = path[: path.rfind(b"/", 0, self.longest + 1)]
         while (entry := self.prefixes.get(path)) is None and path:
             path = path[: path.rfind(b"/")]
+
+        # A string prefix wins only if it is longer.
         matched_bytes = len(path)
         for length, entries in self.strings.items():
-            if length > matched_bytes and (longer := entries.get(whole[:length])) is not None:
+            if length > matched_bytes and (longer := entries.get(full_path[:length])) is not None:
                 entry = longer
                 matched_bytes = length
         return entry

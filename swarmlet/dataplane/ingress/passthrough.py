@@ -25,8 +25,10 @@ class PassthroughRules:
 
     def update(self, rules: Collection[RuleDispatcher]) -> None:
         """Rebuild the index from all rules of the ingress."""
-        passthrough = {served.rule.host: served for served in rules if served.rule.is_passthrough}
-        self._hosts = {served.rule.host: passthrough.get(served.rule.host) for served in rules} if passthrough else {}
+        passthrough = {dispatcher.rule.host: dispatcher for dispatcher in rules if dispatcher.rule.is_passthrough}
+        self._hosts = {}
+        if passthrough:
+            self._hosts = {dispatcher.rule.host: passthrough.get(dispatcher.rule.host) for dispatcher in rules}
 
     def find(self, server_name: str) -> RuleDispatcher | None:
         """Return the TLS passthrough rule for a server name, or None if the ingress terminates TLS for it."""

@@ -33,8 +33,11 @@ def redirect_by_pattern(rule: Rule, request: RequestHead, client: ClientInfo, bu
         location, is_permanent = redirect
         if _parse_url_host(location) in rule.original_hosts:
             raise IngressGeneratedResponse(403, REDIRECTED_BY_ORIGINAL)
-        statuses = (302, 301) if request.method == b"GET" else (307, 308)
-        raise IngressGeneratedResponse(statuses[is_permanent], "moved", (b"Location", location))
+        # 307 and 308 preserve the method and body.
+        temporary_status, permanent_status = (302, 301) if request.method == b"GET" else (307, 308)
+        status = permanent_status if is_permanent else temporary_status
+        raise IngressGeneratedResponse(status, "moved", (b"Location", location))
+
     for host in rule.original_hosts:
         if _find_redirect(rule, _list_urls(request, client, host.encode()), budget):
             raise IngressGeneratedResponse(403, REDIRECTED_BY_ORIGINAL)

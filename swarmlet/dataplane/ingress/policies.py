@@ -44,9 +44,9 @@ class RequestPolicies:
         """Raise `IngressGeneratedResponse` unless the rule admits a client address."""
         if self._rule.denial:
             raise IngressGeneratedResponse(403, self._rule.denial)
-        if (self._allowed and not is_in_networks(self._allowed, address)) or (
-            self._rule.is_internal and not is_in_networks(self._internal, address)
-        ):
+        if self._allowed and not is_in_networks(self._allowed, address):
+            raise IngressGeneratedResponse(403, "client address not allowed")
+        if self._rule.is_internal and not is_in_networks(self._internal, address):
             raise IngressGeneratedResponse(403, "client address not allowed")
 
     def enforce(self, client: ClientInfo, request: RequestHead, now: float) -> None:
@@ -95,12 +95,12 @@ class RateLimiter:
         client = _rate_limit_key(client)
         full_at = max(self._full_at.pop(client, now), now)
         wait_s = full_at - now - self._ahead_max_s
-        is_free = wait_s <= 1e-9
-        self._full_at[client] = full_at + self._interval_s if is_free else full_at
+        has_token = wait_s <= 1e-9
+        self._full_at[client] = full_at + self._interval_s if has_token else full_at
         if len(self._full_at) > CLIENTS_MAX:  # the least recently seen clients come first
             for oldest in list(self._full_at)[: CLIENTS_MAX // 2]:
                 del self._full_at[oldest]
-        return 0.0 if is_free else wait_s
+        return 0.0 if has_token else wait_s
 
 
 def _rate_limit_key(address: str) -> str:
@@ -112,12 +112,12 @@ def _rate_limit_key(address: str) -> str:
 
 def order_backends_for_client(backends: Sequence[T], shares: Sequence[int], client: str) -> list[T]:
     """Order backends with the client's weighted choice first. The choice is stable while the shares are unchanged."""
-    drawn = crc32(client.encode()) % sum(shares)
-    number = 0
-    while drawn >= shares[number]:
-        drawn -= shares[number]
-        number += 1
-    return [backends[number], *backends[:number], *backends[number + 1 :]]
+    ticket = crc32(client.encode()) % sum(shares)
+    index = 0
+    while ticket >= shares[index]:
+        ticket -= shares[index]
+        index += 1
+    return [backends[index], *backends[:index], *backends[index + 1 :]]
 
 
 class HeaderEdits:

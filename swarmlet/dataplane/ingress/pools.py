@@ -108,9 +108,9 @@ class UpstreamPool:
 
     def tick(self, now: float) -> None:
         """Close expired idle connections. Call about once a second."""
-        for kept in self._idle.values():
-            while kept and kept[0].idle_since + POOL_IDLE_TIMEOUT_S < now:
-                kept.pop(0).close()
+        for idle_connections in self._idle.values():
+            while idle_connections and idle_connections[0].idle_since + POOL_IDLE_TIMEOUT_S < now:
+                idle_connections.pop(0).close()
         self._close_owned(lambda connection: connection.idle_since + POOL_IDLE_TIMEOUT_S < now)
 
     def _close_owned(self, is_obsolete: Callable[[TaskConnection], bool]) -> None:
@@ -135,18 +135,20 @@ class UpstreamPool:
                 self._send(exchange, owned)
                 return
             owned.close()
+
         now = asyncio.get_running_loop().time()
         if load is None:
             choose = self._endpoints.balancer.select_endpoint
             client = exchange.client.address
+            # An endpoint that has already been tried is still better than none.
             load = choose(now, tried, client, has_waited=False) or choose(now, (), client, has_waited=False)
-        kept = self._take_idle(load, exchange, now) if load is not None else None
-        if kept is None:
+        idle_connection = self._take_idle(load, exchange, now) if load is not None else None
+        if idle_connection is None:
             exchange.spawn_connect(self._connect(exchange, tried, load))
             return
         if self.route.scales_to_zero:
             self._shared.tasks.on_use(self.route.service)
-        self._send(exchange, kept)
+        self._send(exchange, idle_connection)
 
     def _send(self, exchange: HttpExchange, connection: TaskConnection) -> None:
         if exchange.request.authenticates_connection:
@@ -156,9 +158,11 @@ class UpstreamPool:
         exchange.send(connection.upstream(), self.service)
 
     def _take_idle(self, load: EndpointLoad, exchange: HttpExchange, now: float) -> TaskConnection | None:
+        # A task may close an idle connection just as a request is sent, which only a retry could make up for.
         is_repeatable = exchange.request.method in IDEMPOTENT_METHODS
         limit_s = POOL_IDLE_TIMEOUT_S if is_repeatable else NON_IDEMPOTENT_IDLE_MAX_S
         idle = self._idle.get((load, _connection_class(exchange)), [])
+
         position = len(idle)
         tls = exchange.task_tls
         while position and idle[position - 1].idle_since + limit_s >= now:
@@ -229,23 +233,23 @@ class UpstreamPool:
 
     def release_connection(self, upstream: TaskConnection) -> None:
         """Return a connection to the pool for reuse, or close it if it cannot be pooled."""
-        kept = self._idle.setdefault((upstream.load, type(upstream)), [])
+        idle_connections = self._idle.setdefault((upstream.load, type(upstream)), [])
         upstream.idle_since = asyncio.get_running_loop().time()
         if upstream.load not in self._endpoints.balancer:
             upstream.close()
         elif upstream.owner is not None and len(self._owned) < OWNED_CONNECTIONS_MAX:
             self._owned[upstream.owner] = upstream
-        elif upstream.is_single_client or len(kept) >= IDLE_CONNECTIONS_MAX:
+        elif upstream.is_single_client or len(idle_connections) >= IDLE_CONNECTIONS_MAX:
             upstream.close()
         else:
-            kept.append(upstream)
+            idle_connections.append(upstream)
 
     def remove_connection(self, upstream: TaskConnection) -> None:
         """Remove a closed connection from the pool."""
         self._shared.upstreams.discard(upstream)
-        kept = self._idle.get((upstream.load, type(upstream)), [])
-        if upstream in kept:
-            kept.remove(upstream)
+        idle_connections = self._idle.get((upstream.load, type(upstream)), [])
+        if upstream in idle_connections:
+            idle_connections.remove(upstream)
 
     def report_failure(self, upstream: TaskConnection) -> None:
         """Penalize a task that closed a new connection without responding. Failing fast must not attract traffic."""

@@ -195,7 +195,10 @@ class IngressPort(TcpPort):
 
     def connections(self) -> list[WatchedConnection]:
         """Return the client connections, and both sides of those that are passed through."""
-        return [*self._clients, *(pipe for relay in self._relays for pipe in relay.connections())]
+        connections: list[WatchedConnection] = list(self._clients)
+        for relay in self._relays:
+            connections += relay.connections()
+        return connections
 
     def update(self, route: Route) -> None:
         """Do nothing, because the ingress routes by rules and not by a single route."""

@@ -58,17 +58,19 @@ def render_reply(
     status = reply.status
     if reply.body:
         return ResponseHead(status, [(b"Content-Type", b"application/octet-stream")], len(reply.body)), reply.body
+
     details = {"reason": reply.reason, "route": route, "request": request_id}
     details = {name: detail for name, detail in details.items() if detail}
     if b"json" in accept:
-        kind = b"application/json"
+        content_type = b"application/json"
         text = json.dumps({"status": status, "error": status.phrase, **details})
     else:
-        kind = b"text/plain; charset=utf-8"
+        content_type = b"text/plain; charset=utf-8"
         text = f"{status.value} {status.phrase}"
         text += "".join(f"\n{name}: {detail}" for name, detail in details.items())
     body = text.encode() + b"\n"
-    fields: Fields = [(b"Content-Type", kind), (b"Cache-Control", b"no-store"), *reply.fields]
+
+    fields: Fields = [(b"Content-Type", content_type), (b"Cache-Control", b"no-store"), *reply.fields]
     if status in RETRY_AFTER_S and b"Retry-After" not in dict(fields):
         fields.append((b"Retry-After", b"%d" % RETRY_AFTER_S[status]))
     return ResponseHead(status, fields, len(body)), body

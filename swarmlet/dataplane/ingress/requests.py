@@ -27,6 +27,7 @@ def build_request_head(
         raise IngressGeneratedResponse(414, f"the request target exceeds {limits.TARGET_BYTES_MAX} bytes")
     if len(fields) > limits.FIELDS_MAX:
         raise IngressGeneratedResponse(431, f"at most {limits.FIELDS_MAX} headers are allowed")
+
     host = apart.pop(b"host", None)
     if host is None and version != HTTP_1_0:
         raise IngressGeneratedResponse(400, "missing Host header")
@@ -43,26 +44,28 @@ def closes_connection(version: str, apart: ControlHeaders) -> bool:
     return b"close" in options or (version == HTTP_1_0 and b"keep-alive" not in options)
 
 
-def _apply_control_headers(head: RequestHead, version: str, apart: ControlHeaders) -> None:
-    coding = apart.get(b"transfer-encoding")
+def _apply_control_headers(head: RequestHead, version: str, control_headers: ControlHeaders) -> None:
+    coding = control_headers.get(b"transfer-encoding")
     if coding is not None:
         if version == HTTP_1_0:
             raise IngressGeneratedResponse(400, "HTTP/1.0 has no Transfer-Encoding")
         if coding.lower() != b"chunked":
             raise IngressGeneratedResponse(501, "only chunked Transfer-Encoding is supported")
         head.body_bytes = UNKNOWN_LENGTH
-    elif b"content-length" in apart:
-        head.body_bytes = int(apart[b"content-length"])
-    if b"expect" in apart:
-        head.expects_continue = apart[b"expect"].lower() == b"100-continue"
+    elif b"content-length" in control_headers:
+        head.body_bytes = int(control_headers[b"content-length"])
+
+    if b"expect" in control_headers:
+        head.expects_continue = control_headers[b"expect"].lower() == b"100-continue"
         if not head.expects_continue:
             raise IngressGeneratedResponse(417, "only Expect: 100-continue is supported")
-    head.accepts_trailers = b"trailers" in apart.get(b"te", b"").lower()
-    connection = apart.get(b"connection", b"")
+
+    head.accepts_trailers = b"trailers" in control_headers.get(b"te", b"").lower()
+    connection = control_headers.get(b"connection", b"")
     if connection:
         head.fields = strip_connection_headers(head.fields, connection)
         if b"upgrade" in connection.lower() and version != HTTP_1_0 and not head.body_bytes:
-            head.upgrade = _filter_upgrades(apart.get(b"upgrade", b""))
+            head.upgrade = _filter_upgrades(control_headers.get(b"upgrade", b""))
 
 
 def _filter_upgrades(protocols: bytes) -> bytes:

@@ -54,16 +54,19 @@ class RouteCounters:
 def merge_route_metrics(processes: Iterable[Iterable[RouteMetrics]]) -> list[RouteMetrics]:
     """Sum the route metrics of all data plane processes on a node."""
     totals: dict[tuple[str, str, str], RouteMetrics] = {}
-    for metrics in (metrics for process in processes for metrics in process):
-        previous = totals.get(metrics[:3])
-        if previous is not None:
-            metrics = previous._replace(  # noqa: PLW2901 - it is the same route
+    for process in processes:
+        for metrics in process:
+            route = metrics.host, metrics.path, metrics.service
+            previous = totals.get(route)
+            if previous is None:
+                totals[route] = metrics
+                continue
+            totals[route] = previous._replace(
                 by_status=_sums(previous.by_status, metrics.by_status),
                 by_time=_sums(previous.by_time, metrics.by_time),
                 seconds=previous.seconds + metrics.seconds,
                 certificate_problem=previous.certificate_problem or metrics.certificate_problem,
             )
-        totals[metrics[:3]] = metrics
     return list(totals.values())
 
 

@@ -8,7 +8,7 @@
 - Packets to static IPs are redirected to the data plane, like those to service IPs.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Literal
 
 from swarmlet.dataplane.policy.isolation import nft_anonymous_set, nft_named_set
@@ -36,12 +36,25 @@ def render_egress_rules(
     }
     if not subnet and not by_task:
         return ""
-    kind, icmp, in_family = ("ipv4_addr", "icmp", str) if ip == "ip" else ("ipv6_addr", "ipv6-icmp", task_ipv6)
-    sources = [*([in_family(subnet)] if subnet else []), "@tasks"]
+
+    kind = "ipv4_addr" if ip == "ip" else "ipv6_addr"
+    icmp = "icmp" if ip == "ip" else "ipv6-icmp"
+    in_family: Callable[[str], str] = str if ip == "ip" else task_ipv6
+    sources = [in_family(subnet), "@tasks"] if subnet else ["@tasks"]
     metadata = nft_anonymous_set(network for network in METADATA_NETWORKS if _family(network) == ip)
+
+    # Tasks with the same open ports share their rules.
     tasks_by_ports: dict[tuple[AllowedNodePort, ...], list[str]] = {}
     for address, egress in by_task.items():
         tasks_by_ports.setdefault(egress.open_ports, []).append(in_family(address))
+    metadata_exceptions: list[str] = []
+    node_exceptions: list[str] = []
+    for ports, addresses in tasks_by_ports.items():
+        from_tasks = f"{ip} saddr {nft_anonymous_set(addresses)}"
+        metadata_ports = [entry for entry in ports if is_metadata_address(entry.host)]
+        metadata_exceptions += [f"{from_tasks} {match} accept" for match in _matches(ip, metadata_ports)]
+        node_exceptions += [f"{from_tasks} {match} accept" for match in _matches(ip, ports)]
+
     lines = [
         nft_named_set("tasks", kind, [*map(in_family, by_task)]),
         nft_named_set("nodes", kind, [address for address in policy.nodes if _family(address) == ip]),
@@ -50,29 +63,23 @@ def render_egress_rules(
         *(f"{match} return" for match in _matches(ip, policy.taken)),
         *(f"{match} accept" for match in _matches(ip, policy.public)),
         "}\nchain refuse {",
+        # An unidentified container's service may be allowed, and TCP retries a dropped packet.
         f"{ip} saddr != @tasks drop",
         "meta l4proto tcp reject with tcp reset",
         "reject\n}",
         "chain to_metadata {",
         f"meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept",
-        *(
-            f"{ip} saddr {nft_anonymous_set(addresses)} {match} accept"
-            for ports, addresses in tasks_by_ports.items()
-            for match in _matches(ip, [entry for entry in ports if is_metadata_address(entry.host)])
-        ),
+        *metadata_exceptions,
         "goto refuse\n}",
         "chain to_node {",
+        # Only the first packet is checked, because the kernel may lose track of a connection during a flush.
         "tcp flags & (syn | ack) != syn accept",
         "ct state established,related accept",
         "ct status dnat accept",
         'iif "lo" accept',
         f"meta l4proto {icmp} accept",
         "jump to_public",
-        *(
-            f"{ip} saddr {nft_anonymous_set(addresses)} {match} accept"
-            for ports, addresses in tasks_by_ports.items()
-            for match in _matches(ip, ports)
-        ),
+        *node_exceptions,
         "goto refuse\n}",
         "chain entering {\ntype filter hook input priority -190;",
         *(f"{ip} saddr {source} goto to_node" for source in sources),
@@ -91,17 +98,19 @@ def render_egress_rules(
 
 def list_static_ip_pairs(policy: EgressPolicy, tasks: Mapping[str, ServiceEntry]) -> list[str]:
     """Return the nftables elements `TASK IP . STATIC IP` for the static IPs that each task can reach."""
-    return [
-        f"{address} . {static_ip}"
-        for address, service in sorted(tasks.items())
-        if not address.startswith("127.")
-        for static_ip in policy.for_service(service.id).fixed
-    ]
+    pairs: list[str] = []
+    for address, service in sorted(tasks.items()):
+        if not address.startswith("127."):
+            pairs += [f"{address} . {static_ip}" for static_ip in policy.for_service(service.id).fixed]
+    return pairs
 
 
 def list_static_ips(policy: EgressPolicy) -> list[str]:
     """Return all static IPs that are visible to any task on the node."""
-    return sorted({address for egress in policy.services.values() for address in egress.fixed})
+    static_ips: set[str] = set()
+    for egress in policy.services.values():
+        static_ips.update(egress.fixed)
+    return sorted(static_ips)
 
 
 def _family(address: str) -> Family:

@@ -55,42 +55,40 @@ def render_isolation_rules(
         for network in service.networks:
             members.setdefault(network, []).append(address)
     shared_networks = [addresses for _, addresses in sorted(members.items()) if len(addresses) > 1]
-    local_networks = nft_anonymous_set([*([subnet] if subnet else []), *map(str, sorted(others))])
+    subnets = [subnet] if subnet else []
+    local_networks = nft_anonymous_set([*subnets, *map(str, sorted(others))])
     restricted = sorted(address for address, service in tasks.items() if service.id in callers)
-    sources = [*([subnet] if subnet else []), "@tasks"]
-    return "\n".join(
-        [
-            nft_named_set("tasks", "ipv4_addr", sorted(tasks)),
-            *(
-                nft_named_set(f"network{number}", "ipv4_addr", addresses)
-                for number, addresses in enumerate(shared_networks)
-            ),
-            *(
-                _bridge_preamble(local_networks, sources, restricted)
-                if is_bridged
-                else _host_preamble(local_networks, sources, tasks, ranges)
-            ),
-            *(line for id_, allowed in sorted(callers.items()) for line in _allow_from_rules(id_, allowed, tasks)),
-            *(
-                f"ip saddr @network{number} ip daddr @network{number} goto let_in"
-                for number in range(len(shared_networks))
-            ),
-            *([f"{PROBES} ip daddr {subnet.partition('/')[0]} accept"] if subnet else []),
-            *([f"ip saddr {subnet} drop", f"ip daddr {subnet} drop"] if subnet else []),
-            "ip saddr @tasks drop",
-            "ip daddr @tasks drop",
-            "}",
-        ]
-    )
+    sources = [*subnets, "@tasks"]
+
+    lines = [nft_named_set("tasks", "ipv4_addr", sorted(tasks))]
+    for number, addresses in enumerate(shared_networks):
+        lines.append(nft_named_set(f"network{number}", "ipv4_addr", addresses))
+    if is_bridged:
+        lines += _bridge_preamble(local_networks, sources, restricted)
+    else:
+        lines += _host_preamble(local_networks, sources, tasks, ranges)
+
+    # The first matching rule decides, so `allow_from` precedes the rules that admit all members of a network.
+    for id_, allowed in sorted(callers.items()):
+        lines += _allow_from_rules(id_, allowed, tasks)
+    for number in range(len(shared_networks)):
+        lines.append(f"ip saddr @network{number} ip daddr @network{number} goto let_in")
+
+    # Dropping the whole subnet also covers containers that have not been identified yet.
+    if subnet:
+        lines.append(f"{PROBES} ip daddr {subnet.partition('/')[0]} accept")
+        lines += [f"ip saddr {subnet} drop", f"ip daddr {subnet} drop"]
+    lines += ["ip saddr @tasks drop", "ip daddr @tasks drop", "}"]
+    return "\n".join(lines)
 
 
-def _bridge_preamble(local_networks: str, sources: Collection[str], choosy: Collection[str]) -> Iterator[str]:
-    """Yield the start of the bridge rules. `choosy` lists tasks with `allow_from`, which would block UDP replies."""
+def _bridge_preamble(local_networks: str, sources: Collection[str], restricted: Collection[str]) -> Iterator[str]:
+    """Yield the start of the bridge rules. `restricted` lists tasks whose `allow_from` would block UDP replies."""
     yield EXPECTED_REPLIES_SET
     yield "chain let_in {"
-    if choosy:
+    if restricted:
         way_back = "ip daddr . udp dport . ip saddr . udp sport"
-        yield f"ip protocol udp ip saddr {nft_anonymous_set(choosy)} update @asked {{ {way_back} }}"
+        yield f"ip protocol udp ip saddr {nft_anonymous_set(restricted)} update @asked {{ {way_back} }}"
     yield "accept\n}"
     yield "chain passing {\ntype filter hook forward priority -200;"
     yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in sources)
@@ -108,16 +106,19 @@ def _host_preamble(
     yield "chain spoofed {\ntype filter hook prerouting priority -300;"
     for source in sources:
         yield f'iifname != "{TASK_BRIDGE_PREFIX}*" iif != "lo" ip saddr {source} fib saddr . iif oif missing drop'
+
     yield "}\nchain shut_in {"
     if isolated:
         yield f"ip saddr {nft_anonymous_set(isolated)} drop"
     # Match only this host's containers: a neighbor's or router's MAC address may have the same prefix by chance.
     yield f"ether saddr {ISOLATED_MACS} ip saddr {local_networks} ip saddr != @tasks drop\n}}"
+
     yield "chain entering {\ntype filter hook input priority -200;"
     yield "ct state established,related accept"
     if ranges:
         yield f"ct status dnat ct original ip daddr {nft_anonymous_set(ranges)} accept"
     yield "jump shut_in\n}"
+
     yield "chain let_in { accept; }"
     yield "chain passing {\ntype filter hook forward priority -200;"
     yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in sources)
@@ -133,11 +134,11 @@ def _allow_from_rules(
     id_: ServiceId, callers: Iterable[AllowedCaller], tasks: Mapping[str, ServiceEntry]
 ) -> Iterator[str]:
     """Yield the rules that enforce one service's `allow_from`."""
-    called = {address: service for address, service in tasks.items() if service.id == id_}
-    if not called:
+    service_tasks = {address: service for address, service in tasks.items() if service.id == id_}
+    if not service_tasks:
         return
-    to = f"ip daddr {nft_anonymous_set(sorted(called))}"
-    service = next(iter(called.values()))
+    to_service = f"ip daddr {nft_anonymous_set(sorted(service_tasks))}"
+    service = next(iter(service_tasks.values()))
     for caller in callers:
         sources = sorted(
             address
@@ -146,9 +147,9 @@ def _allow_from_rules(
         )
         if sources:
             ports = f"th dport {nft_anonymous_set(map(str, caller.ports))}" if caller.ports else ""
-            yield f"{to} ip saddr {nft_anonymous_set(sources)} {ports} goto let_in"
-    yield f"{to} tcp flags & (syn | ack) == syn drop"
-    yield f"{to} ip protocol != tcp drop"
+            yield f"{to_service} ip saddr {nft_anonymous_set(sources)} {ports} goto let_in"
+    yield f"{to_service} tcp flags & (syn | ack) == syn drop"
+    yield f"{to_service} ip protocol != tcp drop"
 
 
 def nft_named_set(name: str, kind: str, elements: Collection[str]) -> str:

@@ -38,8 +38,8 @@ class RelayPolicyChecker:
     def update_services(self, stamp: StateVersion, is_certain: bool, services: tuple[tuple[Any, ...], ...]) -> None:
         """Replace the service directory, unless the update is older than the current one."""
         if should_accept_version(self._stamp, stamp, is_certain):
-            self._stamp = stamp
             self._services = {fields[0]: ServiceEntry(*fields) for fields in services}
+            self._stamp = stamp
 
     def update_local_tasks(self, clients: Mapping[str, ServiceId], is_whole: bool) -> None:
         """Merge or, with `is_whole`, replace the mapping of local task IPs to services."""
@@ -55,30 +55,29 @@ class RelayPolicyChecker:
         if caller is None or (route := self._route_of(request.task)) is None or route.service not in self._services:
             return True
         callers = callers_for_ports(route.callers, request.target_port)
-        return ServiceDirectory.may_reach(caller, self._services[route.service]) and is_caller_allowed(
-            callers, client, caller
-        )
+        if not ServiceDirectory.may_reach(caller, self._services[route.service]):
+            return False
+        return is_caller_allowed(callers, client, caller)
 
     def stack_of_task(self, task: TaskId) -> str:
         """Return the stack of a routed task on any node, or ""."""
         routes = self._table.routes
         if self._stacks[0] is not routes:
-            of_services = (route for at, route in routes.items() if at != LOCAL_TASKS_KEY)
-            by_task: dict[TaskId, str] = {
-                endpoint.task: stack_of(route.service) for route in of_services for endpoint in route.endpoints
-            }
+            by_task: dict[TaskId, str] = {}
+            for published, route in routes.items():
+                if published != LOCAL_TASKS_KEY:
+                    for endpoint in route.endpoints:
+                        by_task[endpoint.task] = stack_of(route.service)
             self._stacks = routes, by_task
         return self._stacks[1].get(task, "")
 
     def _route_of(self, task: TaskId) -> Route | None:
         routes = self._table.routes
         if self._routes[0] is not routes:
-            service_routes = (route for at, route in routes.items() if at.port == ANY_PORT and at != LOCAL_TASKS_KEY)
-            by_task = {
-                endpoint.task: route
-                for route in service_routes
-                for endpoint in route.endpoints
-                if endpoint.local_address
-            }
+            by_task: dict[TaskId, Route] = {}
+            for published, route in routes.items():
+                is_service_ip = published.port == ANY_PORT and published != LOCAL_TASKS_KEY
+                if is_service_ip:
+                    by_task |= {endpoint.task: route for endpoint in route.endpoints if endpoint.local_address}
             self._routes = routes, by_task
         return self._routes[1].get(task)

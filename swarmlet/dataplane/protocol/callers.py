@@ -30,7 +30,9 @@ def matches_caller(caller: AllowedCaller, ip: IPv4Address | IPv6Address, client:
         return ip in _parse_network(caller.addresses)
     if client is None:
         return False
-    return caller.network in client.networks if caller.network else client.id == caller.service != ""
+    if caller.network:
+        return caller.network in client.networks
+    return caller.service != "" and client.id == caller.service
 
 
 def unmap_ipv4(host: str) -> str:

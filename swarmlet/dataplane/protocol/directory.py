@@ -5,7 +5,7 @@
   `STACK_SERVICE`; the name, alias or host name of another service on a shared network; any of those followed by
   `.NETWORK`; a task's name. A neighbor therefore cannot impersonate a service of a third stack. Names are
   case-insensitive and may end in `DOMAIN`.
-- `NODE.node` resolves to a node for all clients, unless a stack called `resolve_node_name` has such a service.
+- `NODE.node` resolves to a node for all clients, unless a stack called `node` has such a service.
 - The node itself and host-network tasks are in no network. They resolve only qualified names and reach every service.
 """
 
@@ -77,8 +77,8 @@ class ServiceDirectory:
     ) -> None:
         """Build the index.
 
-        `services` is None until the agent has sent them. `services_by_task_ip` maps local task IPs to services, `nodes`
-        maps node names to addresses, and `ranges` lists the IP ranges that the cluster allocates from.
+        `services` is None until the agent has sent them. `clients` maps local task IPs to services, `nodes` maps node
+        names to addresses, and `ranges` lists the IP ranges that the cluster allocates from.
         """
         self._nodes = {f"{name.lower()}.{NODES}": address for name, address in (nodes or {}).items()}
         self._services = {service.id: service for service in services or ()}
@@ -91,6 +91,7 @@ class ServiceDirectory:
         """Services by network and name, sorted by ID so that all nodes resolve a name identically."""
         self._by_joined_name: dict[str, list[ServiceEntry]] = {}
         """Services by `STACK_SERVICE` and `STACK-SERVICE`, which may be ambiguous."""
+
         ordered = [service for _, service in sorted(self._services.items())]
         for service in ordered:
             for separator in "_-":
@@ -98,15 +99,20 @@ class ServiceDirectory:
             for network in service.networks.keys() - service.unlisted_networks:
                 for name in dict.fromkeys((service.names[1], *map(str.lower, service.networks[network]))):
                     self._by_network_name.setdefault((network, name), []).append(service)
-        for service in (service for service in ordered if service.hostname):
-            for network in service.networks.keys() - service.unlisted_networks:
-                self._by_network_name.setdefault((network, service.hostname), []).append(service)
-        self._host_name_prefixes = [
-            (service.hostname.partition("{{")[0] if service.hostname else host_name_prefix(service.names[1]), service)
-            for service in ordered
-            if "{{" in service.hostname or not service.hostname
-        ]
+
+        # Host names are appended last, so that service names and aliases take precedence.
+        for service in ordered:
+            if service.hostname:
+                for network in service.networks.keys() - service.unlisted_networks:
+                    self._by_network_name.setdefault((network, service.hostname), []).append(service)
+
+        self._host_name_prefixes: list[tuple[str, ServiceEntry]] = []
         """The services whose tasks have host names of their own, each with the start of those names."""
+        for service in ordered:
+            if not service.hostname:
+                self._host_name_prefixes.append((host_name_prefix(service.names[1]), service))
+            elif "{{" in service.hostname:
+                self._host_name_prefixes.append((service.hostname.partition("{{")[0], service))
 
     def service_of_task_ip(self, address: str) -> ServiceEntry | None:
         """Return the service of the local task with this IP, or None if it is unknown.
@@ -135,10 +141,10 @@ class ServiceDirectory:
 
     def resolve_service(self, name: str, client: ServiceEntry | None) -> ServiceEntry | None:
         """Resolve a name to a service that the client can reach."""
-        return next(
-            (service for service in self._candidates(_normalize_name(name), client) if self.may_reach(client, service)),
-            None,
-        )
+        for service in self._candidates(_normalize_name(name), client):
+            if self.may_reach(client, service):
+                return service
+        return None
 
     def resolve_tasks(
         self, name: str, client: ServiceEntry | None, routes: RoutesByPort
@@ -148,16 +154,26 @@ class ServiceDirectory:
         prefix, _, rest = name.partition(".")
         if (prefix == ALL_TASKS or prefix.isdecimal()) and (service := self.resolve_service(rest, client)):
             return prefix, service
-        for short in (name, *(short for _, short in _strip_networks(name, client))):
-            if parts := COMPOSE_CONTAINER.fullmatch(short):
-                for service in self._joined_candidates(parts[1], parts[2], client):
+
+        short_names = [short for _, short in _strip_networks(name, client)]
+        for short in (name, *short_names):
+            if container := COMPOSE_CONTAINER.fullmatch(short):
+                joined_name, separator, slot = container.groups()
+                for service in self._joined_candidates(joined_name, separator, client):
                     if self.may_reach(client, service):
-                        return parts[3], service
-            named = (service for prefix, service in self._host_name_prefixes if short.startswith(prefix))
-            for service in self._services.values() if TASK_ID.fullmatch(short) else _own_stack_first(named, client):
-                for endpoint in list_task_endpoints(service, routes) if self.may_reach(client, service) else ():
-                    own_names = endpoint.task, f"{'_'.join(service.names)}.{endpoint.slot}.{endpoint.task}"
-                    if short in own_names or short == endpoint.hostname != "":
+                        return slot, service
+
+            # A task ID does not reveal its service, while other host names start with a known prefix.
+            candidates: Iterable[ServiceEntry] = self._services.values()
+            if not TASK_ID.fullmatch(short):
+                matching = (service for prefix, service in self._host_name_prefixes if short.startswith(prefix))
+                candidates = _own_stack_first(matching, client)
+            for service in candidates:
+                if not self.may_reach(client, service):
+                    continue
+                for endpoint in list_task_endpoints(service, routes):
+                    swarm_name = f"{'_'.join(service.names)}.{endpoint.slot}.{endpoint.task}"
+                    if short in (endpoint.task, swarm_name) or (endpoint.hostname and short == endpoint.hostname):
                         return endpoint.task, service
         return "", None
 
@@ -171,27 +187,30 @@ class ServiceDirectory:
         return client is None or not client.networks.keys().isdisjoint(service.networks)
 
     def _candidates(self, name: str, client: ServiceEntry | None) -> Iterator[ServiceEntry]:
-        others: list[ServiceEntry] = []
+        """Yield the services that a name may refer to, in the order that the module's docstring gives."""
+        neighbors: list[ServiceEntry] = []
         if client is not None:
             linked = {alias.lower(): id_ for alias, id_ in client.links.items()}.get(name)
             if linked in self._services:
                 yield self._services[linked]
             if (own := self._by_name.get((client.names[0], name))) is not None:
                 yield own
-            others = [
-                candidate
-                for network in sorted(client.networks)
-                for candidate in self._by_network_name.get((network, name), ())
-            ]
-            yield from (candidate for candidate in others if candidate.names[0] == client.names[0])
+            for network in sorted(client.networks):
+                neighbors += self._by_network_name.get((network, name), ())
+            yield from (candidate for candidate in neighbors if candidate.names[0] == client.names[0])
+
+        # Qualified names precede the aliases of other stacks, so that a neighbor cannot impersonate a third stack.
         service, _, stack = name.rpartition(".")
         if (qualified := self._by_name.get((stack, service))) is not None:
             yield qualified
         yield from self._joined_candidates(name, "_", client)
-        yield from others
+        yield from neighbors
+
         for network, short in _strip_networks(name, client):
             yield from _own_stack_first(self._by_network_name.get((network, short), ()), client)
-            yield from (found for found in self._joined_candidates(short, "_", client) if network in found.networks)
+            for candidate in self._joined_candidates(short, "_", client):
+                if network in candidate.networks:
+                    yield candidate
 
     def _joined_candidates(self, name: str, separator: str, client: ServiceEntry | None) -> list[ServiceEntry]:
         joined = (service for service in self._by_joined_name.get(name, ()) if separator.join(service.names) == name)
@@ -211,8 +230,11 @@ def _own_stack_first(services: Iterable[ServiceEntry], client: ServiceEntry | No
 
 def _strip_networks(name: str, client: ServiceEntry | None) -> Iterator[tuple[str, str]]:
     """Yield each of the client's networks that the name ends with, and the rest of the name."""
-    for network in sorted(client.networks) if client is not None else ():
-        if name.endswith(suffix := f".{network.lower()}"):
+    if client is None:
+        return
+    for network in sorted(client.networks):
+        suffix = f".{network.lower()}"
+        if name.endswith(suffix):
             yield network, name.removesuffix(suffix)
 
 

@@ -58,10 +58,10 @@ class EgressPolicy(NamedTuple):
     def unpack(cls, plain: tuple[Any, ...]) -> "EgressPolicy":
         """Decode a policy from its wire format."""
         nodes, agent_ports, public, services, *rest = plain
-        by_service = {
-            id_: ServiceEgress(tuple(AllowedNodePort(*fields) for fields in ports), fixed, name_servers)
-            for id_, (ports, fixed, name_servers, *_) in services.items()
-        }
+        by_service = {}
+        for id_, (ports, fixed, name_servers, *_) in services.items():
+            open_ports = tuple(AllowedNodePort(*fields) for fields in ports)
+            by_service[id_] = ServiceEgress(open_ports, fixed, name_servers)
         taken = tuple(AllowedNodePort(*fields) for fields in (rest[0] if rest else ()))
         return cls(nodes, agent_ports, tuple(AllowedNodePort(*fields) for fields in public), by_service, taken)
 

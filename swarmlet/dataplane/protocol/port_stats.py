@@ -62,21 +62,25 @@ def decode_port_stats(packed: Iterable[tuple[Any, ...]]) -> list[PortStats]:
 def merge_port_stats(processes: Iterable[Iterable[PortStats]]) -> list[PortStats]:
     """Sum the port statistics of all data plane processes on a node."""
     totals: dict[tuple[str, int, str], PortStats] = {}
-    for port in (port for ports in processes for port in ports):
-        previous = totals.get(port[:3])
-        if previous is None:
-            totals[port[:3]] = port
-            continue
-        endpoints = {endpoint[:3]: endpoint for endpoint in previous.endpoints}
-        for endpoint in port.endpoints:
-            other = endpoints.get(endpoint[:3])
-            endpoints[endpoint[:3]] = endpoint if other is None else _sum(other, endpoint)
-        totals[port[:3]] = previous._replace(
-            active=previous.active + port.active,
-            endpoints=tuple(endpoints.values()),
-            failures=previous.failures.add(port.failures),
-        )
+    for ports in processes:
+        for port in ports:
+            address = port.host, port.port, port.protocol
+            previous = totals.get(address)
+            totals[address] = port if previous is None else _sum_ports(previous, port)
     return [port for _, port in sorted(totals.items())]
+
+
+def _sum_ports(first: PortStats, second: PortStats) -> PortStats:
+    endpoints = {(endpoint.task, endpoint.node, endpoint.target_port): endpoint for endpoint in first.endpoints}
+    for endpoint in second.endpoints:
+        key = endpoint.task, endpoint.node, endpoint.target_port
+        previous = endpoints.get(key)
+        endpoints[key] = endpoint if previous is None else _sum(previous, endpoint)
+    return first._replace(
+        active=first.active + second.active,
+        endpoints=tuple(endpoints.values()),
+        failures=first.failures.add(second.failures),
+    )
 
 
 def _sum(first: EndpointStats, second: EndpointStats) -> EndpointStats:

@@ -143,11 +143,12 @@ class StateVersion(NamedTuple):
 def should_accept_version(current: StateVersion | None, received: StateVersion, is_certain: bool) -> bool:
     """Return whether a received version may replace the current one.
 
-    `is_up_to_date` means that the sender has confirmed it has all committed state.
+    `is_certain` means that the sender has confirmed it has all committed state.
     """
-    return (
-        current is None or is_certain or (received.lineage == current.lineage and received.revision >= current.revision)
-    )
+    if current is None or is_certain:
+        return True
+    # A restarted agent replays its log, and must not roll the tables back.
+    return received.lineage == current.lineage and received.revision >= current.revision
 
 
 class RoutingUpdate(NamedTuple):
@@ -191,13 +192,11 @@ def _encode_route(route: Route | None) -> tuple[Any, ...] | None:
 
 def route_for_port(route: Route, port: int) -> Route:
     """Narrow a service IP's route, which covers all task ports, to one port."""
-    any_port = (
-        endpoint._replace(
-            target_port=port, local_address=endpoint.local_address and Address(endpoint.local_address.host, port)
-        )
-        for endpoint in route.endpoints
-        if endpoint.target_port == ANY_PORT
-    )
+    any_port = []
+    for endpoint in route.endpoints:
+        if endpoint.target_port == ANY_PORT:
+            local_address = endpoint.local_address and Address(endpoint.local_address.host, port)
+            any_port.append(endpoint._replace(target_port=port, local_address=local_address))
     exact = (endpoint for endpoint in route.endpoints if endpoint.target_port == port)
     return route._replace(endpoints=(*any_port, *exact), callers=callers_for_ports(route.callers, port))
 
@@ -217,9 +216,9 @@ def _decode_route(
     sleeps: bool = False,
     choice: tuple[Any, ...] = (),
 ) -> Route:
-    decoded = (
-        RoutedEndpoint(node, task, port, at and Address(*at), *more) for node, task, port, at, *more in endpoints
-    )
+    decoded = []
+    for node, task, port, local_address, *other_fields in endpoints:
+        decoded.append(RoutedEndpoint(node, task, port, local_address and Address(*local_address), *other_fields))
     allowed = callers and tuple(AllowedCaller(*fields) for fields in callers)
     return Route(service, tuple(decoded), unheard, allowed, sleeps, BalancingOptions(*choice))
 
@@ -249,18 +248,23 @@ class RoutingTable:
         )
         if not self._accepts_deltas:
             return False
-        routes, owners = ({}, {}) if update.is_full else (dict(self.routes), self.service_ip_by_task_ip)
+
+        # `routes` is copied, because caches notice a change by its identity.
+        routes = {} if update.is_full else dict(self.routes)
+        owners = {} if update.is_full else self.service_ip_by_task_ip
         for published, route in update.routes.items():
-            before = _task_ips(routes.get(published))
+            previous_task_ips = _task_ips(routes.get(published))
             if route is None:
                 routes.pop(published, None)
             else:
                 routes[published] = _keep_unreported_endpoints(self.routes.get(published), route)
-            owned = dict.fromkeys(_task_ips(routes.get(published)), published)
-            owners |= owned
-            for address in before:
-                if address not in owned and owners.get(address) == published:
+            current_task_ips = dict.fromkeys(_task_ips(routes.get(published)), published)
+            owners |= current_task_ips
+            # Another service may have taken over a task IP already.
+            for address in previous_task_ips:
+                if address not in current_task_ips and owners.get(address) == published:
                     del owners[address]
+
         self.stamp = update.stamp
         self.routes = routes
         self.service_ip_by_task_ip = owners
@@ -284,6 +288,7 @@ def _keep_unreported_endpoints(previous: Route | None, received: Route) -> Route
     unreported = [
         endpoint for endpoint in previous.endpoints if endpoint.task in received.unheard and not endpoint.is_unready
     ]
+
     # A changed address means that the task restarted before its exit was reported.
     addresses = {endpoint.task: endpoint.own_address for endpoint in received.endpoints if endpoint.own_address}
     unreported = [
@@ -291,7 +296,8 @@ def _keep_unreported_endpoints(previous: Route | None, received: Route) -> Route
         for endpoint in unreported
         if addresses.get(endpoint.task, endpoint.own_address) == endpoint.own_address
     ]
-    kept = {endpoint.task for endpoint in unreported}
-    others = (endpoint for endpoint in received.endpoints if endpoint.task not in kept)
-    merged = (*others, *(endpoint._replace(is_unconfirmed=True) for endpoint in unreported))
+
+    unreported_tasks = {endpoint.task for endpoint in unreported}
+    reported = (endpoint for endpoint in received.endpoints if endpoint.task not in unreported_tasks)
+    merged = (*reported, *(endpoint._replace(is_unconfirmed=True) for endpoint in unreported))
     return received._replace(endpoints=tuple(sorted(merged, key=lambda endpoint: endpoint.task)))

@@ -100,7 +100,7 @@ class Balancer:
     """The load balancer for one route."""
 
     def __init__(self, first_turn: int = 0) -> None:
-        """Create a balancer. `balancer_offset` differs per node, so that proxies start with different endpoints."""
+        """Create a balancer. `first_turn` differs per node, so that proxies start with different endpoints."""
         self._first_turn = first_turn
         self._loads: dict[EndpointKey, EndpointLoad] = {}
         self._selections = self._connected_to_removed = 0
@@ -130,8 +130,8 @@ class Balancer:
     ) -> None:
         """Replace the endpoints and balancing options, keeping the state of unchanged endpoints."""
         self._choice = choice
-        fresh = {load.key: load for load in map(EndpointLoad, endpoints)}
-        for position, (key, load) in enumerate(fresh.items()):
+        loads = {load.key: load for load in map(EndpointLoad, endpoints)}
+        for position, (key, load) in enumerate(loads.items()):
             existing = self._loads.get(key)
             if existing is not None and existing.endpoint.local_address == load.endpoint.local_address:
                 if existing.endpoint.is_unready and not load.endpoint.is_unready:
@@ -140,16 +140,18 @@ class Balancer:
                     existing.consecutive_failures = 0
                     existing.added_at = now
                 existing.endpoint = load.endpoint
-                fresh[key] = existing
+                loads[key] = existing
             elif not self._selections:
-                load.last_selected = (position - self._first_turn) % len(fresh) - len(fresh)
+                # Each node starts at another endpoint. The numbers are negative, so they precede all selections.
+                load.last_selected = (position - self._first_turn) % len(loads) - len(loads)
             else:
                 # Queue it last among ties. Least connections gives it its share immediately anyway.
                 load.last_selected = self._selections
             if existing is None and self._is_initialized:
                 load.added_at = now
-        self._connected_to_removed = self.connected - sum(load.connected for load in fresh.values())
-        self._loads = fresh
+
+        self._connected_to_removed = self.connected - sum(load.connected for load in loads.values())
+        self._loads = loads
         self._is_initialized = True
 
     def endpoint_loads(self) -> Collection[EndpointLoad]:
@@ -170,8 +172,8 @@ class Balancer:
         """
         candidates = [load for load in self._loads.values() if load not in tried]
         if any(load.endpoint.is_unready for load in candidates):
-            takes_all = has_waited and all(load.endpoint.is_unready for load in self._loads.values())
-            candidates = [load for load in candidates if takes_all or not load.endpoint.is_unready]
+            accepts_unready = has_waited and all(load.endpoint.is_unready for load in self._loads.values())
+            candidates = [load for load in candidates if accepts_unready or not load.endpoint.is_unready]
         if not candidates:
             return None
         self._selections += 1
@@ -184,8 +186,8 @@ class Balancer:
 
     def _select_with_options(self, candidates: Collection[EndpointLoad], now: float, client: str) -> EndpointLoad:
         """Select an endpoint under non-default options. A non-empty `client` always gets the same one."""
-        least = min(_drawbacks(load, now) for load in candidates)
-        best = [load for load in candidates if _drawbacks(load, now) == least]
+        fewest_drawbacks = min(_drawbacks(load, now) for load in candidates)
+        best = [load for load in candidates if _drawbacks(load, now) == fewest_drawbacks]
         if not client:
             return self._least_loaded(best, now)
         return min(best, key=lambda load: _rendezvous_score(client, load) / self._weight(load, now))
@@ -194,10 +196,13 @@ class Balancer:
         """Select by weighted load. Lighter endpoints earn a fraction of a connection on each turn."""
         weights = {load: self._weight(load, now) for load in loads}
         max_weight = max(weights.values())
-        counts = not self._choice.is_round_robin
-        for chosen in sorted(
-            loads, key=lambda load: (load.active / weights[load] if counts else 0, load.last_selected)
-        ):
+        uses_connection_counts = not self._choice.is_round_robin
+        least_loaded_first = sorted(
+            loads, key=lambda load: (load.active / weights[load] if uses_connection_counts else 0, load.last_selected)
+        )
+
+        # The loop always ends with a `break`, because the heaviest endpoint earns a whole connection per turn.
+        for chosen in least_loaded_first:
             chosen.credit += weights[chosen] / max_weight
             if chosen.credit >= 1:
                 break
@@ -208,17 +213,18 @@ class Balancer:
 
     def _weight(self, load: EndpointLoad, now: float) -> float:
         age_s = now - load.added_at
-        grows_s = self._choice.slow_start_s
-        return load.endpoint.weight * (1.0 if age_s >= grows_s else max(age_s / grows_s, WEIGHT_MIN))
+        slow_start_s = self._choice.slow_start_s
+        return load.endpoint.weight * (1.0 if age_s >= slow_start_s else max(age_s / slow_start_s, WEIGHT_MIN))
 
     def is_port_closed(self, now: float, wall_time: float) -> bool:
         """Return whether all endpoints refuse the port and are expected to keep refusing it."""
-        return self._loads != {} and all(
-            load.refused_since + REFUSED_S <= now
-            and not load.connected
-            and has_finished_starting(load.endpoint, wall_time)
-            for load in self._loads.values()
-        )
+        if not self._loads:
+            return False
+        for load in self._loads.values():
+            has_refused_long_enough = load.refused_since + REFUSED_S <= now
+            if not has_refused_long_enough or load.connected or not has_finished_starting(load.endpoint, wall_time):
+                return False
+        return True
 
     def penalize(self, load: EndpointLoad, now: float, *, is_refused: bool = False) -> None:
         """Record a failed connection and avoid the endpoint for a backoff period."""
@@ -262,7 +268,9 @@ def _drawbacks(load: EndpointLoad, now: float) -> tuple[bool, bool, bool]:
 def _state(load: EndpointLoad, now: float) -> str:
     if load.penalized_until > now:
         return "passed over"
-    return "silent" if load.endpoint.is_unconfirmed else "unready" if load.endpoint.is_unready else ""
+    if load.endpoint.is_unconfirmed:
+        return "silent"
+    return "unready" if load.endpoint.is_unready else ""
 
 
 def _rendezvous_score(client: str, load: EndpointLoad) -> float:

@@ -40,15 +40,16 @@ class TaskNetworkLog:
 
     def record_lookup(self, address: str, question: bytes, answer: bytes, service: str = "") -> None:
         """Record a task's DNS query and its response."""
-        kept = answer if len(answer) <= MESSAGE_BYTES_MAX else answer[:HEADER_BYTES]
-        _store_record(self._lookups, address, question[2:MESSAGE_BYTES_MAX], (time.time(), kept, service))
+        stored_answer = answer if len(answer) <= MESSAGE_BYTES_MAX else answer[:HEADER_BYTES]
+        _store_record(self._lookups, address, question[2:MESSAGE_BYTES_MAX], (time.time(), stored_answer, service))
 
     def record_refusal(self, address: str, to: str, port: int, reason: Reason, change: int = 1) -> None:
         """Record a refused connection, or revert one with a negative `change`."""
-        at, before = self._refusals.get(address, {}).get((to, port, reason), (0.0, 0))
-        _store_record(
-            self._refusals, address, (to, port, reason), (time.time() if change > 0 else at, max(0, before + change))
-        )
+        key = to, port, reason
+        refused_at, refusal_count = self._refusals.get(address, {}).get(key, (0.0, 0))
+        if change > 0:
+            refused_at = time.time()
+        _store_record(self._refusals, address, key, (refused_at, max(0, refusal_count + change)))
 
     def records_since(self, address: str, since: float) -> CallRecords:
         """Return the lookups and refusals of an address since a Unix timestamp."""
@@ -118,10 +119,11 @@ class TaskNetworkLogClient:
 
 
 def _store_record(by_address: dict[str, dict[KeyT, ValueT]], address: str, key: KeyT, value: ValueT) -> None:
-    notes = by_address[address] = by_address.pop(address, {})
-    notes.pop(key, None)
-    notes[key] = value
-    if len(notes) > RECORDS_PER_ADDRESS_MAX:
-        del notes[next(iter(notes))]
+    # Inserting an entry again moves it to the end, so the first one is the least recently updated.
+    records = by_address[address] = by_address.pop(address, {})
+    records.pop(key, None)
+    records[key] = value
+    if len(records) > RECORDS_PER_ADDRESS_MAX:
+        del records[next(iter(records))]
     if len(by_address) > ADDRESSES_MAX:
         del by_address[next(iter(by_address))]

@@ -33,8 +33,8 @@ class RelayDetours:
 
     def needs_detour(self, node: NodeId, now: float) -> bool:
         """Return whether a node should be reached through an intermediate node."""
-        count, at = self._failures.get(node, (0, now))
-        return count >= FAILURES_MIN and now < at + DIRECT_RETRY_BACKOFF.delay_s(count - FAILURES_MIN + 1)
+        count, failed_at = self._failures.get(node, (0, now))
+        return count >= FAILURES_MIN and now < failed_at + DIRECT_RETRY_BACKOFF.delay_s(count - FAILURES_MIN + 1)
 
     def record_direct_attempt(self, node: NodeId, now: float) -> None:
         """Record a retry of the direct path to a node.
@@ -47,8 +47,8 @@ class RelayDetours:
 
     def record_failure(self, node: NodeId, now: float) -> None:
         """Record a failed direct connection to a node."""
-        count, at = self._failures.get(node, (0, now - FAILURE_WINDOW_S))
-        if now >= at + FAILURE_WINDOW_S:
+        count, failed_at = self._failures.get(node, (0, now - FAILURE_WINDOW_S))
+        if now >= failed_at + FAILURE_WINDOW_S:
             self._failures[node] = count + 1, now
 
     def record_success(self, node: NodeId, third: NodeId | None = None) -> None:

@@ -82,7 +82,7 @@ class EndpointConnector:
         ready_deadline = self._loop.time() + READY_WAIT_S
         deadline = self._loop.time() + (WAKE_TIMEOUT_S if self.route.scales_to_zero else CONNECT_TIMEOUT_S)
         tried = set(passed_over)
-        noted: Reason | None = None
+        recorded_reason: Reason | None = None
         while is_needed():
             now = self._loop.time()
             if now >= deadline:
@@ -91,22 +91,26 @@ class EndpointConnector:
             first = None
             if self.route.scales_to_zero:
                 self._tasks.on_use(self.route.service)
+
             if chosen is None:
-                if noted is None and not self.route.scales_to_zero:
-                    noted = "unreachable" if tried else "no_tasks"
-                    self.record_refusal(client, noted)
+                # The refusal is recorded now, because the client may crash before the proxy gives up.
+                if recorded_reason is None and not self.route.scales_to_zero:
+                    recorded_reason = "unreachable" if tried else "no_tasks"
+                    self.record_refusal(client, recorded_reason)
                 if not self.route.unheard and self.balancer.is_port_closed(now, time.time()):
                     return False
                 await self._wait_for_change()
                 tried.clear()
                 continue
+
             started_at = time.perf_counter()  # the event loop's clock has only millisecond resolution
             error = await attempt(chosen, min(deadline - now, compute_attempt_timeout_s(chosen.endpoint)))
             if error is None:
                 self.balancer.record_success(chosen, time.perf_counter() - started_at)
-                if noted is not None:
-                    self.record_refusal(client, noted, -1)
+                if recorded_reason is not None:
+                    self.record_refusal(client, recorded_reason, -1)
                 return True
+
             tried.add(chosen)
             if not is_resource_exhaustion(error):
                 is_refused = isinstance(error, ConnectionRefusedError)

@@ -36,8 +36,10 @@ class FailureLog:
         recent = [failure for failure in self._failures if now - failure.at <= FAILURE_AGE_MAX_S]
         if not recent:
             return PortFailures()
+
         resets = sum(failure.is_reset for failure in recent)
         total = connected + self._unserved
-        since = total - recent[-1].connections
-        connections = max(total - recent[0].connections + 1, len(recent) + since)  # concurrent ones share a count
-        return PortFailures(len(recent) - resets, resets, connections, since, recent[-1].at)
+        connections_since = total - recent[-1].connections
+        # Concurrent failures share a count.
+        connections = max(total - recent[0].connections + 1, len(recent) + connections_since)
+        return PortFailures(len(recent) - resets, resets, connections, connections_since, recent[-1].at)

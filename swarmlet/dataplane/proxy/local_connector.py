@@ -129,8 +129,10 @@ class LocalTaskConnector:
         except BaseException:
             sock.close()
             raise
+
         now = time.monotonic()
-        self._consecutive_fallbacks += now >= self._answered_at + RECENT_SUCCESS_S
+        if now >= self._answered_at + RECENT_SUCCESS_S:
+            self._consecutive_fallbacks += 1
         if self._consecutive_fallbacks >= CONSECUTIVE_FALLBACKS_MAX and self._subnet_prefix:
             self._subnet_prefix = ""
             self._as_node_until = now + FALLBACK_PERIOD_S
@@ -145,9 +147,9 @@ class LocalTaskConnector:
     def open_udp_socket(self, address: Address, client: str = "") -> socket.socket:
         """Open a UDP socket connected to a task's port. Raises `OSError`."""
         family = _family(address)
-        sock = self._transparent_socket(unmap_ipv4(client), address, socket.SOCK_DGRAM) or socket.socket(
-            family, socket.SOCK_DGRAM
-        )
+        sock = self._transparent_socket(unmap_ipv4(client), address, socket.SOCK_DGRAM)
+        if sock is None:
+            sock = socket.socket(family, socket.SOCK_DGRAM)
         try:
             sock.setblocking(False)
             sock.connect(address)
@@ -202,8 +204,10 @@ async def attach_socket(connected: socket.socket, protocol: asyncio.Protocol) ->
     object. The garbage collector would then close that number again after another client has reused it.
     """
     transport, _ = await asyncio.get_running_loop().create_connection(lambda: protocol, sock=connected)
-    if transport.is_closing() and ((held := transport.get_extra_info("socket")) is None or held.fileno() < 0):
-        connected.detach()
+    if transport.is_closing():
+        transport_socket = transport.get_extra_info("socket")
+        if transport_socket is None or transport_socket.fileno() < 0:
+            connected.detach()
 
 
 def _family(address: Address) -> socket.AddressFamily:

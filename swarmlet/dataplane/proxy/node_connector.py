@@ -26,8 +26,7 @@ class NodeConnector:
 
     def __init__(self, own: NodeId, living: Callable[[], Collection[NodeId]]) -> None:
         """Create the connector. `living` returns the nodes that have serving tasks."""
-        # nosec B311 # no secret
-        self._detours = RelayDetours(own, Random())
+        self._detours = RelayDetours(own, Random())  # nosec B311 # no secret
         self._living = living
         self.addresses: dict[NodeId, Address] = {}
         """Each node's relay address. Removed nodes stay in it, at a few bytes each."""
@@ -42,10 +41,10 @@ class NodeConnector:
         if not self.has_path(node) or (self._detours.needs_detour(node, time.monotonic()) and node in self._living()):
             dialable = (peer for peer, address in self.addresses.items() if address != NO_ADDRESS)
             for intermediate in self._detours.select_intermediates(node, dialable, self._living(), time.monotonic()):
-                left_s = max(deadline - time.monotonic(), 0.0)
+                remaining_s = max(deadline - time.monotonic(), 0.0)
                 try:
                     transport = await self._open_direct(
-                        intermediate, encode_forwarded_header(node, header), factory, left_s * 0.8
+                        intermediate, encode_forwarded_header(node, header), factory, remaining_s * 0.8
                     )
                 except RemoteError as refused:
                     if refused.code in (RelayRefused.__name__, TaskNotListening.__name__):

@@ -55,7 +55,7 @@ class PortChecker:
         """Return whether to accept a connection from the local task with the IP `client`."""
         port = PublishedAddress(*destination)
         started_at = time.monotonic()
-        recorded: Reason | None = None
+        recorded_reason: Reason | None = None
         with subscribe_to_signals(self._routes_changed) as changed:
             while (route := self._find_route(port)) is not None:
                 changed.clear()
@@ -63,12 +63,14 @@ class PortChecker:
                 if route.scales_to_zero or await self._probe_tasks(route, client, refusing):
                     self._closed.pop(port, None)
                     _remember(self._opened, port, None, OPENED_MAX)
-                    if recorded is not None:
-                        self._tasks.on_refused(client, route.service, port.port, recorded, -1)
+                    if recorded_reason is not None:
+                        self._tasks.on_refused(client, route.service, port.port, recorded_reason, -1)
                     return True
-                if recorded is None:
-                    recorded = "unreachable" if route.endpoints else "no_tasks"
-                    self._tasks.on_refused(client, route.service, port.port, recorded, 1)
+
+                if recorded_reason is None:
+                    recorded_reason = "unreachable" if route.endpoints else "no_tasks"
+                    self._tasks.on_refused(client, route.service, port.port, recorded_reason, 1)
+                # A result for an outdated route must not mark the port as closed.
                 if changed.is_set() and self._find_route(port) != route:
                     if time.monotonic() - started_at >= CONNECT_TIMEOUT_S:
                         return False

@@ -175,11 +175,11 @@ class Proxy:
     def forward_datagram(self, destination: Address, data: bytes, origin: DatagramOrigin, answer: SendReply) -> None:
         """Forward a datagram that was sent to a service IP."""
         published = PublishedAddress(*destination, UDP)
-        carrier = self._listeners.get(published)
-        if carrier is None and (route := self._add_service_ip_route(published)) is not None:
-            carrier = self._listeners[published] = self._create_udp_forwarder(route, answer)
-        if isinstance(carrier, UdpForwarder):
-            carrier.forward_datagram(data, origin)
+        forwarder = self._listeners.get(published)
+        if forwarder is None and (route := self._add_service_ip_route(published)) is not None:
+            forwarder = self._listeners[published] = self._create_udp_forwarder(route, answer)
+        if isinstance(forwarder, UdpForwarder):
+            forwarder.forward_datagram(data, origin)
         else:
             self.counters.datagrams_dropped += 1
 
@@ -199,11 +199,9 @@ class Proxy:
         if route is None:
             return None
         if owner is not None:
-            route = route._replace(
-                endpoints=tuple(
-                    endpoint for endpoint in route.endpoints if endpoint.own_address == published.host_address
-                )
-            )
+            # A task IP leads to that task alone.
+            endpoints = (endpoint for endpoint in route.endpoints if endpoint.own_address == published.host_address)
+            route = route._replace(endpoints=tuple(endpoints))
         return route_for_port(route, published.port)
 
     def _take_slot(self, published: PublishedAddress, slots: SharedLimit, stack: str) -> None:
@@ -235,16 +233,13 @@ class Proxy:
 
     def problems(self) -> tuple[PortProblem, ...]:
         """Return the published ports that do not work on this node, with the reasons."""
-        unbound = (PortProblem(published, reason) for published, reason in sorted(self._problems.items()))
-        own = (
-            PortProblem(published, f"its task listens on {address}, which is itself a published port")
-            for published, address in sorted(self._looping_endpoints.items())
-        )
-        taken = (
-            PortProblem(published, f"{self._published[published].service} publishes it, so the ingress can't use it")
-            for published in sorted(self._ingress_ports.keys() & self._published.keys())
-        )
-        return (*unbound, *own, *taken)
+        problems = [PortProblem(published, reason) for published, reason in sorted(self._problems.items())]
+        for published, address in sorted(self._looping_endpoints.items()):
+            problems.append(PortProblem(published, f"its task listens on {address}, which is itself a published port"))
+        for published in sorted(self._ingress_ports.keys() & self._published.keys()):
+            service = self._published[published].service
+            problems.append(PortProblem(published, f"{service} publishes it, so the ingress can't use it"))
+        return tuple(problems)
 
     def busy_scale_to_zero_services(self) -> set[ServiceId]:
         """Return the scale-to-zero services that currently have clients."""
@@ -268,25 +263,20 @@ class Proxy:
 
     def listening_sockets(self) -> dict[Address, socket.socket]:
         """Return the listening TCP sockets for handover to a successor process. For UDP, see `share_udp_ports`."""
-        opened = (
-            (published, listener) for published, listener in self._listeners.items() if isinstance(listener, TcpPort)
-        )
-        return {
-            self._address(published): listener.listening_socket
-            for published, listener in opened
-            if listener.listening_socket
-        }
+        sockets = {}
+        for published, listener in self._listeners.items():
+            if isinstance(listener, TcpPort) and listener.listening_socket:
+                sockets[self._address(published)] = listener.listening_socket
+        return sockets
 
     def share_udp_ports(self) -> list[Address]:
         """Allow a successor process to bind the UDP ports, and return their addresses."""
-        ports = [
-            (published, listener)
-            for published, listener in self._listeners.items()
-            if isinstance(listener, DatagramListener)
-        ]
-        for _, listener in ports:
-            listener.share_port()
-        return [self._address(published) for published, _ in ports]
+        addresses = []
+        for published, listener in self._listeners.items():
+            if isinstance(listener, DatagramListener):
+                listener.share_port()
+                addresses.append(self._address(published))
+        return addresses
 
     @property
     def lingering_udp_ports(self) -> int:
@@ -297,8 +287,11 @@ class Proxy:
 
     def connections(self) -> list[CheckableConnection]:
         """Return all TCP connections to clients and tasks."""
-        ports = (listener for listener in (*self._listeners.values(), *self._draining) if isinstance(listener, TcpPort))
-        return [connection for port in ports for connection in port.connections()]
+        connections: list[CheckableConnection] = []
+        for listener in (*self._listeners.values(), *self._draining):
+            if isinstance(listener, TcpPort):
+                connections += listener.connections()
+        return connections
 
     def stop_accepting(self) -> None:
         """Stop listening permanently and ignore later routing tables. Open connections continue."""
@@ -323,15 +316,19 @@ class Proxy:
         return any(_covers(host, address.host) for host in self._bind_hosts.get((protocol, address.port), ()))
 
     def _reconcile(self, is_whole: bool) -> None:
-        before, self._routes = self._routes, {**dict.fromkeys(self._ingress_ports, INGRESS_ROUTE), **self._published}
+        before = self._routes
+        # A service that publishes a port takes it from the ingress.
+        self._routes = {**dict.fromkeys(self._ingress_ports, INGRESS_ROUTE), **self._published}
+        # The service IP ports that clients have used are not in the routing table.
         for published in self._listeners:
             if published not in self._routes and (route := self._resolve_cluster_address(published)) is not None:
                 self._routes[published] = route
         desired = self._routes
+
         if desired.keys() == before.keys() and not is_whole:
             # The set of ports is unchanged, so unchanged routes need no new check for loops.
-            others = (published for published, route in desired.items() if route is not before[published])
-            for published in {*others, *self._problems, *self._looping_endpoints}:
+            changed_ports = (published for published, route in desired.items() if route is not before[published])
+            for published in {*changed_ports, *self._problems, *self._looping_endpoints}:
                 self._reconcile_port(published)
         else:
             self._reconcile_all_ports()
@@ -342,12 +339,16 @@ class Proxy:
         """Reconcile all ports with the routing table."""
         desired = self._routes
         self._bind_hosts = {}
-        for published in (address for address in desired if self._resolve_cluster_address(address) is None):
-            hosts = self._bind_hosts.setdefault((published.protocol, published.port), [])
-            hosts.append(published.host_address or self._listen_host)
-        for drained in (listener for listener in self._draining if not listener.client_count):
-            drained.abort()
+        for published in desired:
+            if self._resolve_cluster_address(published) is None:
+                hosts = self._bind_hosts.setdefault((published.protocol, published.port), [])
+                hosts.append(published.host_address or self._listen_host)
+
+        for listener in self._draining:
+            if not listener.client_count:
+                listener.abort()
         self._draining = [listener for listener in self._draining if listener.client_count]
+
         for published in self._listeners.keys() - desired.keys():
             self._drain_port(published)
         for by_port in (self._problems, self._looping_endpoints):
@@ -389,13 +390,13 @@ class Proxy:
 
     def _remove_loops(self, published: PublishedAddress, route: Route) -> Route:
         self._looping_endpoints.pop(published, None)
-        others = []
+        usable_endpoints = []
         for endpoint in route.endpoints:
             if endpoint.local_address is not None and self.listens_on(endpoint.local_address, published.protocol):
                 self._looping_endpoints[published] = endpoint.local_address
             else:
-                others.append(endpoint)
-        return route._replace(endpoints=tuple(others))
+                usable_endpoints.append(endpoint)
+        return route._replace(endpoints=tuple(usable_endpoints))
 
     def _open_listener(self, published: PublishedAddress, route: Route) -> Listener:
         """Create the listener for a port. Raises `TooManyPorts` and `CannotListen`."""
@@ -480,7 +481,7 @@ def _charged_stack(route: Route) -> str:
 
 
 def _covers(listening: str, host: str) -> bool:
-    """Return whether a socket bound to `listening_sockets` receives traffic sent to `host`.
+    """Return whether a socket bound to `listening` receives traffic sent to `host`.
 
     Endpoints use loopback or their own IP, so the node's other addresses need not be known.
     """

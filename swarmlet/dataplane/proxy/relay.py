@@ -192,10 +192,10 @@ class RelayServer:
 
     def close_udp_relays(self) -> None:
         """Close all UDP relays, so that their clients move to the process with the current routing table."""
-        for near in list(self._datagrams):
-            near.close()
-        for far in list(self._forwarded_udp_relays):
-            far.reset()
+        for udp_relay in list(self._datagrams):
+            udp_relay.close()
+        for forwarded_relay in list(self._forwarded_udp_relays):
+            forwarded_relay.reset()
 
     async def close(self) -> None:
         """Close all relays to local tasks."""
@@ -216,29 +216,33 @@ class RelayServer:
             raise RelayRefused(task, f"does not serve port {target_port} on this node")
         if self._closed:
             raise RelayRefused(task, "this process is stopping")
+
         if protocol == UDP:
             find = partial(self._local_endpoint, task, target_port, protocol)
             admits = partial(self.admits, request)
-            near = UdpRelayServer(self._near_side, find, admits, request.idle_s, self.stack_of_task(task))
-            self._datagrams.add(near)
-            return near
+            udp_relay = UdpRelayServer(self._near_side, find, admits, request.idle_s, self.stack_of_task(task))
+            self._datagrams.add(udp_relay)
+            return udp_relay
+
         if not self.admits(request, client):
             raise RelayRefused(task, NOT_ALLOWED)
-        local = self._reserve_pipe(task)
+
+        # The task is connected before the relay is accepted, so that a refusal lets the proxy try another endpoint.
+        task_pipe = self._reserve_pipe(task)
         try:
             if protocol == PROBE:
                 await self._limits.wait_for(CONNECT_TIMEOUT_S, probe_port(address))
-                self._lost(local)
+                self._lost(task_pipe)
                 return _EmptyRelay()
-            await self._limits.wait_for(CONNECT_TIMEOUT_S, self._local_connector.connect(address, local, client))
+            await self._limits.wait_for(CONNECT_TIMEOUT_S, self._local_connector.connect(address, task_pipe, client))
         except BaseException as error:
-            self._lost(local)
+            self._lost(task_pipe)
             if isinstance(error, ConnectionRefusedError):
                 raise TaskNotListening(task, f"{address}: the task does not listen there") from error
             if isinstance(error, OSError):
                 raise RelayRefused(task, f"{address}: {error.strerror or 'no response'}") from error
             raise
-        return Pipe(lambda _: None, self._memory, waits_for=local)
+        return Pipe(lambda _: None, self._memory, waits_for=task_pipe)
 
     def _decode_and_authorize(self, sender: NodeId, header: bytes) -> RelayHeader:
         request = decode_header(header)
@@ -269,17 +273,17 @@ class RelayServer:
             raise RelayNotForwarded(node, "this node can't forward the relay")
         try:
             request = self._decode_and_authorize(sender, header)
-            far = self._reserve_pipe(request.task)
+            onward_pipe = self._reserve_pipe(request.task)
         except RelayRefused as error:
             raise RelayNotForwarded(node, error.reason) from None
         if request.protocol == UDP:
-            self._forwarded_udp_relays.add(far)
+            self._forwarded_udp_relays.add(onward_pipe)
         try:
-            await self._open_relay(node, header, lambda: far, CONNECT_TIMEOUT_S)
+            await self._open_relay(node, header, lambda: onward_pipe, CONNECT_TIMEOUT_S)
         except BaseException:
-            self._lost(far)
+            self._lost(onward_pipe)
             raise
-        return Pipe(lambda _: None, self._memory, waits_for=far)
+        return Pipe(lambda _: None, self._memory, waits_for=onward_pipe)
 
     def _lost(self, local: Pipe) -> None:
         grant = self._pipes.pop(local, None)

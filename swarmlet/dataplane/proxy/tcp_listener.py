@@ -104,9 +104,9 @@ class TcpPort(ABC):
 
     def _may_call(self, accepted: socket.socket, host: str, client_at: ServiceLookup) -> bool:
         """Check a client against `allow_from`. The node itself is always allowed."""
-        return host == unmap_ipv4(accepted.getsockname()[0]) or is_caller_allowed(
-            self.route.callers, host, client_at(host)
-        )
+        if host == unmap_ipv4(accepted.getsockname()[0]):
+            return True
+        return is_caller_allowed(self.route.callers, host, client_at(host))
 
     def stop_accepting(self) -> None:
         """Stop listening. Open connections continue."""
@@ -230,6 +230,7 @@ class ProxyListener(TcpPort):
         if grant is None:
             self._record_failure()
             return
+
         client = Pipe(self._client_lost, self._memory)
         self._clients[client] = grant
         serving = self._scope.spawn(self._serve(client, accepted, _client_address(accepted)))
@@ -249,11 +250,11 @@ class ProxyListener(TcpPort):
             self._counters.active -= 1
             grant.release()
 
-    async def _serve(self, client: Pipe, accepted: socket.socket, name: str) -> None:
+    async def _serve(self, client: Pipe, accepted: socket.socket, client_ip: str) -> None:
         try:
             await self._loop.connect_accepted_socket(lambda: client, accepted)
-            attempt = partial(self._connect, client, name)
-            if not await self._endpoints.connect(name, attempt, lambda: client.transport is not None):
+            attempt = partial(self._connect, client, client_ip)
+            if not await self._endpoints.connect(client_ip, attempt, lambda: client.transport is not None):
                 self._counters.failed += 1
                 self._record_failure()
                 client.reset()
@@ -263,18 +264,19 @@ class ProxyListener(TcpPort):
             client.reset()
             raise
 
-    async def _connect(self, client: Pipe, name: str, load: EndpointLoad, timeout_s: float) -> Exception | None:
+    async def _connect(self, client: Pipe, client_ip: str, load: EndpointLoad, timeout_s: float) -> Exception | None:
         """Connect a client to one endpoint. On failure, returns the error with the client's data unread."""
         grant = self._clients.get(client)
         if grant is None:
             return None  # the client disconnected in this loop iteration
+
         endpoint = load.endpoint
         greeting = _build_proxy_header(client) if endpoint.target_port in endpoint.proxy_protocol_ports else b""
         upstream = Pipe(self._upstream_lost, self._memory, greeting=greeting)
         self._upstreams[upstream] = load, grant.add_reference()
         load.active += 1
         try:
-            await self._tasks.connect(endpoint, upstream, name, timeout_s)
+            await self._tasks.connect(endpoint, upstream, client_ip, timeout_s)
             if upstream not in self._upstreams:
                 raise ConnectionResetError("it closed the connection immediately")
         except (OSError, SwarmletError) as error:
@@ -285,6 +287,7 @@ class ProxyListener(TcpPort):
         except BaseException:
             self._upstream_lost(upstream)
             raise
+
         if self.route.choice.idle_s and client.transport is not None:
             accepted = client.transport.get_extra_info("socket")
             self._idle_timers[client] = IdleTimer(accepted, self.route.choice.idle_s, partial(_reset, client, upstream))

@@ -177,11 +177,10 @@ class UdpForwarder:
 
     def _add_client(self, origin: DatagramOrigin, now: float) -> DatagramClient | None:
         is_full = 0 < self.route.choice.connections_max <= len(self._clients)
-        grant = (
-            None
-            if is_full
-            else self._clients.reserve_descriptor(self._account, now, stack_of(self.route.service), self._remove_client)
-        )
+        grant = None
+        if not is_full:
+            stack = stack_of(self.route.service)
+            grant = self._clients.reserve_descriptor(self._account, now, stack, self._remove_client)
         if grant is None:
             self._counters.over_limit += 1
             return None
@@ -292,7 +291,7 @@ class UdpForwarder:
 
     def _tick(self) -> None:
         now = self._loop.time()
-        self._waiting = {client: until for client, until in self._waiting.items() if now < until}
+        self._waiting = {client: deadline for client, deadline in self._waiting.items() if now < deadline}
         for client in self._waiting:
             self._clients.touch(client.origin, now)
         for client in self._clients.pop_expired(self._loop.time()):

@@ -38,17 +38,25 @@ def find_blocking_chain(ruleset: str, hook: Literal["input", "forward"], subnet:
     """Return a chain that blocks new connections from a subnet of tasks, to one port of the host or to anywhere."""
     family = "ip6" if ":" in subnet else "ip"
     for table, body in re.findall(rf"(?ms)^table ((?:{family}|inet) \S+) \{{(.*?)^\}}", ruleset):
-        chains = dict(re.findall(r"(?ms)^\tchain (\S+) \{(.*?)^\t\}", body)) if table != FIREWALLD else {}
+        if table == FIREWALLD:
+            continue
+        chains = dict(re.findall(r"(?ms)^\tchain (\S+) \{(.*?)^\t\}", body))
         for name, rules in chains.items():
             base = re.search(rf"hook {hook} [^;]*;\s*policy (\w+)", rules)
-            if base and (_follow(chains, name, _Packet(subnet, port), JUMPS_MAX) or base[1]) == "drop":
+            if base is None:
+                continue
+            policy = base[1]
+            verdict = _follow(chains, name, _Packet(subnet, port), JUMPS_MAX) or policy
+            if verdict == "drop":
                 return Chain(table, name)
     return None
 
 
 def _follow(chains: Mapping[str, str], name: str, packet: _Packet, jumps_left: int) -> str:
     """Return "accept" or "drop", or "" if the packet may leave the chain without a verdict."""
-    for line in chains.get(name, "").splitlines() if jumps_left else ():
+    if not jumps_left:
+        return ""
+    for line in chains.get(name, "").splitlines():
         rule = _RULE.fullmatch(_NOISE.sub("", line).strip())
         if rule is None or _excludes(rule[1], packet):
             continue
@@ -58,6 +66,7 @@ def _follow(chains: Mapping[str, str], name: str, packet: _Packet, jumps_left: i
         is_for_tasks = (
             target or not conditions or re.search(f'ip6? saddr|dport|iifname !=|"{TASK_BRIDGE_PREFIX}', conditions)
         )
+
         if verdict == "return":
             return ""
         if target:

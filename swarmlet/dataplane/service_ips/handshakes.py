@@ -125,11 +125,14 @@ class HandshakeGate:
             while messages:
                 length, kind, *_ = MESSAGE_HEAD.unpack_from(messages)
                 body = messages[MESSAGE_HEAD.size + NETFILTER_HEAD.size : length] if kind == LOG_PACKET else b""
-                if (syn := extract_syn(parse_netlink_attributes(body).get(PAYLOAD, b""))) is not None:
+                packet = parse_netlink_attributes(body).get(PAYLOAD, b"")
+                syn = extract_syn(packet)
+                if syn is not None:
                     self._hold(syn)
                 messages = messages[length + -length % 4 :]
 
     def _hold(self, syn: bytes) -> None:
+        # `extract_syn` has removed all IP options, so the TCP header starts at byte 20.
         source = socket.inet_ntoa(syn[12:16])
         destination = Address(socket.inet_ntoa(syn[16:20]), int.from_bytes(syn[22:24]))
         if (source, destination) not in self._held:
@@ -140,8 +143,12 @@ class HandshakeGate:
             self._checks.take(stack)
             self._held[source, destination] = {}
             self._scope.spawn(self._decide(source, destination, stack))
-        if len(held := self._held[source, destination]) < SYNS_PER_CHECK_MAX:
-            held[syn[20:22]] = syn
+
+        # A retransmitted SYN has the same client port, and replaces the first.
+        held = self._held[source, destination]
+        if len(held) < SYNS_PER_CHECK_MAX:
+            client_port = syn[20:22]
+            held[client_port] = syn
 
     async def _decide(self, source: str, destination: Address, stack: str) -> None:
         try:
@@ -166,14 +173,23 @@ def extract_syn(packet: bytes) -> bytes | None:
 
     The TCP checksum is computed here (RFC 1071), because a container leaves that to the network device.
     """
-    segment = packet[max(packet[0] & 0xF, 5) * 4 :] if packet else b""
-    header_bytes = (segment[12] >> 4) * 4 if len(segment) >= 20 else 0
-    if not 20 <= header_bytes <= len(segment):
+    if not packet:
         return None
-    before = segment[:16]
-    after = segment[18:header_bytes]
-    total = int.from_bytes(packet[12:20] + before + after) + socket.IPPROTO_TCP + header_bytes
-    return b"\x45" + packet[1:20] + before + (-total % 0xFFFF).to_bytes(2) + after
+    ip_header_bytes = max(packet[0] & 0xF, 5) * 4
+    segment = packet[ip_header_bytes:]
+    tcp_header_bytes = (segment[12] >> 4) * 4 if len(segment) >= 20 else 0
+    if not 20 <= tcp_header_bytes <= len(segment):
+        return None
+
+    # The checksum also covers the addresses, the protocol and the length (RFC 9293, 3.1).
+    addresses = packet[12:20]
+    before_checksum = segment[:16]
+    after_checksum = segment[18:tcp_header_bytes]
+    total = int.from_bytes(addresses + before_checksum + after_checksum) + socket.IPPROTO_TCP + tcp_header_bytes
+    checksum = (-total % 0xFFFF).to_bytes(2)
+
+    # 0x45 is IP version 4 with a header of five words.
+    return b"\x45" + packet[1:20] + before_checksum + checksum + after_checksum
 
 
 def _bind_log_group(group: int) -> socket.socket:

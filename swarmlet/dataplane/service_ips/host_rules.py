@@ -133,14 +133,17 @@ class NftablesReconciler:
         """Reconcile the kernel's rules, and return whether another program had changed them."""
         if desired.subnet and not _is_within(desired.subnet, self._containers):
             desired = desired._replace(subnet="")  # the container range has changed
-        before = (self._desired, self._bridge, self._are_bridges_filtered, self._has_ipv6)
+
+        previous_inputs = (self._desired, self._bridge, self._are_bridges_filtered, self._has_ipv6)
         self._desired = desired
         self._has_ipv6 = bool(desired.subnet) and has_ipv6_route()
         with suppress(OSError):  # the bridge was just removed with its last container
             self._are_bridges_filtered = are_bridges_filtered()
             self._bridge = desired.subnet and read_mac_address(desired.subnet)
+
+        # Listing all tables is skipped while neither the inputs nor the kernel's generation ID have changed.
         current_generation = b""  # an empty ID forces a full check next time too
-        if (desired, self._bridge, self._are_bridges_filtered, self._has_ipv6) != before:
+        if (desired, self._bridge, self._are_bridges_filtered, self._has_ipv6) != previous_inputs:
             self._generation = b""
         else:
             with suppress(OSError):
@@ -152,6 +155,7 @@ class NftablesReconciler:
             # Our own writes change the generation, which causes one more full check.
             self._generation = b"" if self._refused else current_generation
         self.problems = dict(self._refused)
+
         self._may_have_stale_flows |= was_changed
         if self._may_have_stale_flows and desired.subnet and DISCOVERY_PROBLEM not in self._refused:
             try:
@@ -159,9 +163,11 @@ class NftablesReconciler:
                 self._may_have_stale_flows = False
             except OSError as error:
                 self.problems[STALE_FLOWS_PROBLEM] = str(error)
+
         if desired.subnet:
+            families = (socket.AF_INET, socket.AF_INET6) if self._has_ipv6 else (socket.AF_INET,)
             try:
-                for family in (socket.AF_INET, socket.AF_INET6) if self._has_ipv6 else (socket.AF_INET,):
+                for family in families:
                     if not has_return_route(family):
                         install_return_route(family)
             except OSError as error:
@@ -227,32 +233,26 @@ class NftablesReconciler:
         port = self._port if desired.is_listening else 0
         if not subnet and not desired.knows_all and self.table("ip", "_foreign").exists():
             return  # keep the rules of the predecessor, which knew the subnet
-        names = render_redirect_rules(self._virtual, port, desired.datagrams, self._containers, subnet)
-        yield DISCOVERY_PROBLEM, "ip", "", names, NO_PARTS
+
+        redirects = render_redirect_rules(self._virtual, port, desired.datagrams, self._containers, subnet)
+        yield DISCOVERY_PROBLEM, "ip", "", redirects, NO_PARTS
+
         handshakes = ""
         if desired.holds_handshakes and subnet and port:
             static = list_static_ip_pairs(desired.egress, tasks) if desired.egress is not None else []
             handshakes = render_handshake_rules(self._virtual, port, self._containers, subnet, static)
         yield HANDSHAKE_PROBLEM, "ip", "_handshakes", handshakes, NO_PARTS
-        yield (
-            SOURCE_IP_PROBLEM,
-            "ip",
-            "_foreign",
-            render_transparent_proxy_rules(subnet, self._containers) if subnet else "",
-            NO_PARTS,
-        )
+
+        transparent_proxy = render_transparent_proxy_rules(subnet, self._containers) if subnet else ""
+        yield SOURCE_IP_PROBLEM, "ip", "_foreign", transparent_proxy, NO_PARTS
+
         # Partial isolation is better than none: after a boot, the first tasks run before all are known.
         self._writes_isolation = self._writes_isolation or desired.knows_all or not self.table("ip", "_tasks").exists()
         if self._writes_isolation:
             yield from self._isolation_tables(desired, tasks)
         if self._writes_isolation and desired.egress is not None:
-            yield (
-                EGRESS_PROBLEM,
-                "ip",
-                "_egress",
-                render_egress_rules(desired.egress, subnet, tasks, port, desired.datagrams),
-                NO_PARTS,
-            )
+            egress = render_egress_rules(desired.egress, subnet, tasks, port, desired.datagrams)
+            yield EGRESS_PROBLEM, "ip", "_egress", egress, NO_PARTS
         if self._writes_isolation and IPV6_SETTINGS.exists():
             yield from self._ipv6_tables(desired)
         yield PATH_PROBLEM, "inet", "_path", subnet and render_path_rules(subnet), NO_PARTS
@@ -269,22 +269,24 @@ class NftablesReconciler:
 
     def _isolation_tables(self, desired: DesiredRules, tasks: Mapping[str, ServiceEntry]) -> Iterator[_Table]:
         subnet = desired.subnet
-        others = set()
-        if any(not _is_in(subnet, address) for address in tasks):  # older tasks on the engine's own network
+        other_networks = set()
+        outside_addresses = [address for address in tasks if not _is_in(subnet, address)]
+        if outside_addresses:  # older tasks on the engine's own network
             routes = ROUTES.read_text()
-            others = {find_host_network(address, routes) for address in tasks if not _is_in(subnet, address)} - {None}
+            other_networks = {find_host_network(address, routes) for address in outside_addresses} - {None}
         ranges = [*filter(None, (self._virtual, self._containers))]
         ranges += list_static_ips(desired.egress) if desired.egress is not None else []
-        on_host = on_bridge = ""
-        if subnet or others:
-            fenced = partial(
-                render_isolation_rules, subnet, [*filter(None, others)], tasks, desired.callers, ranges=ranges
+
+        host_rules = bridge_rules = ""
+        if subnet or other_networks:
+            render = partial(
+                render_isolation_rules, subnet, [*filter(None, other_networks)], tasks, desired.callers, ranges=ranges
             )
-            on_host = fenced(is_bridged=False)
+            host_rules = render(is_bridged=False)
             if not self._are_bridges_filtered:
-                on_bridge = fenced(is_bridged=True) + (self._bridge and render_bridge_redirect(subnet, self._bridge))
-        yield ISOLATION_PROBLEM, "ip", "_tasks", on_host, NO_PARTS
-        yield ISOLATION_PROBLEM, "bridge", "", on_bridge, NO_PARTS
+                bridge_rules = render(is_bridged=True) + (self._bridge and render_bridge_redirect(subnet, self._bridge))
+        yield ISOLATION_PROBLEM, "ip", "_tasks", host_rules, NO_PARTS
+        yield ISOLATION_PROBLEM, "bridge", "", bridge_rules, NO_PARTS
 
 
 def remove_nftables_rules(port: int) -> None:

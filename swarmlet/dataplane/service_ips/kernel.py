@@ -57,17 +57,17 @@ def render_redirect_rules(virtual: str, port: int, datagrams: int, containers: s
     `containers` is the cluster's container range, and `subnet` is this node's part of it.
     """
     dns_queries = f"ip daddr {dns_server_ip(virtual)} udp dport 53 redirect to :{port}" if port else ""
-    streams = f"meta l4proto tcp redirect to :{port}" if port else ""
-    sent = f"meta l4proto udp redirect to :{datagrams}" if datagrams else ""
-    elsewhere = list(IPv4Network(containers).address_exclude(IPv4Network(subnet))) if subnet else []
-    others = f"{{ {', '.join(map(str, elsewhere))} }}"
+    tcp_redirect = f"meta l4proto tcp redirect to :{port}" if port else ""
+    udp_redirect = f"meta l4proto udp redirect to :{datagrams}" if datagrams else ""
+    remote_subnets = list(IPv4Network(containers).address_exclude(IPv4Network(subnet))) if subnet else []
+    remote_set = f"{{ {', '.join(map(str, remote_subnets))} }}"
     # Several agents may share a host, and each handles only its own containers.
-    of_others = f"ip saddr {others} return" if elsewhere else ""
+    skip_remote_sources = f"ip saddr {remote_set} return" if remote_subnets else ""
     return f"""
   chain redirected {{
     {dns_queries}
-    {streams}
-    {sent}
+    {tcp_redirect}
+    {udp_redirect}
   }}
   chain of_tasks {{
     jump redirected
@@ -76,9 +76,9 @@ def render_redirect_rules(virtual: str, port: int, datagrams: int, containers: s
   chain arriving {{
     type nat hook prerouting priority -110;
     fib daddr type local return
-    {of_others}
+    {skip_remote_sources}
     ip daddr {virtual} goto of_tasks
-    {f"ip saddr {subnet} ip daddr {others} goto of_tasks" if elsewhere else ""}
+    {f"ip saddr {subnet} ip daddr {remote_set} goto of_tasks" if remote_subnets else ""}
   }}
   chain guarded {{
     type filter hook input priority -195;
@@ -162,7 +162,8 @@ def find_ipv6_forwarding_fix(ruleset: str, subnet: str) -> str:
 
 def describe_forwarding_fix(ruleset: str, containers: str) -> str:
     """Return how to let the host's firewall forward the packets of containers."""
-    ip, iptables = ("ip6", "ip6tables") if ":" in containers else ("ip", "iptables")
+    ip = "ip6" if ":" in containers else "ip"
+    iptables = f"{ip}tables"
     chain = find_blocking_chain(ruleset, "forward", containers)
     if chain is not None and chain.table not in IPTABLES:
         insert = f"nft insert rule {chain.table} {chain.name} {ip}"
@@ -216,13 +217,16 @@ class NftablesTable:
     def reconcile(self, rules: str, parts: frozenset[SetElementGroup] = NO_PARTS) -> bool:
         """Atomically reconcile the table, and return whether another program had changed it.
 
-        Empty `render_redirect_rules` delete the table. Changes to `parts` are applied incrementally. Raises
-        `NftablesError` and leaves the table unchanged on failure.
+        Empty `rules` delete the table. Changes to `parts` are applied incrementally. Raises `NftablesError` and leaves
+        the table unchanged on failure.
         """
         with self._nftables.lock:
             is_known = rules == self._rules and (self._has_parts or not parts)
-            if is_known and (self._update_elements(parts) if parts != self._parts else self._is_intact()):
-                return False
+            if is_known:
+                is_current = self._update_elements(parts) if parts != self._parts else self._is_intact()
+                if is_current:
+                    return False
+
             # Older nftables releases have no `destroy`.
             commands = [f"add table {self._name}", f"delete table {self._name}"]
             if rules:
@@ -243,9 +247,12 @@ class NftablesTable:
 
     def _update_elements(self, parts: frozenset[SetElementGroup]) -> bool:
         """Add and delete the changed set elements. Returns False if the table was modified externally."""
-        before = _elements(self._parts - parts)
-        after = _elements(parts - self._parts)
-        changes = *self._changes("delete", before - after), *self._changes("add", after - before)
+        old_elements = _elements(self._parts - parts)
+        new_elements = _elements(parts - self._parts)
+        changes = (
+            *self._changes("delete", old_elements - new_elements),
+            *self._changes("add", new_elements - old_elements),
+        )
         try:
             self._nftables.run("\n".join(changes))
         except NftablesError:
@@ -271,4 +278,7 @@ class NftablesTable:
 
 
 def _elements(parts: Iterable[SetElementGroup]) -> set[tuple[str, str]]:
-    return {element for part in parts for element in part.elements()}
+    elements: set[tuple[str, str]] = set()
+    for part in parts:
+        elements.update(part.elements())
+    return elements

@@ -41,7 +41,7 @@ PIPELINED_REQUESTS_MAX = 64
 """Maximum number of queued pipelined requests."""
 HTTP2_PREFACE_START = b"PRI "
 """Start of the preface that an HTTP/2 client with prior knowledge sends (RFC 9113, 3.4)."""
-STATUS_LINES = {stored.value: f"HTTP/1.1 {stored.value} {stored.phrase}\r\n".encode() for stored in HTTPStatus}
+STATUS_LINES = {status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus}
 
 
 class Http1Port(Protocol):
@@ -98,8 +98,11 @@ class Http1Downstream(Http1Connection):
         # Whether an upgrade was requested, and the bytes received after that request.
         self._is_switching = False
         self._rest = b""
-        self._discards_input = self._is_held = self._is_full = False
-        """Input is discarded; reading is paused for queued requests; the write buffer is full."""
+        self._discards_input = False
+        self._is_held = False
+        """Reading is paused for queued requests."""
+        self._is_full = False
+        """The write buffer is full."""
         self._idle_deadline = time.monotonic() + limits.HEAD_TIMEOUT_S
         """The deadline that applies while no request is being answered."""
         self._has_progressed = False
@@ -129,6 +132,7 @@ class Http1Downstream(Http1Connection):
             self._drop_requests(None)  # frees the parser
             self._port.switch_to_http2(self, self._peer).data_received(data)
             return
+
         if self._is_upgraded and self._current is not None:
             self._current.exchange.on_request_body(data)
             self._current.exchange.flush_request()
@@ -143,6 +147,7 @@ class Http1Downstream(Http1Connection):
                 if self._incoming is self._current:
                     self._current.exchange.flush_request()
                 self._pause_for_pipeline(bool(self._waiting))
+
         if self._is_paused and self.account.is_tight and self.transport is not None:
             size_reads(self.transport, self.account)  # an upload waits for its task
         self.account.charge(len(data) + WRITE_OVERHEAD_BYTES + FIELD_BYTES * len(self._fields))
@@ -162,6 +167,7 @@ class Http1Downstream(Http1Connection):
         except HttpParserError as error:
             if not (isinstance(error, HttpParserInvalidURLError) and self._parse_with_encoded_target(data)):
                 self._refuse(reply_for_parser_error(error))
+
         if not self._bytes_since_progress:
             self._carried_bytes = self._non_body_bytes
         if rest is not None:
@@ -214,7 +220,7 @@ class Http1Downstream(Http1Connection):
         parser = self._parser
         target = self._target
         fields = self._fields
-        apart = self._control_headers
+        control_headers = self._control_headers
         self._target = b""
         self._fields = []
         self._control_headers = {}
@@ -229,12 +235,13 @@ class Http1Downstream(Http1Connection):
         if len(self._waiting) >= PIPELINED_REQUESTS_MAX:
             raise IngressGeneratedResponse(429, f"at most {PIPELINED_REQUESTS_MAX} requests may be pipelined")
         self._bytes_since_progress = 0
+
         version = parser.get_http_version()
-        head = build_request_head(parser.get_method(), version, target, fields, apart)
+        head = build_request_head(parser.get_method(), version, target, fields, control_headers)
         exchange = HttpExchange(self._context, self, self._peer, head, self.account)
         self.account.charge_later(EXCHANGE_BYTES + FIELD_BYTES * len(fields))
         self._incoming = _PendingRequest(
-            exchange, is_last=closes_connection(version, apart), is_old=version == HTTP_1_0
+            exchange, is_last=closes_connection(version, control_headers), is_old=version == HTTP_1_0
         )
         self._waiting.append(self._incoming)
         if parser.should_upgrade():
@@ -313,7 +320,7 @@ class Http1Downstream(Http1Connection):
 
     def _drop_requests(self, error: Exception | None) -> None:
         """End all exchanges and free what they and the parser hold."""
-        turns = self._list_turns()
+        pending_requests = self._list_turns()
         self._current = self._incoming = None
         self._waiting.clear()
         self._discards_input = True
@@ -322,8 +329,8 @@ class Http1Downstream(Http1Connection):
         self._target = self._rest = b""
         self._fields = []
         self._control_headers = {}
-        for turn in turns:
-            turn.exchange.client_lost(error)
+        for pending in pending_requests:
+            pending.exchange.client_lost(error)
 
     def _list_turns(self) -> list[_PendingRequest]:
         return list(self._waiting) if self._current is None else [self._current, *self._waiting]
@@ -335,8 +342,8 @@ class Http1Downstream(Http1Connection):
         size_bytes = super().measure_memory() + len(self._rest) + self._bytes_since_progress
         if self._target or self._incoming is not None or self._discards_input:
             size_bytes += self._carried_bytes + FIELD_BYTES * len(self._fields)
-        for turn in self._list_turns():
-            size_bytes += turn.exchange.measure_memory()
+        for pending in self._list_turns():
+            size_bytes += pending.exchange.measure_memory()
         return size_bytes
 
     def measure_stall_s(self) -> float:
@@ -354,41 +361,44 @@ class Http1Downstream(Http1Connection):
 
     def respond(self, head: ResponseHead) -> None:
         """Write a response's status line and headers to the client."""
-        turn = self._current
-        assert turn is not None
+        pending = self._current
+        assert pending is not None
         lines = [STATUS_LINES.get(head.status) or b"HTTP/1.1 %d \r\n" % head.status]
         lines += [b"%b: %b\r\n" % field for field in head.fields]
         if not head.is_final:
-            if not turn.is_http10:
+            if not pending.is_http10:
                 self._write_buffer += (*lines, b"\r\n")
                 self.flush()
             return
+
         lines.append(b"Date: %b\r\n" % head.date)
         self._is_chunked = False
         if head.status == SWITCHING_PROTOCOLS:
             lines.append(b"Connection: Upgrade\r\nUpgrade: %b\r\n" % head.upgrade)
         else:
-            lines += self._framing(turn, head)
+            lines += self._framing(pending, head)
         lines.append(b"\r\n")
         self._write_buffer.append(b"".join(lines))
         if head.status == SWITCHING_PROTOCOLS:
-            self._complete_upgrade(turn.exchange)
+            self._complete_upgrade(pending.exchange)
 
-    def _framing(self, turn: _PendingRequest, head: ResponseHead) -> list[bytes]:
+    def _framing(self, pending: _PendingRequest, head: ResponseHead) -> list[bytes]:
         lines = []
         if head.body_bytes != UNKNOWN_LENGTH and head.status != HTTPStatus.NO_CONTENT:
             lines.append(b"Content-Length: %d\r\n" % head.body_bytes)
-        elif has_body(turn.exchange.request.method, head.status):
-            self._is_chunked = not turn.is_http10
+        elif has_body(pending.exchange.request.method, head.status):
+            self._is_chunked = not pending.is_http10
             if self._is_chunked:
                 lines.append(b"Transfer-Encoding: chunked\r\n")
             else:
-                turn.is_last = True
-        if turn is self._incoming or self._port.is_draining:
-            turn.is_last = True
-        if turn.is_last:
+                pending.is_last = True
+
+        # After a response that precedes the end of its request, the next bytes could be body or request.
+        if pending is self._incoming or self._port.is_draining:
+            pending.is_last = True
+        if pending.is_last:
             lines.append(b"Connection: close\r\n")
-        elif turn.is_http10:
+        elif pending.is_http10:
             lines.append(b"Connection: keep-alive\r\n")
         return lines
 
@@ -407,10 +417,11 @@ class Http1Downstream(Http1Connection):
         self._end_body(trailers)
         if self._is_upgraded:
             return
-        turn, self._current = self._current, None
+        pending, self._current = self._current, None
         self._idle_deadline = time.monotonic() + limits.IDLE_TIMEOUT_S
-        if turn is None or turn.is_last:
-            self._close_or_linger(has_all=turn is None or (turn is not self._incoming and turn.refusal is None))
+        if pending is None or pending.is_last:
+            has_whole_request = pending is None or (pending is not self._incoming and pending.refusal is None)
+            self._close_or_linger(has_all=has_whole_request)
             return
         if not self._is_held:
             self.resume_reading()  # reading may have been paused for a buffered body
@@ -429,11 +440,11 @@ class Http1Downstream(Http1Connection):
 
     def _start_next_request(self) -> None:
         if self._waiting and not self._is_full:  # otherwise the next response would get no backpressure
-            turn = self._current = self._waiting.popleft()
-            if turn.refusal is None:
-                turn.exchange.start()
+            pending = self._current = self._waiting.popleft()
+            if pending.refusal is None:
+                pending.exchange.start()
             else:
-                turn.exchange.send_local_reply(turn.refusal)
+                pending.exchange.send_local_reply(pending.refusal)
         self._pause_for_pipeline(bool(self._waiting))
 
     def _pause_for_pipeline(self, is_held: bool) -> None:
@@ -478,10 +489,10 @@ class Http1Downstream(Http1Connection):
         """Enforce the connection's timeouts. Call about once a second."""
         if self.transport is None:
             return
-        turn = self._current
-        if turn is not None:
-            turn.exchange.tick(now)
-            self._check_stall(turn, now)
+        pending = self._current
+        if pending is not None:
+            pending.exchange.tick(now)
+            self._check_stall(pending, now)
         elif now > self._idle_deadline:
             if self._bytes_since_progress and not self._discards_input:
                 self._refuse(IngressGeneratedResponse(408, "timed out reading the request headers"))
@@ -491,15 +502,15 @@ class Http1Downstream(Http1Connection):
             else:
                 self.close()
 
-    def _check_stall(self, turn: _PendingRequest, now: float) -> None:
+    def _check_stall(self, pending: _PendingRequest, now: float) -> None:
         """Time out a client that has stalled while sending the request or reading the response."""
         assert self.transport is not None
         unsent_bytes = self.transport.get_write_buffer_size()
-        is_waiting_for_client = unsent_bytes > 0 or (turn is self._incoming and not self._is_paused)
+        is_waiting_for_client = unsent_bytes > 0 or (pending is self._incoming and not self._is_paused)
         if self._has_progressed or not is_waiting_for_client or unsent_bytes < self._unsent_bytes:
             self._stalled_since = now
         elif now > self._stalled_since + limits.STALL_TIMEOUT_S:
-            if turn is self._incoming:
+            if pending is self._incoming:
                 self._refuse(IngressGeneratedResponse(408, f"no data received for {limits.STALL_TIMEOUT_S:g} s"))
             else:
                 self.reset()

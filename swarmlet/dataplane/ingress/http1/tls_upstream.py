@@ -96,6 +96,7 @@ class TlsUpstream(Http1Upstream):
         self._largest_read_bytes = max(self._largest_read_bytes, len(data))
         if not self._has_started:
             return
+
         chunks = []
         has_ended = True
         try:
@@ -112,6 +113,7 @@ class TlsUpstream(Http1Upstream):
             self._abort()
             return
         self._send_records()
+
         if chunks:
             super().data_received(b"".join(chunks))
         if has_ended and not self.eof_received() and self.transport is not None and self.is_open:

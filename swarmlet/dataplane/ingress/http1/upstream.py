@@ -140,11 +140,11 @@ class Http1Upstream(TaskConnection, Http1Connection):
             if self._is_response_complete:
                 self._is_reusable = False  # extra data after the response
             elif self._is_final or self._is_lenient or not self._unparsed_head.startswith(b"HTTP/1."):
-                self._fail(
-                    exchange,
-                    str(error.__context__) if isinstance(error.__context__, InvalidUpstreamResponse) else problem,
-                )
+                if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
+                    problem = str(error.__context__)
+                self._fail(exchange, problem)
             else:
+                # The strict parser has rejected a head. Start again, and repair the faults that other proxies tolerate.
                 self._is_lenient = True
                 self._parser = HttpResponseParser(self)
                 self._fields = []
@@ -158,16 +158,21 @@ class Http1Upstream(TaskConnection, Http1Connection):
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
-            if len(rest := data[upgrade.args[0] :]):
+            rest = data[upgrade.args[0] :]
+            if rest:
                 exchange.on_response_body(rest)
 
     def _feed_repaired_heads(self, exchange: HttpExchange) -> None:
-        while not self._is_final and len(parts := HEAD_END.split(self._unparsed_head, 1)) == 2:
-            self._feed(exchange, repair_response_head(parts[0]))
-            if self._is_upgraded and parts[1]:
-                exchange.on_response_body(parts[1])
-            elif self._is_final and parts[1]:
-                self._feed(exchange, parts[1])
+        while not self._is_final:
+            parts = HEAD_END.split(self._unparsed_head, 1)
+            if len(parts) != 2:
+                return  # the head is incomplete
+            head, rest = parts
+            self._feed(exchange, repair_response_head(head))  # `on_headers_complete` removes it from `_unparsed_head`
+            if self._is_upgraded and rest:
+                exchange.on_response_body(rest)
+            elif self._is_final and rest:
+                self._feed(exchange, rest)
 
     def _fail(self, exchange: HttpExchange, problem: str) -> None:
         if self._exchange is exchange:
@@ -200,6 +205,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
         head = build_response_head(self._parser.get_status_code(), fields, apart)
         if head.status == 101 and not exchange.request.upgrade:
             raise InvalidUpstreamResponse("unrequested protocol upgrade")
+
         self._is_reusable = self._parser.should_keep_alive() and not self._is_lenient
         self._unparsed_head = b"" if head.is_final else HEAD_END.split(self._unparsed_head, 1)[-1]
         self._is_final = head.is_final
@@ -274,15 +280,26 @@ def repair_response_head(head: bytes) -> bytes:
     These are bare line feeds, folded lines, spaces before a colon, and redundant lengths (RFC 9112, 2.2, 5 and 6.3).
     The strict parser still checks the result.
     """
-    status, *lines = re.sub(rb"\r?\n[ \t]+", b" ", head).split(b"\n")
-    fields = [
-        (name.rstrip(b" \t"), colon, value.strip(b" \t\r"))
-        for name, colon, value in (line.partition(b":") for line in lines)
-    ]
-    is_chunked = any(name.lower() == b"transfer-encoding" for name, _, _ in fields)
-    lengths = {value for name, _, value in fields if name.lower() == b"content-length" and not is_chunked}
-    kept = [b"".join(field) for field in fields if field[0].lower() != b"content-length"]
-    return b"\r\n".join([status.rstrip(b"\r"), *kept, *(b"Content-Length: " + length for length in lengths), b"", b""])
+    unfolded_head = re.sub(rb"\r?\n[ \t]+", b" ", head)
+    status, *lines = unfolded_head.split(b"\n")
+    repaired_lines = [status.rstrip(b"\r")]
+    lengths: set[bytes] = set()
+    is_chunked = False
+    for line in lines:
+        padded_name, colon, padded_value = line.partition(b":")
+        name = padded_name.rstrip(b" \t")
+        value = padded_value.strip(b" \t\r")
+        if name.lower() == b"transfer-encoding":
+            is_chunked = True
+        if name.lower() == b"content-length":
+            lengths.add(value)
+        else:
+            repaired_lines.append(name + colon + value)
+
+    # Equal lengths become one. Different lengths remain, so that the strict parser rejects them.
+    if not is_chunked:
+        repaired_lines += [b"Content-Length: " + length for length in lengths]
+    return b"\r\n".join([*repaired_lines, b"", b""])
 
 
 def build_response_head(status: int, fields: Fields, apart: ControlHeaders) -> ResponseHead:

@@ -70,26 +70,27 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         self.account.charge(len(data))
 
     def _process_slices(self) -> None:
-        until = time.monotonic() + TIME_SLICE_S
-        done = 0
+        deadline = time.monotonic() + TIME_SLICE_S
+        processed_bytes = 0
         while self.transport is not None and not self.transport.is_closing():
-            if done >= len(self._unread):
+            if processed_bytes >= len(self._unread):
                 self._unread = b""
                 self.transport.resume_reading()
                 return
-            if done and time.monotonic() > until:
-                self._unread = self._unread[done:]
+            if processed_bytes and time.monotonic() > deadline:
+                self._unread = self._unread[processed_bytes:]
                 self.transport.pause_reading()
                 self._loop.call_soon(self._process_slices)
                 return
-            super().data_received(self._unread[done : done + SLICE_BYTES])
-            done += SLICE_BYTES
+            super().data_received(self._unread[processed_bytes : processed_bytes + SLICE_BYTES])
+            processed_bytes += SLICE_BYTES
             self.account.charge(self.session.take_header_bytes() + WRITE_OVERHEAD_BYTES)
         self._unread = b""
 
     def _on_event(self, event: events.Event) -> "ClientStream | None":
         if isinstance(event, events.PingAcknowledged) and self._is_draining and not self.streams:
             self.close()
+
         # A block with an old ID is the trailers of a stream that was just refused or reset.
         if not isinstance(event, events.HeadersReceived) or event.stream_id <= self._last_stream_id:
             return None
@@ -106,9 +107,9 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             self.reset_stream(event.stream_id, ErrorCode.PROTOCOL_ERROR)
             return None
         except IngressGeneratedResponse as reply:
-            # its frames hold the headers
             head = RequestHead.placeholder()
-            refusal = reply.with_traceback(None)
+            refusal = reply.with_traceback(None)  # its frames hold the headers
+
         grant = None if self._is_draining else self._port.reserve_stream(is_first=not self.streams)
         if grant is None:
             self.reset_stream(event.stream_id, ErrorCode.REFUSED_STREAM)

@@ -39,27 +39,32 @@ def parse_request_block(block: HeaderBlock, *, has_ended: bool) -> RequestHead:
 
     Raises `MalformedMessage` and `IngressGeneratedResponse`.
     """
-    pseudo, fields, apart = _split(block, REQUEST_PSEUDO_HEADERS, REQUEST_CONTROL_HEADERS)
+    pseudo, fields, control_headers = _split(block, REQUEST_PSEUDO_HEADERS, REQUEST_CONTROL_HEADERS)
     method = pseudo.get(b":method", b"")
     target = pseudo.get(b":path", b"")
-    is_whole = pseudo.get(b":scheme") in (b"http", b"https") and (target[:1] == b"/" or target == b"*")
-    if not METHOD.fullmatch(method) or not (is_whole or method == b"CONNECT"):
+    has_scheme_and_path = pseudo.get(b":scheme") in (b"http", b"https") and (target[:1] == b"/" or target == b"*")
+    if not METHOD.fullmatch(method) or not (has_scheme_and_path or method == b"CONNECT"):
         raise MalformedMessage("a request needs a method, a scheme and a path")
-    if (authority := pseudo.get(b":authority")) is not None and apart.setdefault(b"host", authority) != authority:
+    authority = pseudo.get(b":authority")
+    if authority is not None and control_headers.setdefault(b"host", authority) != authority:
         raise MalformedMessage("a request specifies two different hosts")
-    head = build_request_head(method, HTTP_1_1, target, fields, apart)
-    if b"content-length" not in apart and not has_ended:
+    head = build_request_head(method, HTTP_1_1, target, fields, control_headers)
+    if b"content-length" not in control_headers and not has_ended:
         head.body_bytes = UNKNOWN_LENGTH
     return head
 
 
 def parse_response_block(block: HeaderBlock) -> ResponseHead:
     """Parse a response header block. Raises `MalformedMessage`."""
-    pseudo, fields, apart = _split(block, (b":status",), RESPONSE_CONTROL_HEADERS)
-    if not STATUS.fullmatch(status := pseudo.get(b":status", b"")):
+    pseudo, fields, control_headers = _split(block, (b":status",), RESPONSE_CONTROL_HEADERS)
+    status = pseudo.get(b":status", b"")
+    if not STATUS.fullmatch(status):
         raise MalformedMessage("a response needs a status")
     return ResponseHead(
-        int(status), fields, int(apart.get(b"content-length", UNKNOWN_LENGTH)), date=apart.get(b"date", b"")
+        int(status),
+        fields,
+        int(control_headers.get(b"content-length", UNKNOWN_LENGTH)),
+        date=control_headers.get(b"date", b""),
     )
 
 

@@ -83,6 +83,7 @@ class Http2Session:
         self._callback_error: BaseException | None = None
         self._frame_address = ctypes.c_void_p()
         self._pointer = ctypes.c_void_p()
+
         create = self._library.nghttp2_session_client_new2 if is_client else self._library.nghttp2_session_server_new2
         callbacks, options = _configure_library()
         # The library borrows `self`, which is safe because it calls back only while a method of `self` runs.
@@ -148,19 +149,19 @@ class Http2Session:
 
     def send_data(self, stream_id: int, data: memoryview, *, is_last: bool) -> int | None:
         """Send as much of `data` as the windows allow, and return that size, or None if a window is closed."""
-        room = min(
+        window_bytes = min(
             self._call(self._library.nghttp2_session_get_stream_remote_window_size, stream_id),
             self._call(self._library.nghttp2_session_get_remote_window_size),
         )
-        if room <= 0:  # the library would hold back even an empty frame
+        if window_bytes <= 0:  # the library would hold back even an empty frame
             return None
         self._sending_stream_id = stream_id
-        self._unsent_body = data[:room]
-        flags = END_STREAM if is_last and len(data) <= room else 0
+        self._unsent_body = data[:window_bytes]
+        flags = END_STREAM if is_last and len(data) <= window_bytes else 0
         self._submit(self._library.nghttp2_submit_data, flags, stream_id, _BODY_PROVIDER)
         self._sending_stream_id = 0
         self._unsent_body = memoryview(b"")
-        return min(room, len(data))
+        return min(window_bytes, len(data))
 
     def acknowledge_data(self, stream_id: int, size_bytes: int) -> None:
         """Extend the windows by the size of data that has been passed on."""
@@ -217,7 +218,7 @@ class Http2Session:
     # Callbacks
 
     def _on_begin_headers(self, _frame: Any) -> int:
-        # the previous block is unfinished if its stream was reset meanwhile
+        # The previous block is unfinished if its stream was reset meanwhile.
         self._block = []
         self._block_bytes = 0
         return 0

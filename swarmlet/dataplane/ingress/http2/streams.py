@@ -52,6 +52,7 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
         if not self.flood_guard.admit(data, received):
             self.session.fail(ErrorCode.ENHANCE_YOUR_CALM)
             received = []
+
         updated_streams: dict[S, None] = {}
         may_send_more = False
         for event in received:
@@ -68,6 +69,8 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
             self.close()
             self._fail_streams(ConnectionAbortedError("the peer has violated HTTP/2"))
             return
+
+        # Forwarding only now keeps a stream that was reset within the same read from reaching a task.
         for stream in updated_streams:
             if not stream.is_closed:
                 stream.forward_received()
@@ -164,7 +167,8 @@ class Http2Stream(ABC):
 
     def write(self, data: bytes) -> None:
         """Queue body data."""
-        if self.queue and isinstance(last := self.queue[-1], memoryview) and len(last) < COALESCE_BYTES_MAX:
+        last = self.queue[-1] if self.queue else None
+        if isinstance(last, memoryview) and len(last) < COALESCE_BYTES_MAX:
             self.queue[-1] = memoryview(bytes(last) + data)
         elif data:
             self.queue.append(memoryview(data))
@@ -263,7 +267,7 @@ class Http2Stream(ABC):
         self._unacknowledged_bytes += len(data)
         if not self._has_final_head:
             raise MalformedMessage("the body precedes its head")
-        if UNKNOWN_LENGTH != self._announced_bytes < self._body_bytes:
+        if self._announced_bytes != UNKNOWN_LENGTH and self._body_bytes > self._announced_bytes:
             raise MalformedMessage("the body is longer than its Content-Length")
         self._on_body(data)
         if not self._is_paused:

@@ -53,7 +53,7 @@ class UdpFlowTable(Generic[KeyT, FlowT]):
 
     def pop_expired(self, now: float) -> list[FlowT]:
         """Remove and return the expired flows."""
-        expired = [key for key, (_, _, until) in self._flows.items() if until <= now]
+        expired = [key for key, (_, _, expires_at) in self._flows.items() if expires_at <= now]
         return [self._flows.pop(key)[0] for key in expired]
 
     def reserve_descriptor(

@@ -63,16 +63,16 @@ class DatagramFraming(asyncio.Protocol):
             self.on_datagram(number, datagram)
 
     def _parse_frames(self, data: bytes) -> Iterator[tuple[int, bytes | None]]:
-        arrived = self._rest + bytes(data)
-        at = 0
-        while len(arrived) - at >= HEAD.size:
-            number, length = HEAD.unpack_from(arrived, at)
-            end = at + HEAD.size + (0 if length == REFUSED else length)
-            if len(arrived) < end:
+        buffer = self._rest + bytes(data)
+        offset = 0
+        while len(buffer) - offset >= HEAD.size:
+            number, length = HEAD.unpack_from(buffer, offset)
+            end = offset + HEAD.size + (0 if length == REFUSED else length)
+            if len(buffer) < end:
                 break
-            yield number, None if length == REFUSED else arrived[at + HEAD.size : end]
-            at = end
-        self._rest = arrived[at:]
+            yield number, None if length == REFUSED else buffer[offset + HEAD.size : end]
+            offset = end
+        self._rest = buffer[offset:]
 
     def send_frame(self, number: int, datagram: bytes | None) -> None:
         """Send a flow's datagram, or a refusal if `datagram` is None. Drops it if the relay is full."""
@@ -261,6 +261,7 @@ class UdpRelayServer(DatagramFraming):
         """Deliver a datagram to the task, opening a flow if needed, or send back a refusal."""
         if datagram is None or len(datagram) < ADDRESS_BYTES:
             return  # only the task's end sends refusals
+
         now = asyncio.get_running_loop().time()
         address = self._find()
         flow = self._flows.touch(number, now)
