@@ -25,12 +25,12 @@ PRIVATE_TLDS = frozenset(
 
 def list_ingress_hosts(state: ClusterState) -> frozenset[str]:
     """Return the host names and wildcards of all ingress routes; `ANY_HOST_NAME` for a route without a host."""
-    return frozenset(
-        route.host or ANY_HOST_NAME
-        for stored in state.services.values()
-        for route, policy in stored.value.spec.served_routes
-        if not policy.is_passthrough
-    )
+    hosts = set()
+    for stored in state.services.values():
+        for route, policy in stored.value.spec.served_routes:
+            if not policy.is_passthrough:
+                hosts.add(route.host or ANY_HOST_NAME)
+    return frozenset(hosts)
 
 
 def wildcard_for(host: str) -> str:
@@ -71,6 +71,7 @@ def select_certificates(state: ClusterState, hosts: Collection[str], now: float)
     for certificate in certificates_from_sources(state, CertificateSource.IMPORTED, CertificateSource.ACME):
         for name in certificate.names:
             by_name.setdefault(name, []).append(certificate)
+
     selected = {}
     for host in {*hosts, *by_name}:
         candidates = [*by_name.get(host, ()), *by_name.get(wildcard_for(host), ())]
@@ -81,4 +82,6 @@ def select_certificates(state: ClusterState, hosts: Collection[str], now: float)
 
 def _rank(certificate: Certificate, host: str, now: float) -> tuple[bool, bool, bool, float]:
     is_valid = certificate.valid_from <= now < certificate.expires_at
-    return is_valid, certificate.source is CertificateSource.IMPORTED, host in certificate.names, certificate.expires_at
+    is_imported = certificate.source is CertificateSource.IMPORTED
+    has_exact_name = host in certificate.names
+    return is_valid, is_imported, has_exact_name, certificate.expires_at

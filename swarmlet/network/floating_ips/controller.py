@@ -89,6 +89,7 @@ class FloatingIpController:
                 await self._release("internal error")  # nothing renews the lease until this loop is restarted
                 raise
             await wait_for_event(self._stop, pause_s)
+
         has_held = self._lessee.holds_lease(boot_clock_s())
         await self._release("the agent is stopping")
         if has_held:
@@ -113,6 +114,8 @@ class FloatingIpController:
         if problem := self._why_unhealthy(self._address):
             raise CannotHoldFloatingIp(problem)
         await self._in_thread(self._binding.check)
+
+        # The kernel's timer starts before the request, so an agent that freezes in between cannot extend its lease.
         request = self._lessee.next_request(boot_clock_s())
         if request.wants_grant:
             self._needs_unbind = True
@@ -120,12 +123,10 @@ class FloatingIpController:
         wait_s = await self._calls.request_lease(request)
         if wait_s is not None and self._lessee.handle_response(request, wait_s, boot_clock_s()):
             await self._in_thread(self._bind)
+
         is_held = self._lessee.holds_lease(boot_clock_s())
-        self._publish_status(
-            FloatingIpStatus(
-                is_held=is_held, problem="no leader is reachable" if wait_s is None and not is_held else ""
-            )
-        )
+        problem = "no leader is reachable" if wait_s is None and not is_held else ""
+        self._publish_status(FloatingIpStatus(is_held=is_held, problem=problem))
 
     def _bind(self) -> None:
         self._binding.bind()

@@ -53,7 +53,11 @@ class FloatingIpFence:
 
     def remove(self) -> None:
         """Delete the nftables tables that block the floating IP after its lease expires."""
-        self._nftables.run("\n".join(f"{verb} table {table}" for table in self._tables for verb in ("add", "delete")))
+        commands = []
+        for table in self._tables:
+            # Deleting a missing table is an error, while adding an existing one is not.
+            commands += [f"add table {table}", f"delete table {table}"]
+        self._nftables.run("\n".join(commands))
 
     def _declarations(self) -> list[str]:
         spare = f"{self._spare} {{ type ipv{self._address.version}_addr; flags timeout; }}"

@@ -83,11 +83,14 @@ class LeaseGrantor:
             return 0.0
         if grant is no_grant and len(self._grants) >= GRANTS_MAX:
             return inf
+
         free_at = -inf if is_own else grant.ends_at
         if request.verb is not LeaseOperation.RENEW:
+            # A new leader does not know the grants of its predecessors, so it waits until they have expired.
             free_at = max(free_at, self._earlier_end_at)
         if arrived_at < free_at:
             return free_at - arrived_at
+
         if request.wants_grant:
             ends_at = max(grant.ends_at, arrived_at + LEASE_S + MARGIN_S)
             self._grants[request.address] = _Grant(request.session, ends_at)
@@ -113,13 +116,13 @@ class LeaseClient:
 
     def next_request(self, now: float) -> LeaseRequest:
         """Build the next request (renew, acquire or query) and schedule the following one."""
-        verb = (
-            LeaseOperation.RENEW
-            if self.holds_lease(now)
-            else LeaseOperation.ACQUIRE
-            if self._is_free
-            else LeaseOperation.QUERY
-        )
+        if self.holds_lease(now):
+            verb = LeaseOperation.RENEW
+        elif self._is_free:
+            verb = LeaseOperation.ACQUIRE
+        else:
+            verb = LeaseOperation.QUERY
+
         self._requested_at = now
         self.next_request_at = now + RENEW_S
         self._is_free = False
@@ -130,12 +133,15 @@ class LeaseClient:
 
         Return whether it grants a new lease, which counts from the time of the request.
         """
-        is_in_time = (
-            self.holds_lease(now) if request.verb is LeaseOperation.RENEW else now < self._requested_at + LEASE_S
-        )
+        if request.verb is LeaseOperation.RENEW:
+            # After a gap between two leases, another node may have held the IP.
+            is_in_time = self.holds_lease(now)
+        else:
+            is_in_time = now < self._requested_at + LEASE_S
         if request.wants_grant and not wait_s and is_in_time:
             self._ends_at = self._requested_at + LEASE_S
             return True
+
         self._is_free = not wait_s
         self.next_request_at = min(self.next_request_at, now + wait_s)
         return False

@@ -29,7 +29,8 @@ async def keep_voters_connected(consensus: Consensus, network: PeerNetwork) -> N
     for a second round.
     """
     while True:
-        for voter in consensus.raft.membership.voters - {consensus.node_id} if consensus.is_voter else ():
+        other_voters = consensus.raft.membership.voters - {consensus.node_id} if consensus.is_voter else ()
+        for voter in other_voters:
             with suppress(SwarmletError):
                 await network.call(voter, CLOCK, None, LEASE_RPC.timeout_s)
         await asyncio.sleep(CONNECT_EVERY_S)

@@ -59,6 +59,8 @@ class CanaryReporter:
         runs = active_canary_analyses(state)
         if not runs and not self._counts:
             return
+
+        # Counts from an earlier window must not enter the next one.
         for service, counts in list(self._counts.items()):
             if service not in runs or runs[service].window != counts.window:
                 del self._counts[service]
@@ -66,8 +68,13 @@ class CanaryReporter:
                 self._publish(service, None)
         for service, run in runs.items():
             self._counts.setdefault(service, CanaryCounts(window=run.window))
-        self._tasks = {task: service for service, run in runs.items() for task in run.new_tasks(state)}
+
+        service_by_task: dict[TaskId, ServiceId] = {}
+        for service, run in runs.items():
+            service_by_task.update(dict.fromkeys(run.new_tasks(state), service))
+        self._tasks = service_by_task
         self._poll({task: runs[service].limits.latency_s_max for task, service in self._tasks.items()})
+
         if self._budget.has_capacity(now):
             for service in self._unpublished:
                 self._budget.spend(self._counts[service], self._nodes())

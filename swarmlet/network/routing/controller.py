@@ -156,15 +156,23 @@ class DataPlaneController:
             return "the node has not caught up with the cluster yet"
         if self.supervisor.is_missing:
             return "the data plane is not running"
-        own = PublishedAddress("", self._setup.http_port), PublishedAddress("", self._setup.https_port)
-        return next((str(problem) for problem in self.reports.port_problems if problem.published in own), "")
+        ingress_addresses = PublishedAddress("", self._setup.http_port), PublishedAddress("", self._setup.https_port)
+        for problem in self.reports.port_problems:
+            if problem.published in ingress_addresses:
+                return str(problem)
+        return ""
 
     def problems(self) -> list[str]:
         """Return the current problems of the data plane process, its ports and its routes."""
-        missing = self.supervisor.problem()
-        table = self._routes.table
-        others = *self.reports.port_problems, *table.conflicts, *table.faults, *self.reports.problems
-        return [*([missing] if missing else ()), *map(str, others), *self._headers.problems(), *self._loops.problems()]
+        process_problem = self.supervisor.problem()
+        problems = [process_problem] if process_problem else []
+        problems += map(str, self.reports.port_problems)
+        problems += map(str, self._routes.table.conflicts)
+        problems += map(str, self._routes.table.faults)
+        problems += map(str, self.reports.problems)
+        problems += self._headers.problems()
+        problems += self._loops.problems()
+        return problems
 
     # Called by the supervisor
 
@@ -234,9 +242,9 @@ class DataPlaneController:
         certificates = []
         if self.certificates is not None and table.rules:
             # Sign first, which takes a while: the rules open the port, and handshakes fail without certificates.
-            certificates = [
-                *self.certificates.pending_updates(state, {rule.host for rule in table.rules}, self._is_caught_up)
-            ]
+            hosts = {rule.host for rule in table.rules}
+            certificates = list(self.certificates.pending_updates(state, hosts, self._is_caught_up))
+
         # A node that does not serve the ingress may not have the headers.
         rules = self._headers.decrypt(table.rules if self._setup.http_port or self._setup.https_port else ())
         feeder.send_ingress_rules(rules, stamp, is_caught_up=self._is_caught_up)

@@ -48,41 +48,62 @@ class EgressPolicyBuilder:
         self, state: ClusterState, observed: ObservedState, table: RouteTable, ingress_ports: tuple[int, ...]
     ) -> EgressPolicy:
         """Return the current egress policy. `table` must be this node's routes for the same state."""
-        nodes = set[str]()
+        node_hosts = set[str]()
         agent_ports = set[int]()
-        foreign: dict[tuple[str, ...], tuple[int, ...]] = {}
+        foreign_ports: dict[tuple[str, ...], tuple[int, ...]] = {}  # by all addresses of a node
         for id_, node in observed.nodes.items():
-            if node.liveness is Liveness.ALIVE or id_ in state.nodes:
-                nodes.update((node.address.host, node.route.host))
-                ipv6 = node.ports.ipv6_addresses[:1]
-                if id_ == self._local or state.role_of(id_) is NodeRole.VOTER:
-                    ipv6 = node.ports.ipv6_addresses
-                    nodes.update(node.facts.configured_vips if node.facts else ())
-                    agent_ports.update((node.address.port,), node.ports.agent)
-                held = [vip for vip, status in node.facts.vips.items() if status.is_held] if node.facts else []
-                own = [OWN_NODE] if id_ == self._local else []
-                foreign[node.address.host, node.route.host, *ipv6, *held, *own] = node.ports.foreign
-        derived_from = state.revision, nodes, foreign, agent_ports, ingress_ports, table
-        if derived_from != self._derived_from:
-            self._derived_from = derived_from
-            nodes = set(filter(_is_routable, nodes))
-            # Further addresses are only closed: admission does not know them, so `extra_hosts` must not open them.
-            further = {host for hosts in foreign for host in hosts if ":" in host and _is_routable(host)}
-            closed = nodes | further
-            public = tuple(sorted(set(_public_ports(table, ingress_ports))))
-            services = _egress_by_service(state, self._local, table, nodes)
-            numbers = {entry.port for entry in public}
-            taken = {
-                AllowedNodePort(host, port)
-                for hosts, ports in foreign.items()
-                for port in numbers.intersection(ports)
-                for host in hosts
-                if host in closed or host == OWN_NODE
-            }
-            self._policy = EgressPolicy(
-                tuple(sorted(closed)), tuple(sorted(agent_ports)), public, services, tuple(sorted(taken))
-            )
+            if node.liveness is not Liveness.ALIVE and id_ not in state.nodes:
+                continue
+            node_hosts.update((node.address.host, node.route.host))
+
+            # If workers were trusted, one could close any address or port for the tasks of all nodes.
+            is_trusted = id_ == self._local or state.role_of(id_) is NodeRole.VOTER
+            ipv6_addresses = node.ports.ipv6_addresses if is_trusted else node.ports.ipv6_addresses[:1]
+            if is_trusted:
+                node_hosts.update(node.facts.configured_vips if node.facts else ())
+                agent_ports.update((node.address.port,), node.ports.agent)
+
+            hosts = [node.address.host, node.route.host, *ipv6_addresses]
+            if node.facts:
+                hosts += [vip for vip, status in node.facts.vips.items() if status.is_held]
+            if id_ == self._local:
+                hosts.append(OWN_NODE)
+            foreign_ports[tuple(hosts)] = node.ports.foreign
+
+        derived_from = state.revision, node_hosts, foreign_ports, agent_ports, ingress_ports, table
+        if derived_from == self._derived_from:
+            return self._policy
+
+        routable_hosts = set(filter(_is_routable, node_hosts))
+        self._derived_from = derived_from
+        # Further addresses are only closed: admission does not know them, so `extra_hosts` must not open them.
+        closed_hosts = set(routable_hosts)
+        for addresses in foreign_ports:
+            closed_hosts.update(host for host in addresses if ":" in host and _is_routable(host))
+
+        public_ports = tuple(sorted(set(_public_ports(table, ingress_ports))))
+        services = _egress_by_service(state, self._local, table, routable_hosts)
+        taken_ports = _find_taken_ports(public_ports, foreign_ports, closed_hosts)
+        self._policy = EgressPolicy(
+            tuple(sorted(closed_hosts)), tuple(sorted(agent_ports)), public_ports, services, tuple(sorted(taken_ports))
+        )
         return self._policy
+
+
+def _find_taken_ports(
+    public_ports: Iterable[AllowedNodePort],
+    foreign_ports: Mapping[tuple[str, ...], tuple[int, ...]],
+    closed_hosts: Collection[str],
+) -> set[AllowedNodePort]:
+    """Return the public ports on which a node runs another program, at each address of that node."""
+    public_numbers = {entry.port for entry in public_ports}
+    taken_ports: set[AllowedNodePort] = set()
+    for hosts, ports in foreign_ports.items():
+        for port in public_numbers.intersection(ports):
+            for host in hosts:
+                if host in closed_hosts or host == OWN_NODE:
+                    taken_ports.add(AllowedNodePort(host, port))
+    return taken_ports
 
 
 def _is_routable(host: str) -> bool:
@@ -92,18 +113,24 @@ def _is_routable(host: str) -> bool:
 def _egress_by_service(
     state: ClusterState, local: NodeId, table: RouteTable, nodes: Collection[str]
 ) -> dict[ServiceId, ServiceEgress]:
-    on_hosts = _host_network_ports(table, nodes)
-    fixed = _fixed_addresses(state, table)
+    host_network_ports = _host_network_ports(table, nodes)
+    fixed_addresses = _fixed_addresses(state, table)
     services: dict[ServiceId, ServiceEgress] = {}
     for tasks in _group_by_pod_or_service(state, local):
-        networks = sorted({name for task in tasks for name in state.services[task.service].value.networks})
-        ports = {port for task in tasks for port in _ports_requested_by(task, state, nodes)}
-        ports.update(port for name in networks for port in on_hosts.get(name, ()))
-        egress = ServiceEgress(
-            tuple(sorted(ports)),
-            {address: virtual for name in networks for address, virtual in fixed.get(name, {}).items()},
-            tuple(dict.fromkeys(server for task in tasks for server in task.template.options.dns)),
-        )
+        networks: set[str] = set()
+        ports: set[AllowedNodePort] = set()
+        name_servers: list[str] = []
+        for task in tasks:
+            networks.update(state.services[task.service].value.networks)
+            ports.update(_ports_requested_by(task, state, nodes))
+            name_servers += task.template.options.dns
+
+        service_ips: dict[str, str] = {}
+        for network in sorted(networks):
+            ports.update(host_network_ports.get(network, ()))
+            service_ips.update(fixed_addresses.get(network, {}))
+
+        egress = ServiceEgress(tuple(sorted(ports)), service_ips, tuple(dict.fromkeys(name_servers)))
         if egress != DEFAULT_EGRESS:
             services |= {task.service: egress for task in tasks}
     return services
@@ -112,10 +139,14 @@ def _egress_by_service(
 def _group_by_pod_or_service(state: ClusterState, local: NodeId) -> Iterable[list[Task]]:
     groups: dict[tuple[str, ...], list[Task]] = {}
     # One task stands for all of its revision, since they request the same.
-    for task in {(task.service, task.revision): task for task in state.tasks_on(local)}.values():
-        if (stored := state.services.get(task.service)) is not None:
-            pod = stored.value.spec.template.pod
-            groups.setdefault((stored.value.stack, pod) if pod else (task.service,), []).append(task)
+    task_by_revision = {(task.service, task.revision): task for task in state.tasks_on(local)}
+    for task in task_by_revision.values():
+        stored = state.services.get(task.service)
+        if stored is None:
+            continue
+        pod = stored.value.spec.template.pod
+        group_key = (stored.value.stack, pod) if pod else (task.service,)
+        groups.setdefault(group_key, []).append(task)
     return groups.values()
 
 
@@ -124,8 +155,9 @@ def _public_ports(table: RouteTable, ingress_ports: Iterable[int]) -> Iterator[A
         host = ANY_NODE if address in WILDCARD_ADDRESSES else address
         if port != ANY_PORT and not host.startswith(BACKEND_PREFIX):
             yield AllowedNodePort(host, port, protocol)
-    for port in ingress_ports if table.rules else ():
-        yield AllowedNodePort(ANY_NODE, port)
+    if table.rules:
+        for port in ingress_ports:
+            yield AllowedNodePort(ANY_NODE, port)
 
 
 def _ports_requested_by(task: Task, state: ClusterState, nodes: Collection[str]) -> Iterator[AllowedNodePort]:

@@ -38,13 +38,19 @@ class HeaderDecryptor:
         """Return the rules to serve, and have `run` fetch the values that are missing."""
         if rules is self._stored:
             return self._served
+
         values = set(chain.from_iterable(map(_list_texts, rules)))
         encrypted = filter(is_encrypted_text, values)
         self._plaintexts = {text: self._plaintexts.get(text) or self._texts.find(text) for text in encrypted}
         if None in self._plaintexts.values():
             self._is_incomplete.set()
+
         previous = {(rule.host, rule.path, rule.is_exact): rule for rule in self._served}
-        self._served = tuple(self._decrypt(rule, previous.get((rule.host, rule.path, rule.is_exact))) for rule in rules)
+        served = []
+        for rule in rules:
+            previous_rule = previous.get((rule.host, rule.path, rule.is_exact))
+            served.append(self._decrypt(rule, previous_rule))
+        self._served = tuple(served)
         self._stored = rules
         return self._served
 
@@ -76,6 +82,8 @@ class HeaderDecryptor:
         request, response = map(self._decrypt_headers, (rule.request_headers, rule.response_headers))
         if request is not None and response is not None:
             return rule._replace(request_headers=request, response_headers=response)
+
+        # A service may rely on its headers for access control, so a rule is never served without them.
         if previous is not None and previous.service == rule.service and not previous.denial:
             return rule._replace(request_headers=previous.request_headers, response_headers=previous.response_headers)
         return rule._replace(request_headers=(), response_headers=(), denial=NOT_DECRYPTED)
@@ -87,6 +95,7 @@ class HeaderDecryptor:
             if plaintext is None:
                 return rule._replace(users=(), auth_services=(), rewrites=(), denial=NOT_DECRYPTED)
             plaintexts[text] = plaintext
+
         users = _drop_conflicting_users(tuple((name, plaintexts[text]) for name, text in rule.users))
         return rule._replace(
             users=users,
@@ -96,8 +105,14 @@ class HeaderDecryptor:
         )
 
     def _decrypt_headers(self, headers: Headers) -> Headers | None:
-        plain = [(name, text) for name, value in headers if (text := self._plaintexts.get(value, value)) is not None]
-        return tuple(plain) if len(plain) == len(headers) else None
+        """Return the headers in plaintext, or None while any value has not been fetched."""
+        decrypted = []
+        for name, value in headers:
+            plaintext = self._plaintexts.get(value, value)
+            if plaintext is None:
+                return None
+            decrypted.append((name, plaintext))
+        return tuple(decrypted)
 
 
 def _list_texts(rule: Rule) -> Iterator[str]:

@@ -64,9 +64,8 @@ class RoutingTableSender:
         changes: Mapping[PublishedAddress, Any] = routes
         if sent is not None and not in_full:
             changes = {port: routes.get(port) for port in diff_keys(sent, routes)}
-        self.send(
-            ControlKind.ROUTING_UPDATE, RoutingUpdate(stamp, is_caught_up, sent is None or in_full, changes).pack()
-        )
+        update = RoutingUpdate(stamp, is_caught_up, is_full=sent is None or in_full, routes=changes)
+        self.send(ControlKind.ROUTING_UPDATE, update.pack())
 
     def send_ingress_rules(self, rules: tuple[Rule, ...], stamp: StateVersion, *, is_caught_up: bool) -> None:
         """Send the ingress rules if they have changed."""
@@ -76,8 +75,8 @@ class RoutingTableSender:
     def send_services(self, table: RouteTable, stamp: StateVersion, *, is_caught_up: bool) -> None:
         """Send the service discovery records if they have changed."""
         if table.named is not self._services:
-            self._services = table.named
             self._packed_services = tuple(map(trim_default_fields, table.named))
+            self._services = table.named
         if self._record(ControlKind.SERVICES, is_caught_up, self._packed_services):
             self.send(ControlKind.SERVICES, stamp, is_caught_up, self._packed_services)
 
@@ -90,13 +89,16 @@ class RoutingTableSender:
     def send_peers(self, nodes: Mapping[NodeId, ObservedNode]) -> None:
         """Send the peers if their addresses have changed, and name those that have died."""
         before, self._nodes = self._nodes, nodes
-        changed = [(before.get(id_), nodes.get(id_)) for id_ in diff_keys(before, nodes)]
-        for previous, node in changed:
-            if node and node.liveness is Liveness.DEAD and (previous is None or previous.liveness is not Liveness.DEAD):
-                self.send(ControlKind.NODE_UNREACHABLE, node.id)
-        if any(
-            not (old and new) or (old.route, old.connectivity) != (new.route, new.connectivity) for old, new in changed
-        ):
+        changes = [(before.get(id_), nodes.get(id_)) for id_ in diff_keys(before, nodes)]
+        has_peer_changes = False
+        for old, new in changes:
+            was_dead = old is not None and old.liveness is Liveness.DEAD
+            if new and new.liveness is Liveness.DEAD and not was_dead:
+                self.send(ControlKind.NODE_UNREACHABLE, new.id)
+            if not old or not new or (old.route, old.connectivity) != (new.route, new.connectivity):
+                has_peer_changes = True
+
+        if has_peer_changes:
             is_outbound_only = self._node in nodes and nodes[self._node].connectivity.is_outbound_only
             peers = [_describe_peer(node, is_outbound_only) for id_, node in nodes.items() if id_ != self._node]
             self.send_if_changed(ControlKind.PEERS, peers)

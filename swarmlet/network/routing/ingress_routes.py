@@ -52,6 +52,7 @@ def apply_shared_middlewares(rule: Rule, shared: Mapping[str, SharedMiddleware])
     """Return the rule with the default middlewares and those that it names merged in."""
     if undefined := [name for name in rule.middlewares if name not in shared]:
         return rule._replace(denial=f"the middleware {undefined[0]} is not defined")
+
     defaults = sorted(name for name in shared if shared[name].is_default and name not in rule.middlewares)
     names = tuple(dict.fromkeys((*defaults, *rule.middlewares)))
     for name in reversed(names):
@@ -60,6 +61,7 @@ def apply_shared_middlewares(rule: Rule, shared: Mapping[str, SharedMiddleware])
             others = tuple(auth for auth in middleware.forward_auth if auth.service != rule.service)
             middleware = middleware.model_copy(update={"forward_auth": others})
         rule = _prepend_middleware(rule, middleware)
+
     if rule.is_passthrough and (rule.users or rule.auth_services or rule.regex_redirects):
         rule = rule._replace(denial="a middleware needs decrypted requests, which TLS passthrough lacks")
     return rule._replace(middlewares=names) if names else rule
@@ -95,8 +97,12 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
         original_hosts=policy.original_hosts,
     )
     if spec.allow_from is not None:
-        callers = [caller.addresses for caller in spec.allow_from if not caller.ports or route.port in caller.ports]
-        allowed = intersect_ranges(filter(None, callers), ())
+        address_ranges = []
+        for caller in spec.allow_from:
+            covers_port = not caller.ports or route.port in caller.ports
+            if caller.addresses and covers_port:
+                address_ranges.append(caller.addresses)
+        allowed = intersect_ranges(address_ranges, ())
         # Without the rule, a shorter prefix would serve its paths.
         rule = rule._replace(allow_from=allowed, denial="" if allowed else NO_CLIENT_ALLOWED)
     return _prepend_middleware(rule, policy)
@@ -120,6 +126,8 @@ def _intersect_users(users: Iterable[tuple[str, str]], others: Mapping[str, str]
 def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
     """Return the rule with a middleware that runs before its current settings. The rule's own headers win."""
     denial = "this route denies all requests" if middleware.is_denied else rule.denial
+
+    # A client must satisfy both the rule and the middleware.
     allowed = rule.allow_from or middleware.allow_from
     users = rule.users or tuple(middleware.users.items())
     if rule.allow_from and middleware.allow_from:
@@ -129,23 +137,27 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
         users = _intersect_users(rule.users, middleware.users)
         denial = denial if users else NO_COMMON_USER
     rates = [rate for rate in (rule.rate, middleware.rate) if rate is not None]
+    strictest_rate = None
+    if rates:
+        strictest_rate = RateLimit(min(rate.requests_per_s for rate in rates), min(rate.burst for rate in rates))
+    body_limits_bytes = [limit for limit in (rule.body_bytes_max, middleware.body_bytes_max) if limit]
+
     auth_services = (
         AuthService(ServiceId(auth.service), auth.port, auth.target, auth.request_headers, auth.response_headers)
         for auth in middleware.forward_auth
     )
+    rewrites = ((step.pattern, step.replacement) for step in middleware.rewrites)
     redirects = ((step.pattern, step.replacement, step.is_permanent) for step in middleware.regex_redirects)
     return rule._replace(
         denial=denial,
         is_internal=rule.is_internal or middleware.is_internal,
         allow_from=allowed,
         users=users,
-        rate=RateLimit(min(rate.requests_per_s for rate in rates), min(rate.burst for rate in rates))
-        if rates
-        else None,
-        body_bytes_max=min(filter(None, (rule.body_bytes_max, middleware.body_bytes_max)), default=0),
+        rate=strictest_rate,
+        body_bytes_max=min(body_limits_bytes, default=0),
         auth_services=(*auth_services, *rule.auth_services),
         regex_redirects=(*redirects, *rule.regex_redirects),
-        rewrites=(*((step.pattern, step.replacement) for step in middleware.rewrites), *rule.rewrites),
+        rewrites=(*rewrites, *rule.rewrites),
         request_headers=(*middleware.request_headers.items(), *rule.request_headers),
         response_headers=(*middleware.response_headers.items(), *rule.response_headers),
         compresses=rule.compresses or middleware.compresses,

@@ -69,14 +69,16 @@ class NodeRoutes:
             self._remaining = list(state.services)
         batch = self._remaining[:SERVICES_PER_BATCH]
         self._remaining = self._remaining[SERVICES_PER_BATCH:]
+
         before, self.table = self.table, self._builder.update(state, observed, batch)
         for fault in set(self.table.faults) - set(before.faults):
             log.error("routes_not_derived", service=fault.service, problem=fault.reason)
+
         local_before = self.local_route
         self._update_local(state, observed, statuses, is_serving)
-        has_changes = self.table is not before or (
-            self.local_route is not local_before and self.local_route != local_before
-        )
+        has_changes = self.table is not before
+        if not has_changes and self.local_route is not local_before:
+            has_changes = self.local_route != local_before
         return RoutesUpdate(has_changes, completes_full_pass=bool(batch) and not self._remaining)
 
     def _update_local(
@@ -86,8 +88,8 @@ class NodeRoutes:
         inputs = state.revision, observed.nodes.get(node), statuses, is_serving
         if inputs == self._local_inputs:
             return
-        self._local_inputs = inputs
         self.local_route = build_local_route(state, observed, node)
+        self._local_inputs = inputs
         if self._setup.virtual:
             clients, is_complete = map_local_task_ips(state, statuses, node)
             self.clients = clients, is_complete and is_serving, get_node_subnet(state, node, self._setup.containers)

@@ -34,23 +34,31 @@ class RecentRequests:
         before, self._totals = self._totals, {route[:3]: route.by_status for route in routes}
         if before is None:
             return
-        added = defaultdict[str, Counter[int]](Counter)
+
+        added = defaultdict[str, Counter[int]](Counter)  # by service and status class, such as 5 for 5xx
         problems: dict[str, str] = {}
         for route in routes:
             totals = route.by_status
-            if totals != (earlier := before.get(route[:3], (0,) * len(totals))):
-                counts = [total - old for total, old in zip(totals, earlier, strict=True)]
-                added[route.service].update(
-                    dict(enumerate(totals if min(counts) < 0 else counts, 1))
-                )  # counters restart
-                if counts[-1] and route.certificate_problem:
-                    problems[route.service] = route.certificate_problem
+            earlier_totals = before.get(route[:3], (0,) * len(totals))
+            if totals == earlier_totals:
+                continue
+            increases = [total - earlier for total, earlier in zip(totals, earlier_totals, strict=True)]
+            have_counters_restarted = min(increases) < 0
+            new_requests = totals if have_counters_restarted else increases
+            added[route.service].update(dict(enumerate(new_requests, 1)))
+            new_server_errors = increases[-1]
+            if new_server_errors and route.certificate_problem:
+                problems[route.service] = route.certificate_problem
+
         for service, by_class in added.items():
             reports = self._reports.setdefault(service, deque(maxlen=REQUESTS_KEPT))
             reports.append(_Report(now, by_class.total(), by_class[4], by_class[5], problems.get(service, "")))
             while sum(report.requests for report in reports) - reports[0].requests >= REQUESTS_KEPT:
                 reports.popleft()
-        self._reports = {id_: kept for id_, kept in self._reports.items() if now - kept[-1].at <= RECENT_WORK_S}
+
+        self._reports = {
+            service: window for service, window in self._reports.items() if now - window[-1].at <= RECENT_WORK_S
+        }
 
     def summarize(self, service: str, now: float) -> RequestOutcomes:
         """Return the outcome of a service's latest requests."""

@@ -27,10 +27,15 @@ class AllowedRelaySources:
         """Return the tasks, open ports and allowed nodes of each service with a network policy."""
         if state.revision != self._revision:
             has_workers = any(identity.value.role is NodeRole.NODE for identity in state.identities.values())
-            nodes = _CallerNodes(state)
-            guarded = (_guarded_tasks(state, stored.value, nodes) for stored in state.services.values() if has_workers)
+            restrictions = []
+            if has_workers:  # voters are always allowed
+                caller_nodes = _CallerNodes(state)
+                for stored in state.services.values():
+                    restriction = _guarded_tasks(state, stored.value, caller_nodes)
+                    if restriction is not None:
+                        restrictions.append(restriction)
+            self._guarded = tuple(restrictions)
             self._revision = state.revision
-            self._guarded = tuple(filter(None, guarded))
         return self._guarded
 
 
@@ -57,7 +62,10 @@ class _CallerNodes:
     def of_network(self, name: str) -> set[NodeId]:
         """Return the nodes that run a task in the network."""
         if name not in self._of_networks:
-            self._of_networks[name] = {node for id_ in self._members.get(name, ()) for node in self.of_service(id_)}
+            nodes: set[NodeId] = set()
+            for service in self._members.get(name, ()):
+                nodes |= self.of_service(service)
+            self._of_networks[name] = nodes
         return self._of_networks[name]
 
     @cached_property
@@ -74,14 +82,20 @@ def _guarded_tasks(state: ClusterState, service: Service, caller_nodes: _CallerN
     if callers is None or any(caller.addresses and not caller.ports for caller in callers):
         return None
     tasks = [stored.value for stored in state.all_tasks_of(service.id)]
-    open_ports = {port for caller in callers if caller.addresses for port in caller.ports}
+
+    # A client's address cannot be verified, and every node serves published ports and the ingress.
+    open_ports: set[int] = set()
+    for caller in callers:
+        if caller.addresses:
+            open_ports.update(caller.ports)
     for template in (service.spec.template, *(task.template for task in tasks)):
-        open_ports |= {*template.ingress_ports, *(port.target for port in template.ports)}
+        open_ports.update(template.ingress_ports)
+        open_ports.update(port.target for port in template.ports)
+
     nodes = set(caller_nodes.voters)
     for caller in callers:
-        nodes |= (
-            caller_nodes.of_network(caller.network)
-            if caller.network
-            else caller_nodes.of_service(ServiceId(caller.service))
-        )
+        if caller.network:
+            nodes |= caller_nodes.of_network(caller.network)
+        else:
+            nodes |= caller_nodes.of_service(ServiceId(caller.service))
     return RelayRestriction(tuple(task.id for task in tasks), tuple(sorted(open_ports)), tuple(sorted(nodes)))

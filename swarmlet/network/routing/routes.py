@@ -135,16 +135,18 @@ class RouteTableBuilder:
         """
         dirty = self._dirty.pop_changes(state, observed)
         faults = dict(self._faults)
-        has_changed = False
-        gone = self._claims.keys() - state.services.keys()
-        for service in {
+        deleted_services = self._claims.keys() - state.services.keys()
+        outdated_services = {
             *dirty.services,
             *again,
             *faults,
-            *gone,
+            *deleted_services,
             *self._services_affected_by(dirty.nodes, state, observed),
             *self._services_at_new_distances(state, observed),
-        }:
+        }
+
+        has_changed = False
+        for service in outdated_services:
             before = self._claims.get(service)
             self._derive(service, state, observed)
             has_changed |= self._claims.get(service) != before
@@ -165,15 +167,20 @@ class RouteTableBuilder:
             self._node_states[id_] = current
             yield from (task.service for task in state.tasks_on(id_))
             if id_ == self._local:
-                stored = ((service, entry.value.spec) for service, entry in state.services.items())
-                yield from (service for service, spec in stored if spec.balancing.prefer is Locality.ZONE)
+                # This node's zone may have changed.
+                for service, stored in state.services.items():
+                    if stored.value.spec.balancing.prefer is Locality.ZONE:
+                        yield service
 
     def _services_at_new_distances(self, state: ClusterState, observed: ObservedState) -> set[ServiceId]:
         """Return the services with tasks on nodes whose distance from this node changed."""
         own = observed.nodes.get(self._local)
         before, self._distances_ms = self._distances_ms, own.distances_ms if own else {}
         changed = before.items() ^ self._distances_ms.items()
-        return {task.service for node, _ in changed for task in state.tasks_on(node)}
+        services: set[ServiceId] = set()
+        for node, _ in changed:
+            services.update(task.service for task in state.tasks_on(node))
+        return services
 
     def _derive(self, service: ServiceId, state: ClusterState, observed: ObservedState) -> None:
         self._faults.pop(service, None)
@@ -195,7 +202,10 @@ class RouteTableBuilder:
         rules: dict[tuple[str, str, bool], tuple[ServiceId, Rule]] = {}
         conflicts: list[PortConflict | RuleConflict | MiddlewareConflict] = []
         shared: dict[str, SharedMiddleware] = {}
-        for service, claims in sorted(self._claims.items(), key=lambda item: (item[1].created, item[0])):
+
+        # The first claim wins, so the oldest service keeps a contested port, middleware name or ingress path.
+        oldest_first = sorted(self._claims.items(), key=lambda item: (item[1].created, item[0]))
+        for service, claims in oldest_first:
             for published, route in claims.routes.items():
                 if published in routes:
                     conflicts.append(PortConflict(published, winner=routes[published].service, refused=service))
@@ -209,6 +219,7 @@ class RouteTableBuilder:
                 owner, _ = rules.setdefault((rule.host, rule.path, rule.is_exact), (service, rule))
                 if owner != service:
                     conflicts.append(RuleConflict(rule.host + rule.path, winner=owner, refused=service))
+
         named = tuple(claims.named for _, claims in sorted(self._claims.items()) if claims.named is not None)
         faults = tuple(fault for _, fault in sorted(self._faults.items()))
         conflicts += find_middleware_conflicts(rules.values(), shared)
@@ -229,47 +240,67 @@ class _Claims(NamedTuple):
 
 def _is_cluster_ip(host: str, state: ClusterState) -> bool:
     """Return whether the address is a service IP or task IP. A subnet's gateway belongs to its node."""
-    network, _, last = host.rpartition(".")
-    return host in state.tables[ADDRESSES].objects or (last != "1" and f"{network}.0" in state.tables[SUBNETS].objects)
+    network, _, last_octet = host.rpartition(".")
+    if host in state.tables[ADDRESSES].objects:
+        return True
+    is_gateway = last_octet == "1"
+    return not is_gateway and f"{network}.0" in state.tables[SUBNETS].objects
 
 
 def _build_service_routes(
     service: ServiceId, state: ClusterState, observed: ObservedState, local: NodeId
 ) -> dict[PublishedAddress, Route]:
     spec = state.services[service].value.spec
-    addresses = state.tables[ADDRESSES].by["service"].get(service, {})
-    ports = ingress_ports(spec)
+    service_ips = state.tables[ADDRESSES].by["service"].get(service, {})
+    backend_ports = ingress_ports(spec)
     tasks = [stored.value for stored in state.tasks_of(service)]
-    if not (addresses or ports or spec.template.ports or any(task.template.ports for task in tasks)):
+    if not (service_ips or backend_ports or spec.template.ports or any(task.template.ports for task in tasks)):
         return {}
-    running = [task for task in tasks if task.desired is DesiredTaskState.RUN and _has_traffic(state, task)]
-    # A node that has just returned serves again before its new status is committed.
-    running = [
-        task for task in running if not state.is_down(task.node) or observed.liveness(task.node) is Liveness.ALIVE
-    ]
+
+    running = []
+    for task in tasks:
+        if task.desired is not DesiredTaskState.RUN or not _has_traffic(state, task):
+            continue
+        # A node that has just returned serves again before its new status is committed.
+        if not state.is_down(task.node) or observed.liveness(task.node) is Liveness.ALIVE:
+            running.append(task)
     running.sort(key=lambda task: task.id)
-    allow_from = spec.allow_from
-    callers = (
-        None
-        if allow_from is None
-        else tuple(AllowedCaller(*(getattr(caller, name) for name in AllowedCaller._fields)) for caller in allow_from)
-    )
-    routes = {}
+
+    callers = _build_allowed_callers(spec)
     locality = _choose_locality(spec, running)
     can_wake = spec.idle_s > 0 and not state.services[service].value.is_stopped
+
+    routes = {}
     for published, (plain, targets) in _build_published_routes(service, spec, running, observed, local).items():
         route = _apply_balancing(plain, spec.balancing, locality, state, observed, local)
         route = _apply_limits(route, spec.connections)
         routes[published] = route._replace(callers=callers_for_ports(callers, *targets), scales_to_zero=can_wake)
-    if addresses or ports:
+
+    # Service IPs and the ingress share their endpoints, but the ingress has its own limits and needs ready tasks.
+    if service_ips or backend_ports:
         route = _build_service_ip_route(service, running, state, observed, local)
         route = _apply_balancing(route, spec.balancing, locality, state, observed, local)
         route = route._replace(scales_to_zero=can_wake)
-        named = _apply_limits(route, spec.connections)
-        routes |= {PublishedAddress(address, ANY_PORT): named._replace(callers=callers) for address in addresses}
-        ready = route._replace(endpoints=tuple(endpoint for endpoint in route.endpoints if not endpoint.is_unready))
-        routes |= {backend_route_key(service, port): route_for_port(ready, port) for port in ports}
+        service_ip_route = _apply_limits(route, spec.connections)
+        for address in service_ips:
+            routes[PublishedAddress(address, ANY_PORT)] = service_ip_route._replace(callers=callers)
+
+        ready_endpoints = tuple(endpoint for endpoint in route.endpoints if not endpoint.is_unready)
+        ingress_route = route._replace(endpoints=ready_endpoints)
+        for port in backend_ports:
+            routes[backend_route_key(service, port)] = route_for_port(ingress_route, port)
     return routes
+
+
+def _build_allowed_callers(spec: ServiceSpec) -> tuple[AllowedCaller, ...] | None:
+    """Return `allow_from` in the data plane's format, or None if the service is unrestricted."""
+    if spec.allow_from is None:
+        return None
+    callers = []
+    for caller in spec.allow_from:
+        values = [getattr(caller, name) for name in AllowedCaller._fields]
+        callers.append(AllowedCaller(*values))
+    return tuple(callers)
 
 
 def _choose_locality(spec: ServiceSpec, running: list[Task]) -> Locality:
@@ -313,13 +344,12 @@ def _apply_balancing(
 ) -> Route:
     route = _mark_far_endpoints(route, locality, state, observed, local)
     if label := balancing.weight_label:
-        weights = {
-            endpoint.node: _weight(_labels(endpoint.node, state, observed).get(label, ""))
-            for endpoint in route.endpoints
-        }
-        route = route._replace(
-            endpoints=tuple(endpoint._replace(weight=weights[endpoint.node]) for endpoint in route.endpoints)
-        )
+        weights = {}
+        for endpoint in route.endpoints:
+            node_labels = _labels(endpoint.node, state, observed)
+            weights[endpoint.node] = _weight(node_labels.get(label, ""))
+        weighted = tuple(endpoint._replace(weight=weights[endpoint.node]) for endpoint in route.endpoints)
+        route = route._replace(endpoints=weighted)
     is_round_robin = balancing.method is BalancingMethod.ROUND_ROBIN
     choice = BalancingOptions(balancing.sticky, balancing.slow_start_s, is_round_robin, label != "")
     return route._replace(choice=choice)
@@ -342,14 +372,15 @@ def _zone(node: NodeId, state: ClusterState, observed: ObservedState) -> str:
 
 
 def _labels(node: NodeId, state: ClusterState, observed: ObservedState) -> Mapping[str, str]:
-    seen = observed.nodes.get(node)
+    observed_node = observed.nodes.get(node)
     stored = state.nodes.get(node)
-    own = (
-        seen.facts.self_declared_labels(is_worker=bool(stored and stored.value.is_worker))
-        if seen and seen.facts
-        else {}
-    )
-    return {**own, **(stored.value.labels if stored else {})}
+    labels: dict[str, str] = {}
+    if observed_node and observed_node.facts:
+        is_worker = bool(stored and stored.value.is_worker)
+        labels.update(observed_node.facts.self_declared_labels(is_worker=is_worker))
+    if stored:
+        labels.update(stored.value.labels)
+    return labels
 
 
 def _has_traffic(state: ClusterState, task: Task) -> bool:
@@ -374,17 +405,19 @@ def _build_published_routes(
     unreported: dict[PublishedAddress, list[TaskId]] = defaultdict(list)
     for task in running:
         status = observed.status(task.node, task.id)
-        served = {endpoint.target_port: endpoint for endpoint in reversed(status.endpoints)} if status else {}
+        endpoint_by_port = {endpoint.target_port: endpoint for endpoint in reversed(status.endpoints)} if status else {}
         is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
         has_reported = _has_reported(status)
-        expects = task.template.proxy_protocol
+        proxy_ports = task.template.proxy_protocol
         for published, target in _map_targets(task.template).items():
             targets[published].add(target)
             if not has_reported:
                 unreported[published].append(task.id)
-            if endpoint := served.get(target):
-                here = Address(endpoint.host, endpoint.port) if task.node == local else None
-                routed = RoutedEndpoint(task.node, task.id, target, here, is_doubtful, proxy_protocol_ports=expects)
+            if endpoint := endpoint_by_port.get(target):
+                local_address = Address(endpoint.host, endpoint.port) if task.node == local else None
+                routed = RoutedEndpoint(
+                    task.node, task.id, target, local_address, is_doubtful, proxy_protocol_ports=proxy_ports
+                )
                 endpoints[published].append(routed)
     return {
         published: (Route(service, tuple(endpoints[published]), tuple(unreported[published])), targets[published])
@@ -404,20 +437,34 @@ def _build_service_ip_route(
         status = observed.status(task.node, task.id)
         if not _has_reported(status):
             unreported.append(task.id)  # the data plane keeps the task if it served before
-        if status is not None and (status.ready or (is_reachable_early and _is_reachable_while_starting(task, status))):
-            targets = {endpoint.target_port: Address(endpoint.host, endpoint.port) for endpoint in status.endpoints}
-            if status.address:
-                targets = {ANY_PORT: Address(status.address, ANY_PORT)}
-            is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
-            own = _task_ip(task, status, state, observed)
-            hostname = _own_host_name(task, observed.nodes[task.node].name) if own else ""
-            for port, target in targets.items():
-                here = target if task.node == local else None
-                routed = RoutedEndpoint(task.node, task.id, port, here, is_doubtful, own, task.slot if own else 0)
-                expects = task.template.proxy_protocol
-                ready_at = int(status.changed_at) if status.ready else 0
-                routed = routed._replace(is_unready=not status.ready, proxy_protocol_ports=expects, ready_at=ready_at)
-                endpoints.append(routed._replace(hostname=hostname))
+        if status is None:
+            continue
+        is_reachable = status.ready or (is_reachable_early and _is_reachable_while_starting(task, status))
+        if not is_reachable:
+            continue
+
+        targets = {endpoint.target_port: Address(endpoint.host, endpoint.port) for endpoint in status.endpoints}
+        if status.address:
+            targets = {ANY_PORT: Address(status.address, ANY_PORT)}
+        is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
+        task_ip = _task_ip(task, status, state, observed)
+        hostname = _own_host_name(task, observed.nodes[task.node].name) if task_ip else ""
+
+        for port, target in targets.items():
+            routed = RoutedEndpoint(
+                task.node,
+                task.id,
+                port,
+                local_address=target if task.node == local else None,
+                is_unconfirmed=is_doubtful,
+                own_address=task_ip,
+                slot=task.slot if task_ip else 0,
+                is_unready=not status.ready,
+                proxy_protocol_ports=task.template.proxy_protocol,
+                ready_at=int(status.changed_at) if status.ready else 0,
+                hostname=hostname,
+            )
+            endpoints.append(routed)
     return Route(service, tuple(endpoints), tuple(unreported))
 
 
@@ -503,16 +550,19 @@ def build_local_route(state: ClusterState, observed: ObservedState, local: NodeI
     """Build the route to all endpoints on this node, published or not, as targets for relays from other nodes."""
     node = observed.nodes.get(local)
     statuses = node.tasks if node else {}
-    endpoints = [
-        RoutedEndpoint(local, status.task, endpoint.target_port, Address(endpoint.host, endpoint.port))
-        for status in statuses.values()
-        for endpoint in status.endpoints
-    ]
+    endpoints = []
+    for status in statuses.values():
+        for endpoint in status.endpoints:
+            address = Address(endpoint.host, endpoint.port)
+            endpoints.append(RoutedEndpoint(local, status.task, endpoint.target_port, address))
+
+    # A task with an address of its own is reachable on every port.
     tasks = {task.id: task for task in state.tasks_on(local)}
-    endpoints += [
-        RoutedEndpoint(local, id_, ANY_PORT, Address(status.address, ANY_PORT), is_unready=not status.ready)
-        for id_, status in statuses.items()
-        if (status.address and status.ready) or (id_ in tasks and _is_reachable_while_starting(tasks[id_], status))
-    ]
+    for id_, status in statuses.items():
+        is_serving = status.address and status.ready
+        if is_serving or (id_ in tasks and _is_reachable_while_starting(tasks[id_], status)):
+            address = Address(status.address, ANY_PORT)
+            endpoints.append(RoutedEndpoint(local, id_, ANY_PORT, address, is_unready=not status.ready))
+
     unreported = (id_ for id_ in tasks if not _has_reported(statuses.get(id_)))
     return Route(ServiceId(""), tuple(endpoints), tuple(unreported))

@@ -53,6 +53,8 @@ class ServiceWaker:
         if service not in state.services:
             return
         self._counts[service] = self._counts.get(service, 0) + 1
+
+        # All services share one report, so the service with the shortest idle timeout sets its time.
         loop = asyncio.get_running_loop()
         every_s = min(REPORT_INTERVAL_S, state.services[service].value.spec.idle_s / REPORTS_PER_IDLE_TIMEOUT)
         publish_at = max(loop.time(), self._published_at + every_s)
@@ -60,6 +62,7 @@ class ServiceWaker:
             if self._publish_timer is not None:
                 self._publish_timer.cancel()
             self._publish_timer = loop.call_at(publish_at, self._publish_counts)
+
         if service in state.asleep and service not in self._waking:
             self._waking.add(service)
             self._scope.spawn(self._wake(service)).add_done_callback(lambda _: self._waking.discard(service))

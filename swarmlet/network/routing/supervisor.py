@@ -155,20 +155,23 @@ class DataPlaneSupervisor:
     def _on_setup(self, writer: asyncio.StreamWriter, setup: tuple[Any, ...]) -> None:
         self._outdated = writer if setup != self._setup else None
         self.replace_if_outdated()
-        if setup[0].partition("/")[2] == self._setup.version.partition("/")[2]:
+        process_format = setup[0].partition("/")[2]
+        own_format = self._setup.version.partition("/")[2]
+        if process_format == own_format:
             self.writer = writer
             self._listener.on_connected(writer)
 
     async def _kill_when_hung(self) -> None:
         """Kill a silent process. This counts checks instead of time, because the agent itself may have stalled."""
-        checks = 0
+        silent_checks = 0
         while True:
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
-            checks = checks + 1 if self._expects_heartbeats and not self._has_new_message else 0
+            is_silent = self._expects_heartbeats and not self._has_new_message
+            silent_checks = silent_checks + 1 if is_silent else 0
             self._has_new_message = False
-            if checks >= SILENT_CHECKS_MAX:
+            if silent_checks >= SILENT_CHECKS_MAX:
                 log.error("data_plane_unresponsive", pid=self.pid, hint="killing and restarting it")
-                checks = 0
+                silent_checks = 0
                 self._expects_heartbeats = False
                 with suppress(ProcessLookupError):
                     os.kill(self.pid, signal.SIGKILL)
