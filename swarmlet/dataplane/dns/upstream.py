@@ -30,11 +30,13 @@ PORT = 53
 QUERY_TIMEOUT_S = 1.5
 ROUNDS = 2
 """How often a datagram is sent to a server. The response is awaited for one more `QUERY_TIMEOUT_S`."""
-SILENT_S, SILENT_SERVERS_MAX = 30.0, 256
+SILENT_S = 30.0
+SILENT_SERVERS_MAX = 256
 CACHE_TTL_MAX_S = 5.0
 """Short enough that the TTLs in cached responses need not be decremented."""
-CACHE_SIZE_MAX, CACHE_ENTRY_BYTES_MAX = 10_000, 2_048
-"""Limits on the number of cache entries, and on the size of a response plus its query."""
+# Limits on the number of cache entries, and on the size of a response plus its query.
+CACHE_SIZE_MAX = 10_000
+CACHE_ENTRY_BYTES_MAX = 2_048
 WAITING_MAX = 1_000
 HEADER_BYTES = 12
 FAILURES = frozenset({RCODE.SERVFAIL, RCODE.NOTIMP, RCODE.REFUSED})
@@ -51,7 +53,8 @@ class UpstreamResolver:
     """A caching forwarder to upstream DNS servers."""
 
     def __init__(self, config: Path = RESOLV_CONF, port: int = PORT) -> None:
-        self._config, self._port = config, port
+        self._config = config
+        self._port = port
         self._scope = TaskScope("name server")
         self._waiting: dict[bytes, asyncio.Task[bytes | None]] = {}
         self._cache: dict[bytes, tuple[float, bytes]] = {}
@@ -68,9 +71,10 @@ class UpstreamResolver:
 
         `servers`, if given, replaces the host's servers.
         """
+        # The first two bytes of a message are its ID, which differs between otherwise identical queries.
         key = " ".join(servers).encode() + bytes([by_stream]) + query[2:]
-        until, answer = self._cache.get(key, (0.0, b""))
-        if until < time.monotonic():
+        expires_at, answer = self._cache.get(key, (0.0, b""))
+        if expires_at < time.monotonic():
             pending = self._waiting.get(key)
             if pending is None:
                 if len(self._waiting) >= WAITING_MAX:
@@ -90,7 +94,8 @@ class UpstreamResolver:
                 del self._cache[next(iter(self._cache))]
 
     async def _query_servers(self, query: bytes, by_stream: bool, servers: Sequence[str]) -> bytes | None:
-        ask, listed = _query_tcp if by_stream else _query_udp, tuple(servers or self._servers())
+        ask = _query_tcp if by_stream else _query_udp
+        listed = tuple(servers or self._servers())
         failures: list[bytes] = []
         silent: list[str] = []
 
@@ -111,6 +116,7 @@ class UpstreamResolver:
             return answer[2:]
 
         now = time.monotonic()
+        # Recently silent servers go last, so that they delay only a few queries.
         ordered = sorted(listed, key=lambda server: self._silent_until.get((listed, server), 0.0) > now)
         response = await find_first_result(ordered, ask_server, QUERY_TIMEOUT_S)
         if response is not None:  # otherwise the name may be at fault

@@ -13,8 +13,10 @@ from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX
 CATCH_ALL_BITS = 8
 ROUTES = Path("/proc/net/route")
 BRIDGES_FILTERED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
-SIOCGIFHWADDR, IFREQ, LINK_ADDRESS = 0x8927, struct.Struct("16s24x"), slice(18, 24)
-"""See netdevice(7)."""
+# See netdevice(7).
+SIOCGIFHWADDR = 0x8927
+IFREQ = struct.Struct("16s24x")
+LINK_ADDRESS = slice(18, 24)
 
 
 def find_overlapping_network(virtual: str, routes: str) -> str:
@@ -22,12 +24,11 @@ def find_overlapping_network(virtual: str, routes: str) -> str:
 
     Routes of /8 or wider are ignored, since they do not show that an address is in use.
     """
-    used = (
-        network
-        for link, network in _networks(routes)
-        if network.prefixlen > CATCH_ALL_BITS and link[:3] != TASK_BRIDGE_PREFIX
-    )
-    return str(next((network for network in used if network.overlaps(IPv4Network(virtual))), ""))
+    for link, network in _networks(routes):
+        is_in_use = network.prefixlen > CATCH_ALL_BITS and link[:3] != TASK_BRIDGE_PREFIX
+        if is_in_use and network.overlaps(IPv4Network(virtual)):
+            return str(network)
+    return ""
 
 
 def find_host_network(address: str, routes: str) -> IPv4Network | None:

@@ -20,18 +20,23 @@ from swarmlet.dataplane.host.conntrack import pack_attribute
 
 ALIAS_FIRST_OCTET = "240"
 """First octet of alias addresses, from a reserved range (RFC 1112, section 4)."""
-MARK, ROUTING_TABLE_ID = 0x5377, 5377
-"""The packet mark for replies, and the ID of their routing table."""
+# The packet mark for replies, and the ID of their routing table.
+MARK = 0x5377
+ROUTING_TABLE_ID = 5377
 RULE_PRIORITY = "1"
 """The rule's priority. It precedes other rules, which may match everything, and affects only marked packets."""
 PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Documentation addresses that no host has (RFC 5737, RFC 3849)."""
-NEWROUTE, GETROUTE, REQUEST = 24, 26, 1
-DESTINATION_KIND, MARK_KIND = 1, 16
-"""RTA_DST and RTA_MARK"""
+NEWROUTE = 24
+GETROUTE = 26
+REQUEST = 1
+# RTA_DST and RTA_MARK
+DESTINATION_KIND = 1
+MARK_KIND = 16
 LOCAL = 2
 """RTN_LOCAL: the packet is delivered to this host."""
-HEAD, ROUTE = struct.Struct("IHHII"), struct.Struct("8BI")
+HEAD = struct.Struct("IHHII")
+ROUTE = struct.Struct("8BI")
 RESPONSE_BYTES_MAX = 4_096
 VALID_MARKS = Path("/proc/sys/net/ipv4/conf/all/src_valid_mark")
 TIMEOUT_S = 10.0
@@ -78,6 +83,8 @@ def has_return_route(family: socket.AddressFamily = socket.AF_INET) -> bool:
     """Return whether the kernel delivers marked replies locally. Raises `OSError`."""
     if family is socket.AF_INET and VALID_MARKS.read_text().strip() != "0":
         return False  # the kernel would drop the replies as spoofed
+
+    # Ask the kernel how it would route a marked packet to an address that no host has.
     destination = socket.inet_pton(family, PROBE_ADDRESSES[family])
     body = ROUTE.pack(family, 8 * len(destination), 0, 0, 0, 0, 0, 0, 0)
     body += pack_attribute(DESTINATION_KIND, destination) + pack_attribute(MARK_KIND, struct.pack("I", MARK))
@@ -85,9 +92,12 @@ def has_return_route(family: socket.AddressFamily = socket.AF_INET) -> bool:
         netlink.settimeout(TIMEOUT_S)
         netlink.send(HEAD.pack(HEAD.size + len(body), GETROUTE, REQUEST, 1, 0) + body)
         response = netlink.recv(RESPONSE_BYTES_MAX)
-    if HEAD.unpack_from(response)[1] != NEWROUTE:
+
+    message_type = HEAD.unpack_from(response)[1]
+    if message_type != NEWROUTE:
         return False  # no route at all
-    return bool(ROUTE.unpack_from(response, HEAD.size)[7] == LOCAL)
+    route_type = ROUTE.unpack_from(response, HEAD.size)[7]
+    return bool(route_type == LOCAL)
 
 
 def install_return_route(family: socket.AddressFamily = socket.AF_INET) -> None:

@@ -35,7 +35,8 @@ class BasicAuth:
         )
         self._verified: OrderedDict[bytes, None] = OrderedDict()
         """LRU cache of the digests of valid Authorization headers."""
-        self._lock, self._waiting = asyncio.Lock(), 0
+        self._lock = asyncio.Lock()
+        self._waiting = 0
 
     async def check(self, request: RequestHead) -> None:
         """Verify a request's credentials.
@@ -75,6 +76,7 @@ class BasicAuth:
 def _verify_password(users: Mapping[str, str], name: str, password: bytes) -> bool:
     import bcrypt
 
+    # An unknown name is checked against another user's hash, so that timing does not reveal which names exist.
     hashed = users.get(name, next(iter(users.values())))
     try:
         matches = bcrypt.checkpw(password[:PASSWORD_BYTES_MAX], hashed.encode())

@@ -22,7 +22,8 @@ PROTOCOLS = ["h2", "http/1.1"]
 """ALPN protocols offered to clients, in order of preference."""
 CONTEXTS_MAX = 1_000
 """Size of the LRU cache of TLS contexts. Each takes 20 KB."""
-HANDSHAKE, CLIENT_HELLO = 22, 1
+HANDSHAKE = 22
+CLIENT_HELLO = 1
 _ACME_ALPN_BYTES = bytes([len(ALPN)]) + ALPN.encode()
 """The ALPN protocol name as encoded in a ClientHello (RFC 7301, 3.1)."""
 
@@ -69,7 +70,8 @@ class Certificates:
     def set_protocols(self, protocols: list[str]) -> None:
         """Set the ALPN protocols that new connections are offered."""
         if protocols != self._protocols:
-            self._protocols, self._contexts = protocols, {}
+            self._protocols = protocols
+            self._contexts = {}
 
     def set_challenges(
         self, texts: Mapping[str, str], certificates: Mapping[str, bytes], thumbprints: Mapping[str, str] = {}
@@ -85,6 +87,8 @@ class Certificates:
         host = self._match_host(name)
         if host is None:
             return None
+
+        # Inserting the context again keeps the least recently used one first.
         context = self._contexts.pop(host, None) or _build_context(self.told[host].pem, self._protocols)
         self._contexts[host] = context
         if len(self._contexts) > CONTEXTS_MAX:
@@ -104,8 +108,12 @@ class Certificates:
     def _inspect_client_hello(
         self, connection: ssl.SSLObject, direction: str, _version: int, content: int, message: int, data: bytes
     ) -> None:
-        if (direction, content, message) == ("read", HANDSHAKE, CLIENT_HELLO):
-            (self._acme_connections.add if _ACME_ALPN_BYTES in data else self._acme_connections.discard)(id(connection))
+        if (direction, content, message) != ("read", HANDSHAKE, CLIENT_HELLO):
+            return
+        if _ACME_ALPN_BYTES in data:
+            self._acme_connections.add(id(connection))
+        else:
+            self._acme_connections.discard(id(connection))
 
     def _select_certificate(
         self, connection: ssl.SSLObject, server_name: str | None, _context: ssl.SSLContext

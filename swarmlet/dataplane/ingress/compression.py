@@ -12,7 +12,8 @@ COMPRESSIBLE_TYPE = re.compile(
     rb"text/(?!event-stream)|application/(x-)?(javascript|json|ndjson|xml|wasm)\b|(?!application/grpc)[^;]*\+(json|xml)"
 )
 ACCEPTS_GZIP = re.compile(rb"(?:^|,) ?gzip(?! ?; ?q=0(?:\.0{0,3})? ?(?:,|$)) ?(?:[,;]|$)")
-GZIP_WINDOW_BITS, MEMORY_LEVEL = 16 + 14, 6
+GZIP_WINDOW_BITS = 16 + 14
+MEMORY_LEVEL = 6
 COMPRESSOR_BYTES = 104 << 10
 """The state of one response with these settings."""
 ETAG_END = b'-ingress-gzip"'
@@ -60,15 +61,20 @@ def start_compression(request: RequestHead, head: ResponseHead, budget: CpuBudge
         or b"no-transform" in headers.get(b"cache-control", b"")
     ):
         return None
+
     head.fields.append((b"Vary", b"Accept-Encoding"))
     if not ACCEPTS_GZIP.search(request.get(b"accept-encoding").lower()) or budget.is_exhausted(time.monotonic()):
         return None
+
     # Byte ranges and strong validators refer to the original bytes.
-    head.fields = [
-        (name, value.rstrip().removesuffix(b'"') + ETAG_END if name.lower() == b"etag" and value[:1] == b'"' else value)
-        for name, value in head.fields
-        if name.lower() != b"accept-ranges"
-    ]
+    fields = []
+    for name, value in head.fields:
+        lowered = name.lower()
+        if lowered == b"etag" and value[:1] == b'"':
+            fields.append((name, value.rstrip().removesuffix(b'"') + ETAG_END))
+        elif lowered != b"accept-ranges":
+            fields.append((name, value))
+    head.fields = fields
     head.fields.append((b"Content-Encoding", b"gzip"))
     head.body_bytes = UNKNOWN_LENGTH
     return Compressor(budget)

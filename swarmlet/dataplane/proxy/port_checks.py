@@ -28,8 +28,9 @@ from swarmlet.model.ids import Address
 
 NEXT_PROBE_S = 0.25
 """How long a silent task delays the probe of the next task."""
-OPENED_MAX, CLOSED_MAX = 4_096, 256
-"""How many ports are remembered. A forgotten port only changes how long its next refusal takes."""
+# How many ports are remembered. A forgotten port only changes how long its next refusal takes.
+OPENED_MAX = 4_096
+CLOSED_MAX = 256
 
 ValueT = TypeVar("ValueT")
 
@@ -38,7 +39,8 @@ class PortChecker:
     """The check whether any task listens behind a port of a service IP or task IP."""
 
     def __init__(self, find_route: Callable[[PublishedAddress], Route | None], tasks: TaskConnector) -> None:
-        self._find_route, self._tasks = find_route, tasks
+        self._find_route = find_route
+        self._tasks = tasks
         self._opened: dict[PublishedAddress, None] = {}
         self._closed: dict[PublishedAddress, Route] = {}
         """The refused ports, each with its route at that time."""
@@ -51,8 +53,9 @@ class PortChecker:
 
     async def is_open(self, destination: Address, client: str) -> bool:
         """Return whether to accept a connection from the local task with the IP `client`."""
-        port, started_at = PublishedAddress(*destination), time.monotonic()
-        recorded: Reason | None = None
+        port = PublishedAddress(*destination)
+        started_at = time.monotonic()
+        recorded_reason: Reason | None = None
         with subscribe_to_signals(self._routes_changed) as changed:
             while (route := self._find_route(port)) is not None:
                 changed.clear()
@@ -60,12 +63,14 @@ class PortChecker:
                 if route.scales_to_zero or await self._probe_tasks(route, client, refusing):
                     self._closed.pop(port, None)
                     _remember(self._opened, port, None, OPENED_MAX)
-                    if recorded is not None:
-                        self._tasks.on_refused(client, route.service, port.port, recorded, -1)
+                    if recorded_reason is not None:
+                        self._tasks.on_refused(client, route.service, port.port, recorded_reason, -1)
                     return True
-                if recorded is None:
-                    recorded = "unreachable" if route.endpoints else "no_tasks"
-                    self._tasks.on_refused(client, route.service, port.port, recorded, 1)
+
+                if recorded_reason is None:
+                    recorded_reason = "unreachable" if route.endpoints else "no_tasks"
+                    self._tasks.on_refused(client, route.service, port.port, recorded_reason, 1)
+                # A result for an outdated route must not mark the port as closed.
                 if changed.is_set() and self._find_route(port) != route:
                     if time.monotonic() - started_at >= CONNECT_TIMEOUT_S:
                         return False

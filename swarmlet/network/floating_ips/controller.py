@@ -29,10 +29,12 @@ TAKEOVER_S = 2 * RENEW_S
 """How long a stopping holder lingers after its release. It may be the leader, and a new leader would wait a full lease.
 """
 STOP_WITHIN_S = 2.0
-ANNOUNCE_FIRST, ANNOUNCE_EVERY = 5, 20
-"""Counted in grants. Announcements are repeated because they get lost and routers forget them (metallb/metallb#259)."""
+# Counted in grants. Announcements are repeated because they get lost and routers forget them (metallb/metallb#259).
+ANNOUNCE_FIRST = 5
+ANNOUNCE_EVERY = 20
 PROBLEM_CHARS_MAX = 200
-DRAINED, NO_INGRESS = "the node is drained", "the node serves no ingress"
+DRAINED = "the node is drained"
+NO_INGRESS = "the node serves no ingress"
 
 log = structlog.get_logger()
 
@@ -59,8 +61,11 @@ class FloatingIpController:
         publish: Callable[[str, FloatingIpStatus], None],
     ) -> None:
         """`why_unhealthy` and `publish` are called with the floating IP."""
-        self._address, self._binding, self._calls = address, binding, calls
-        self._why_unhealthy, self._publish = why_unhealthy, publish
+        self._address = address
+        self._binding = binding
+        self._calls = calls
+        self._why_unhealthy = why_unhealthy
+        self._publish = publish
         self._lessee = LeaseClient(address, secrets.token_hex(8))
         self._thread = ThreadPoolExecutor(1, "vip")
         """A dedicated thread, so that a renewal never queues behind slow disk I/O."""
@@ -68,7 +73,8 @@ class FloatingIpController:
         self._grants = 0
         """The number of grants since this node acquired the IP."""
         self._status: FloatingIpStatus | None = None
-        self._stop, self._stopped = asyncio.Event(), asyncio.Event()
+        self._stop = asyncio.Event()
+        self._stopped = asyncio.Event()
 
     async def run(self) -> None:
         """Compete for the lease and renew it until `stop` is called."""
@@ -83,6 +89,7 @@ class FloatingIpController:
                 await self._release("internal error")  # nothing renews the lease until this loop is restarted
                 raise
             await wait_for_event(self._stop, pause_s)
+
         has_held = self._lessee.holds_lease(boot_clock_s())
         await self._release("the agent is stopping")
         if has_held:
@@ -107,6 +114,8 @@ class FloatingIpController:
         if problem := self._why_unhealthy(self._address):
             raise CannotHoldFloatingIp(problem)
         await self._in_thread(self._binding.check)
+
+        # The kernel's timer starts before the request, so an agent that freezes in between cannot extend its lease.
         request = self._lessee.next_request(boot_clock_s())
         if request.wants_grant:
             self._needs_unbind = True
@@ -114,12 +123,10 @@ class FloatingIpController:
         wait_s = await self._calls.request_lease(request)
         if wait_s is not None and self._lessee.handle_response(request, wait_s, boot_clock_s()):
             await self._in_thread(self._bind)
+
         is_held = self._lessee.holds_lease(boot_clock_s())
-        self._publish_status(
-            FloatingIpStatus(
-                is_held=is_held, problem="no leader is reachable" if wait_s is None and not is_held else ""
-            )
-        )
+        problem = "no leader is reachable" if wait_s is None and not is_held else ""
+        self._publish_status(FloatingIpStatus(is_held=is_held, problem=problem))
 
     def _bind(self) -> None:
         self._binding.bind()
@@ -134,7 +141,8 @@ class FloatingIpController:
     async def _unbind(self) -> None:
         if self._needs_unbind:
             await self._in_thread(self._binding.unbind)
-            self._needs_unbind, self._grants = False, 0
+            self._needs_unbind = False
+            self._grants = 0
 
     async def _release(self, reason: str) -> None:
         self._publish_status(FloatingIpStatus(problem=reason[:PROBLEM_CHARS_MAX]))

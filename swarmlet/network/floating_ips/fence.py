@@ -21,10 +21,12 @@ class FloatingIpFence:
     """The nftables rules that block a floating IP when its lease expires. Methods block and raise `NftablesError`."""
 
     def __init__(self, address: IPv4Address | IPv6Address, nftables: Nftables) -> None:
-        self._address, self._nftables = address, nftables
+        self._address = address
+        self._nftables = nftables
         name = f"swarmlet_vip_{address.packed.hex()}"
         self._tables = {f"{family} {name}": hooks for family, hooks in MATCHES[address.version].items()}
-        self._active, self._spare = "lease_a", "lease_b"
+        self._active = "lease_a"
+        self._spare = "lease_b"
 
     def start_timer(self, lease_s: float) -> None:
         """Start the timeout of the next lease in an unused nftables set, without affecting traffic yet."""
@@ -51,7 +53,11 @@ class FloatingIpFence:
 
     def remove(self) -> None:
         """Delete the nftables tables that block the floating IP after its lease expires."""
-        self._nftables.run("\n".join(f"{verb} table {table}" for table in self._tables for verb in ("add", "delete")))
+        commands = []
+        for table in self._tables:
+            # Deleting a missing table is an error, while adding an existing one is not.
+            commands += [f"add table {table}", f"delete table {table}"]
+        self._nftables.run("\n".join(commands))
 
     def _declarations(self) -> list[str]:
         spare = f"{self._spare} {{ type ipv{self._address.version}_addr; flags timeout; }}"

@@ -83,11 +83,14 @@ class LeaseGrantor:
             return 0.0
         if grant is no_grant and len(self._grants) >= GRANTS_MAX:
             return inf
+
         free_at = -inf if is_own else grant.ends_at
         if request.verb is not LeaseOperation.RENEW:
+            # A new leader does not know the grants of its predecessors, so it waits until they have expired.
             free_at = max(free_at, self._earlier_end_at)
         if arrived_at < free_at:
             return free_at - arrived_at
+
         if request.wants_grant:
             ends_at = max(grant.ends_at, arrived_at + LEASE_S + MARGIN_S)
             self._grants[request.address] = _Grant(request.session, ends_at)
@@ -99,7 +102,9 @@ class LeaseClient:
 
     def __init__(self, address: str, name: str) -> None:
         """`name` must be unique for each start of each agent."""
-        self._address, self._name, self._releases = address, name, 0
+        self._address = address
+        self._name = name
+        self._releases = 0
         self._requested_at = self._ends_at = -inf
         self._is_free = False
         self.next_request_at = -inf
@@ -111,14 +116,16 @@ class LeaseClient:
 
     def next_request(self, now: float) -> LeaseRequest:
         """Build the next request (renew, acquire or query) and schedule the following one."""
-        verb = (
-            LeaseOperation.RENEW
-            if self.holds_lease(now)
-            else LeaseOperation.ACQUIRE
-            if self._is_free
-            else LeaseOperation.QUERY
-        )
-        self._requested_at, self.next_request_at, self._is_free = now, now + RENEW_S, False
+        if self.holds_lease(now):
+            verb = LeaseOperation.RENEW
+        elif self._is_free:
+            verb = LeaseOperation.ACQUIRE
+        else:
+            verb = LeaseOperation.QUERY
+
+        self._requested_at = now
+        self.next_request_at = now + RENEW_S
+        self._is_free = False
         return self._request(verb)
 
     def handle_response(self, request: LeaseRequest, wait_s: float, now: float) -> bool:
@@ -126,20 +133,25 @@ class LeaseClient:
 
         Return whether it grants a new lease, which counts from the time of the request.
         """
-        is_in_time = (
-            self.holds_lease(now) if request.verb is LeaseOperation.RENEW else now < self._requested_at + LEASE_S
-        )
+        if request.verb is LeaseOperation.RENEW:
+            # After a gap between two leases, another node may have held the IP.
+            is_in_time = self.holds_lease(now)
+        else:
+            is_in_time = now < self._requested_at + LEASE_S
         if request.wants_grant and not wait_s and is_in_time:
             self._ends_at = self._requested_at + LEASE_S
             return True
-        self._is_free, self.next_request_at = not wait_s, min(self.next_request_at, now + wait_s)
+
+        self._is_free = not wait_s
+        self.next_request_at = min(self.next_request_at, now + wait_s)
         return False
 
     def release(self) -> LeaseRequest:
         """Give up the lease and return the release request. The caller must have unbound the IP first."""
         request = self._request(LeaseOperation.RELEASE)
         self._releases += 1
-        self._ends_at, self._is_free = -inf, False
+        self._ends_at = -inf
+        self._is_free = False
         return request
 
     def _request(self, verb: LeaseOperation) -> LeaseRequest:

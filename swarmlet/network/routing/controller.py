@@ -64,12 +64,12 @@ class DataPlaneController:
         """The source of TLS certificates for the ingress."""
         self.ingress_ports: tuple[int, ...] = ()
         """The cluster's ingress ports, even if this node does not serve them."""
-        self._setup, self._contexts, self._lineage = setup, contexts, lineage
-        self._routes, self._egress, self._sources = (
-            NodeRoutes(setup),
-            EgressPolicyBuilder(setup.node),
-            AllowedRelaySources(),
-        )
+        self._setup = setup
+        self._contexts = contexts
+        self._lineage = lineage
+        self._routes = NodeRoutes(setup)
+        self._egress = EgressPolicyBuilder(setup.node)
+        self._sources = AllowedRelaySources()
         self._headers = HeaderDecryptor(texts)
         self._feeder: RoutingTableSender | None = None
         self._is_serving = self._is_caught_up = False
@@ -110,7 +110,8 @@ class DataPlaneController:
 
         Only with the whole committed state (`is_caught_up`) may they replace newer ones of a previous run.
         """
-        self._is_serving, self._is_caught_up = True, is_caught_up
+        self._is_serving = True
+        self._is_caught_up = is_caught_up
         self._needs_pass.notify()
 
     async def wait_for_firewall_rules(self) -> None:
@@ -155,14 +156,23 @@ class DataPlaneController:
             return "the node has not caught up with the cluster yet"
         if self.supervisor.is_missing:
             return "the data plane is not running"
-        own = PublishedAddress("", self._setup.http_port), PublishedAddress("", self._setup.https_port)
-        return next((str(problem) for problem in self.reports.port_problems if problem.published in own), "")
+        ingress_addresses = PublishedAddress("", self._setup.http_port), PublishedAddress("", self._setup.https_port)
+        for problem in self.reports.port_problems:
+            if problem.published in ingress_addresses:
+                return str(problem)
+        return ""
 
     def problems(self) -> list[str]:
         """Return the current problems of the data plane process, its ports and its routes."""
-        missing, table = self.supervisor.problem(), self._routes.table
-        others = *self.reports.port_problems, *table.conflicts, *table.faults, *self.reports.problems
-        return [*([missing] if missing else ()), *map(str, others), *self._headers.problems(), *self._loops.problems()]
+        process_problem = self.supervisor.problem()
+        problems = [process_problem] if process_problem else []
+        problems += map(str, self.reports.port_problems)
+        problems += map(str, self._routes.table.conflicts)
+        problems += map(str, self._routes.table.faults)
+        problems += map(str, self.reports.problems)
+        problems += self._headers.problems()
+        problems += self._loops.problems()
+        return problems
 
     # Called by the supervisor
 
@@ -186,7 +196,8 @@ class DataPlaneController:
 
     def on_disconnected(self) -> None:
         """Discard the state of the lost connection to the data plane."""
-        self._feeder, self.reports.ingress_metrics_at = None, None
+        self._feeder = None
+        self.reports.ingress_metrics_at = None
 
     # Reconciliation
 
@@ -202,7 +213,8 @@ class DataPlaneController:
     def _send_tables(
         self, feeder: RoutingTableSender, update: RoutesUpdate, state: ClusterState, observed: ObservedState
     ) -> None:
-        stamp, is_caught_up = StateVersion(self._lineage(), state.revision), self._is_caught_up
+        stamp = StateVersion(self._lineage(), state.revision)
+        is_caught_up = self._is_caught_up
         feeder.send_peers(observed.nodes)
         if self._is_serving:
             feeder.send_if_changed(ControlKind.RELAY_RESTRICTIONS, *self._sources.derive_relay_restrictions(state))
@@ -226,12 +238,13 @@ class DataPlaneController:
             feeder.send_node_names(observed.nodes.values())
 
     def _send_ingress(self, feeder: RoutingTableSender, stamp: StateVersion, state: ClusterState) -> None:
-        table, certificates = self._routes.table, []
+        table = self._routes.table
+        certificates = []
         if self.certificates is not None and table.rules:
             # Sign first, which takes a while: the rules open the port, and handshakes fail without certificates.
-            certificates = [
-                *self.certificates.pending_updates(state, {rule.host for rule in table.rules}, self._is_caught_up)
-            ]
+            hosts = {rule.host for rule in table.rules}
+            certificates = list(self.certificates.pending_updates(state, hosts, self._is_caught_up))
+
         # A node that does not serve the ingress may not have the headers.
         rules = self._headers.decrypt(table.rules if self._setup.http_port or self._setup.https_port else ())
         feeder.send_ingress_rules(rules, stamp, is_caught_up=self._is_caught_up)

@@ -45,8 +45,9 @@ class Http1Upstream(TaskConnection, Http1Connection):
         self._is_reusable = self._is_ended_by_close = False
         self._bytes_since_progress = 0
         """Bytes received since the parser last completed an element."""
-        self._unparsed_head, self._is_lenient = b"", False
-        """The bytes from the start of the current head, to be repaired if the strict parser rejects them."""
+        # The bytes from the start of the current head, to be repaired if the strict parser rejects them.
+        self._unparsed_head = b""
+        self._is_lenient = False
 
     def upstream(self) -> "Http1Upstream":
         """Return this connection, since HTTP/1 has no streams."""
@@ -139,13 +140,15 @@ class Http1Upstream(TaskConnection, Http1Connection):
             if self._is_response_complete:
                 self._is_reusable = False  # extra data after the response
             elif self._is_final or self._is_lenient or not self._unparsed_head.startswith(b"HTTP/1."):
-                self._fail(
-                    exchange,
-                    str(error.__context__) if isinstance(error.__context__, InvalidUpstreamResponse) else problem,
-                )
+                if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
+                    problem = str(error.__context__)
+                self._fail(exchange, problem)
             else:
-                self._is_lenient, self._parser = True, HttpResponseParser(self)
-                self._fields, self._control_headers = [], {}
+                # The strict parser has rejected a head. Start again, and repair the faults that other proxies tolerate.
+                self._is_lenient = True
+                self._parser = HttpResponseParser(self)
+                self._fields = []
+                self._control_headers = {}
                 self._parse(exchange, b"")
         else:
             if self._bytes_since_progress > HEAD_BYTES_MAX:
@@ -155,16 +158,21 @@ class Http1Upstream(TaskConnection, Http1Connection):
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
-            if len(rest := data[upgrade.args[0] :]):
+            rest = data[upgrade.args[0] :]
+            if rest:
                 exchange.on_response_body(rest)
 
     def _feed_repaired_heads(self, exchange: HttpExchange) -> None:
-        while not self._is_final and len(parts := HEAD_END.split(self._unparsed_head, 1)) == 2:
-            self._feed(exchange, repair_response_head(parts[0]))
-            if self._is_upgraded and parts[1]:
-                exchange.on_response_body(parts[1])
-            elif self._is_final and parts[1]:
-                self._feed(exchange, parts[1])
+        while not self._is_final:
+            parts = HEAD_END.split(self._unparsed_head, 1)
+            if len(parts) != 2:
+                return  # the head is incomplete
+            head, rest = parts
+            self._feed(exchange, repair_response_head(head))  # `on_headers_complete` removes it from `_unparsed_head`
+            if self._is_upgraded and rest:
+                exchange.on_response_body(rest)
+            elif self._is_final and rest:
+                self._feed(exchange, rest)
 
     def _fail(self, exchange: HttpExchange, problem: str) -> None:
         if self._exchange is exchange:
@@ -197,14 +205,17 @@ class Http1Upstream(TaskConnection, Http1Connection):
         head = build_response_head(self._parser.get_status_code(), fields, apart)
         if head.status == 101 and not exchange.request.upgrade:
             raise InvalidUpstreamResponse("unrequested protocol upgrade")
+
         self._is_reusable = self._parser.should_keep_alive() and not self._is_lenient
         self._unparsed_head = b"" if head.is_final else HEAD_END.split(self._unparsed_head, 1)[-1]
-        self._is_final, self._is_upgraded = head.is_final, head.status == 101
+        self._is_final = head.is_final
+        self._is_upgraded = head.status == 101
         self._is_ended_by_close = head.body_bytes == UNKNOWN_LENGTH and b"transfer-encoding" not in apart
         exchange.on_response_head(head)
         if self._is_final and exchange.request.method == b"HEAD":
             # llhttp does not know that the method was HEAD, and would wait for a body.
-            self._is_response_complete, self._parser = True, HttpResponseParser(self)
+            self._is_response_complete = True
+            self._parser = HttpResponseParser(self)
 
     def on_body(self, data: bytes) -> None:
         """Pass a chunk of the response body to the exchange."""
@@ -216,7 +227,9 @@ class Http1Upstream(TaskConnection, Http1Connection):
     def on_message_complete(self) -> None:
         """Record the end of a response and its trailers."""
         self._is_response_complete = self._is_final and not self._is_upgraded
-        self._trailers, self._fields, self._control_headers = self._fields, [], {}
+        self._trailers = self._fields
+        self._fields = []
+        self._control_headers = {}
 
     def _end_response(self) -> None:
         exchange = self._detach_exchange()
@@ -267,15 +280,26 @@ def repair_response_head(head: bytes) -> bytes:
     These are bare line feeds, folded lines, spaces before a colon, and redundant lengths (RFC 9112, 2.2, 5 and 6.3).
     The strict parser still checks the result.
     """
-    status, *lines = re.sub(rb"\r?\n[ \t]+", b" ", head).split(b"\n")
-    fields = [
-        (name.rstrip(b" \t"), colon, value.strip(b" \t\r"))
-        for name, colon, value in (line.partition(b":") for line in lines)
-    ]
-    is_chunked = any(name.lower() == b"transfer-encoding" for name, _, _ in fields)
-    lengths = {value for name, _, value in fields if name.lower() == b"content-length" and not is_chunked}
-    kept = [b"".join(field) for field in fields if field[0].lower() != b"content-length"]
-    return b"\r\n".join([status.rstrip(b"\r"), *kept, *(b"Content-Length: " + length for length in lengths), b"", b""])
+    unfolded_head = re.sub(rb"\r?\n[ \t]+", b" ", head)
+    status, *lines = unfolded_head.split(b"\n")
+    repaired_lines = [status.rstrip(b"\r")]
+    lengths: set[bytes] = set()
+    is_chunked = False
+    for line in lines:
+        padded_name, colon, padded_value = line.partition(b":")
+        name = padded_name.rstrip(b" \t")
+        value = padded_value.strip(b" \t\r")
+        if name.lower() == b"transfer-encoding":
+            is_chunked = True
+        if name.lower() == b"content-length":
+            lengths.add(value)
+        else:
+            repaired_lines.append(name + colon + value)
+
+    # Equal lengths become one. Different lengths remain, so that the strict parser rejects them.
+    if not is_chunked:
+        repaired_lines += [b"Content-Length: " + length for length in lengths]
+    return b"\r\n".join([*repaired_lines, b"", b""])
 
 
 def build_response_head(status: int, fields: Fields, apart: ControlHeaders) -> ResponseHead:

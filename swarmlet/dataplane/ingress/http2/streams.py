@@ -43,7 +43,8 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
         self.streams: dict[int, S] = {}
         self.is_full = False
         """True while the socket's write buffer is full."""
-        self._loop, self._is_write_scheduled = asyncio.get_running_loop(), False
+        self._loop = asyncio.get_running_loop()
+        self._is_write_scheduled = False
 
     def data_received(self, data: bytes) -> None:
         """Parse received frames and dispatch their events to the streams."""
@@ -51,6 +52,7 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
         if not self.flood_guard.admit(data, received):
             self.session.fail(ErrorCode.ENHANCE_YOUR_CALM)
             received = []
+
         updated_streams: dict[S, None] = {}
         may_send_more = False
         for event in received:
@@ -67,6 +69,8 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
             self.close()
             self._fail_streams(ConnectionAbortedError("the peer has violated HTTP/2"))
             return
+
+        # Forwarding only now keeps a stream that was reset within the same read from reaching a task.
         for stream in updated_streams:
             if not stream.is_closed:
                 stream.forward_received()
@@ -93,7 +97,9 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
             self._loop.call_soon(self._write)
 
     def _write(self) -> None:
-        data, self.session.output, self._is_write_scheduled = self.session.output, bytearray(), False
+        data = self.session.output
+        self.session.output = bytearray()
+        self._is_write_scheduled = False
         if data:
             self.write_to_transport(data)
 
@@ -136,14 +142,18 @@ class Http2Stream(ABC):
     """Base class for an HTTP/2 stream as one side of an exchange (`exchange.ExchangeSide`)."""
 
     def __init__(self, connection: "Http2Connection[S]", stream_id: int) -> None:
-        self._wire, self._session, self.id = connection, connection.session, stream_id
+        self._wire = connection
+        self._session = connection.session
+        self.id = stream_id
         self.queue: deque[Fields | memoryview] = deque()
         """Header blocks and body chunks waiting to be sent."""
         self.frames = 0
         """Number of frames sent."""
         self.is_closed = self._is_paused = self._is_holding = False
         self._has_ended_locally = self._has_peer_ended = self._has_final_head = False
-        self._announced_bytes, self._body_bytes, self._unacknowledged_bytes = UNKNOWN_LENGTH, 0, 0
+        self._announced_bytes = UNKNOWN_LENGTH
+        self._body_bytes = 0
+        self._unacknowledged_bytes = 0
         self._trailers: Fields = []
 
     def measure_queue(self) -> int:
@@ -157,7 +167,8 @@ class Http2Stream(ABC):
 
     def write(self, data: bytes) -> None:
         """Queue body data."""
-        if self.queue and isinstance(last := self.queue[-1], memoryview) and len(last) < COALESCE_BYTES_MAX:
+        last = self.queue[-1] if self.queue else None
+        if isinstance(last, memoryview) and len(last) < COALESCE_BYTES_MAX:
             self.queue[-1] = memoryview(bytes(last) + data)
         elif data:
             self.queue.append(memoryview(data))
@@ -185,7 +196,8 @@ class Http2Stream(ABC):
 
     def _send_next(self) -> int:
         """Send the first queued item, and return the number of frames, which is 0 if a window is closed."""
-        first, is_last = self.queue[0], self._has_ended_locally and len(self.queue) == 1
+        first = self.queue[0]
+        is_last = self._has_ended_locally and len(self.queue) == 1
         if isinstance(first, list):
             self._session.send_headers(self.id, first, is_last=is_last)
             self.queue.popleft()
@@ -255,7 +267,7 @@ class Http2Stream(ABC):
         self._unacknowledged_bytes += len(data)
         if not self._has_final_head:
             raise MalformedMessage("the body precedes its head")
-        if UNKNOWN_LENGTH != self._announced_bytes < self._body_bytes:
+        if self._announced_bytes != UNKNOWN_LENGTH and self._body_bytes > self._announced_bytes:
             raise MalformedMessage("the body is longer than its Content-Length")
         self._on_body(data)
         if not self._is_paused:
