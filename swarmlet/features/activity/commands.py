@@ -29,7 +29,8 @@ def events(
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
 ) -> None:
     """Show deploys, crashes, failovers, backups, alerts and node changes."""
-    client, query = connect(), ActivityQuery(stack=stack, since=max(parse_timestamp(since, time.time()), 0.0))
+    client = connect()
+    query = ActivityQuery(stack=stack, since=max(parse_timestamp(since, time.time()), 0.0))
     if follow:
         _follow(client, query)
     show_table(

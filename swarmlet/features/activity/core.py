@@ -25,8 +25,10 @@ from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volumes import OperationKind, OperationStep
 from swarmlet.workloads.controllers.nodes.records import DOWNS_KEPT_MAX
 
-HOUR_S, KEPT_S = 3600.0, 30 * 86_400.0
-ENTRIES_MAX, ENTRIES_PER_KIND_MAX = 3000, 200
+HOUR_S = 3600.0
+KEPT_S = 30 * 86_400.0
+ENTRIES_MAX = 3000
+ENTRIES_PER_KIND_MAX = 200
 """In the whole feed, and of one kind in one stack."""
 CHANGES_PER_TRANSACTION_MAX = 100
 OUTCOMES = {
@@ -69,7 +71,8 @@ def _select_kept(entries: Iterable[Activity], now: float) -> list[Activity]:
 
 def _interleave(entries: list[Activity], group_of: Callable[[Activity], Hashable], count_max: int) -> list[Activity]:
     """Return the first entry of every group, then the second of every group, and so on up to `count_max`."""
-    counts, ranks = Counter[Hashable](), {}
+    counts = Counter[Hashable]()
+    ranks = {}
     for entry in entries:
         counts[group_of(entry)] += 1
         ranks[entry.id] = counts[group_of(entry)]
@@ -78,7 +81,9 @@ def _interleave(entries: list[Activity], group_of: Callable[[Activity], Hashable
 
 def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
     for revision in (stored.value for stored in state.tables[STACK_REVISIONS].objects.values()):
-        stack, author, outcome = revision.stack, revision.author or "the cluster", revision.outcome
+        stack = revision.stack
+        author = revision.author or "the cluster"
+        outcome = revision.outcome
         event = f"{revision.number} {revision.created_at}"  # the numbers start again if a stack is removed
         name = f"revision {revision.number} of {stack}"
         if revision.commit:
@@ -97,7 +102,8 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
 def _derive_rollouts(state: ClusterState) -> Iterator[Activity]:
     """Yield the rollouts that are no part of a deploy: restarts, rotated secrets and rollbacks of one service."""
     for service, stored in state.rollouts.items():
-        rollout, stack = stored.value, stack_of(service)
+        rollout = stored.value
+        stack = stack_of(service)
         deploy = state.current_stack_revision(stack)
         if deploy is None or deploy.value.changed.get(service.partition(".")[2]) == rollout.revision:
             continue
@@ -121,7 +127,8 @@ def _derive_crashes(state: ClusterState, observed: ObservedState, now: float) ->
 
 def _derive_nodes(state: ClusterState) -> Iterator[Activity]:
     for stored in state.nodes.values():
-        node, failures = stored.value, stored.value.recent_failures
+        node = stored.value
+        failures = stored.value.recent_failures
         if len(failures) == DOWNS_KEPT_MAX and node.status_since - failures[0] < HOUR_S:
             text = f"node {node.name} has failed {DOWNS_KEPT_MAX} times within an hour"
             event = f"{node.id} hour {failures[-1] // HOUR_S}"
@@ -149,7 +156,8 @@ def _derive_volumes(state: ClusterState) -> Iterator[Activity]:
 
 def _derive_backups(state: ClusterState) -> Iterator[Activity]:
     for record in (stored.value for stored in state.tables[VOLUME_BACKUPS].objects.values()):
-        name, events = record.volume_name, list[tuple[str, float, str, str]]()
+        name = record.volume_name
+        events = list[tuple[str, float, str, str]]()
         if record.error:
             events.append(("attempt", record.finished_at, f"a backup of {name} has failed", record.error))
         for backup in record.backups[-1:]:
@@ -159,13 +167,15 @@ def _derive_backups(state: ClusterState) -> Iterator[Activity]:
             text = f"backup {test.backup} of {name} has {'failed' if test.error else 'passed'} its test restore"
             events.append(("test", test.finished_at, text, test.error))
         for step, at, text, error in events:
-            event, sentence = f"{name} {step} {bool(error)} {at // HOUR_S}", f"{text}: {error}" if error else text
+            event = f"{name} {step} {bool(error)} {at // HOUR_S}"
+            sentence = f"{text}: {error}" if error else text
             yield create_activity(event, at, record.stack, sentence, ActivityKind.BACKUP, bool(error))
 
 
 def _derive_alerts(state: ClusterState) -> Iterator[Activity]:
     for incident in (stored.value for stored in state.tables[INCIDENTS].objects.values()):
-        event, text = f"{incident.id} {incident.opened_at}", f"{incident.rule} is firing: {incident.summary}"
+        event = f"{incident.id} {incident.opened_at}"
+        text = f"{incident.rule} is firing: {incident.summary}"
         yield create_activity(event, incident.opened_at, incident.stack, text, ActivityKind.ALERT, True)
         if at := incident.resolved_at:
             text = f"{incident.rule} of {incident.subject} is resolved after {format_duration(at - incident.opened_at)}"

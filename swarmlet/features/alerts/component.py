@@ -27,9 +27,12 @@ class AlertsComponent(AgentComponent):
     def __init__(self, agent: AgentContext) -> None:
         cluster = agent.get(ClusterComponent)
         config = cluster.config
-        consensus, membership, clocks = cluster.consensus, cluster.membership, cluster.clocks
+        consensus = cluster.consensus
+        membership = cluster.membership
+        clocks = cluster.clocks
         self._file = AlertReceiverCache(cluster.data.path, consensus)
-        disks, grace_s = (cluster.data.path, config.images.dir, *config.alerts.disks), config.scheduling.agent_grace
+        disks = (cluster.data.path, config.images.dir, *config.alerts.disks)
+        grace_s = config.scheduling.agent_grace
         self._gauges = NodeGauges(consensus, clocks, agent.get(Runtime), disks, config.alerts.disk_hours * 3600)
         verdict = partial(summarize_diagnosis, agent)
         self._watch = AlertEvaluator(

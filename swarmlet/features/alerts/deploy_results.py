@@ -30,7 +30,10 @@ class DeployResultSender:
     def __init__(
         self, consensus: Consensus, vault: Vault, outbound: OutboundRules, cluster: str, start_sender: SenderStarter
     ) -> None:
-        self._consensus, self._vault, self._cluster, self._start_sender = consensus, vault, cluster, start_sender
+        self._consensus = consensus
+        self._vault = vault
+        self._cluster = cluster
+        self._start_sender = start_sender
         self._outbound = outbound
         self._busy: set[str] = set()
         self._failures: dict[str, tuple[int, str]] = {}
@@ -54,7 +57,8 @@ class DeployResultSender:
         ]
 
     async def _deliver(self, receiver: AlertReceiver, result: Activity) -> None:
-        name, notification = receiver.name, AlertNotification.from_deploy_result(result, self._cluster)
+        name = receiver.name
+        notification = AlertNotification.from_deploy_result(result, self._cluster)
         try:
             await notify_receiver(self._outbound, self._vault, self._consensus.replica.state, receiver, notification)
             self._failures.pop(name, None)

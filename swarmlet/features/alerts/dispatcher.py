@@ -27,7 +27,8 @@ CHANGES_PER_PASS_MAX = 8
 CONCURRENT_SENDS_MAX = 4
 """The limit is per receiver, so a slow receiver does not delay the others."""
 VERDICT_TIMEOUT_S = 2.0
-RECORD_ATTEMPTS_MAX, RECORD_RETRY_S = 1000, 0.2
+RECORD_ATTEMPTS_MAX = 1000
+RECORD_RETRY_S = 0.2
 """Without a leader each attempt takes five seconds, so an outcome survives an hour without a quorum."""
 
 VerdictProvider = Callable[[ServiceId], Awaitable[str]]
@@ -49,7 +50,11 @@ class AlertDispatcher:
         verdict: VerdictProvider,
         start_sender: SenderStarter,
     ) -> None:
-        self._store, self._state, self._vault, self._cluster, self._verdict = book, state, vault, cluster, verdict
+        self._store = book
+        self._state = state
+        self._vault = vault
+        self._cluster = cluster
+        self._verdict = verdict
         self._outbound = outbound
         self._sending: set[tuple[str, str]] = set()
         self._start_sender = start_sender
@@ -57,11 +62,14 @@ class AlertDispatcher:
 
     def begin_term(self, store: IncidentStore) -> None:
         """Reset the hold and retry timers for a new term, and write its changes of incidents through `store`."""
-        self._term_store, self._tracker, self._schedule = store, IncidentTracker(), NotificationSchedule()
+        self._term_store = store
+        self._tracker = IncidentTracker()
+        self._schedule = NotificationSchedule()
 
     async def process_conditions(self, conditions: Collection[AlertCondition], wall: float) -> None:
         """Update the incidents from the conditions, and start the due deliveries. Raises `SwarmletError`."""
-        store, before = self._term_store, {incident.id: incident for incident in self._store.all()}
+        store = self._term_store
+        before = {incident.id: incident for incident in self._store.all()}
         changes = self._tracker.evaluate(conditions, list(before.values()), time.monotonic(), wall)
         for incident in await asyncio.gather(*map(self._with_verdict, changes.opened[:CHANGES_PER_PASS_MAX])):
             if await store.compare_and_swap(None, incident):
@@ -72,10 +80,8 @@ class AlertDispatcher:
             await store.compare_and_swap(before[incident.id], incident)
         for incident in changes.forgotten[:CHANGES_PER_PASS_MAX]:
             await store.compare_and_swap(incident, None)
-        incidents, holding = (
-            {incident.id: incident for incident in store.all()},
-            {condition.key for condition in conditions},
-        )
+        incidents = {incident.id: incident for incident in store.all()}
+        holding = {condition.key for condition in conditions}
         for due in self._schedule.due_attempts(self._state(), incidents.values(), holding, time.monotonic(), wall):
             if (
                 due[:2] not in self._sending

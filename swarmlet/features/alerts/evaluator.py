@@ -24,7 +24,8 @@ from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.state import ClusterState
 from swarmlet.outbound.rules import OutboundRules
 
-INTERVAL_S, HEALTHY_INTERVAL_S = 1.0, 10.0
+INTERVAL_S = 1.0
+HEALTHY_INTERVAL_S = 10.0
 """While nothing is wrong, no timer is running, and changes of the state or of gossip start an evaluation."""
 RULES = (
     evaluate_cluster_rules,
@@ -51,11 +52,15 @@ class AlertEvaluator:
         cluster: str,
         agent_grace_s: float,
     ) -> None:
-        self._consensus, self._membership, self._clocks = consensus, membership, clocks
-        self._state, self.agent_grace_s = state, agent_grace_s
+        self._consensus = consensus
+        self._membership = membership
+        self._clocks = clocks
+        self._state = state
+        self.agent_grace_s = agent_grace_s
         self.senders = TaskScope("alert deliveries")
         """They outlast the term: a cancelled sender could not record its success, and the alert would be repeated."""
-        self._stored, self._local = RaftIncidentStore(consensus), MemoryIncidentStore()
+        self._stored = RaftIncidentStore(consensus)
+        self._local = MemoryIncidentStore()
         self._as_leader, self._as_voter = (
             AlertDispatcher(store, state, vault, outbound, cluster, verdict, self.senders.spawn)
             for store in (self._stored, self._local)

@@ -37,7 +37,9 @@ class NodeGauges:
     def __init__(
         self, consensus: Consensus, clocks: VoterClocks, runtime: Runtime, disks: Iterable[Path], horizon_s: float
     ) -> None:
-        self._consensus, self._clocks, self._runtime = consensus, clocks, runtime
+        self._consensus = consensus
+        self._clocks = clocks
+        self._runtime = runtime
         self._trends = {path: DiskFullForecast(horizon_s) for path in disks}
         self._renewed_at = self._recheck_clock_until = -inf
         self._epoch = time.time() - time.monotonic()
@@ -58,11 +60,13 @@ class NodeGauges:
             clock_ahead_s=await self._clock(is_old),
         )
         if is_old or _threshold_state(readings) != _threshold_state(self.readings):
-            self.readings, self._renewed_at = readings, time.monotonic()
+            self.readings = readings
+            self._renewed_at = time.monotonic()
 
     def _disk(self) -> DiskReading | None:
         """Return the reading of the disk that will be full first."""
-        readings, problems = [], []
+        readings = []
+        problems = []
         for path, trend in self._trends.items():
             try:
                 usage = shutil.disk_usage(path)

@@ -30,7 +30,8 @@ class RaftIncidentStore:
 
     def __init__(self, consensus: Consensus, term: Term | None = None) -> None:
         """With a `term`, writes are a part of the leader's duty."""
-        self._consensus, self._term = consensus, term
+        self._consensus = consensus
+        self._term = term
 
     def all(self) -> list[Incident]:
         """Return all incidents in the committed state."""

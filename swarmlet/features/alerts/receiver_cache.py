@@ -27,7 +27,8 @@ class AlertReceiverCache:
 
     def __init__(self, data_dir: Path, consensus: Consensus) -> None:
         """Load the file if it exists."""
-        self._path, self._consensus = data_dir / FILE, consensus
+        self._path = data_dir / FILE
+        self._consensus = consensus
         self._saved: Objects = []
         self._revision = 0
         self.problems: list[str] = []
@@ -50,14 +51,18 @@ class AlertReceiverCache:
         state = self._consensus.replica.state
         if self._consensus.leader_id is None or state.revision == self._revision:
             return
-        revision, needed = state.revision, self._needed(state)
+        revision = state.revision
+        needed = self._needed(state)
         if needed != self._saved:
             try:
                 await asyncio.to_thread(write_atomically, self._path, msgpack.encode((revision, needed)))
             except OSError as error:
                 self.problems = [f"alerts may be missed because {self._path} cannot be saved: {error.strerror}"]
                 return
-        self._revision, self._saved, self._at_start, self.problems = revision, needed, None, []
+        self._revision = revision
+        self._saved = needed
+        self._at_start = None
+        self.problems = []
 
     def _needed(self, state: ClusterState) -> Objects:
         if not (self._consensus.is_voter and state.tables[RECEIVERS].objects):

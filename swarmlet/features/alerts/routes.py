@@ -26,7 +26,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, RefusalKind
 
-RECEIVERS_MAX, SILENCES_MAX = 16, 100
+RECEIVERS_MAX = 16
+SILENCES_MAX = 100
 RETRIED_MAX = 100
 """The most incidents whose delivery is retried when their receiver is updated."""
 routes = Routes()
@@ -35,7 +36,8 @@ routes = Routes()
 @routes.view(endpoints.LIST_ALERTS)
 def list_alerts(snapshot: ClusterSnapshot, call: Call[None, AlertsQuery]) -> list[IncidentView]:
     """List open incidents, newest first, and with `all` also resolved ones."""
-    principal, everything = call.principal, call.query.all
+    principal = call.principal
+    everything = call.query.all
     incidents = stored_incidents(snapshot.state)
     return [
         _view(snapshot, incident)
@@ -65,14 +67,16 @@ def list_receivers(snapshot: ClusterSnapshot, _call: Call) -> list[ReceiverView]
 @routes.handle(endpoints.SET_RECEIVER)
 async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
     """Create or replace an alert receiver. It is notified of open incidents that it has not received."""
-    name, request = call.path["receiver"], call.body
+    name = call.path["receiver"]
+    request = call.body
     if not re.fullmatch(NAME_PATTERN, name):
         raise web.HTTPBadRequest(
             text=f"{quote_for_message(name)} is not a valid name: use lower-case letters, digits, - and _"
         )
 
     def make(state: ClusterState) -> Transaction:
-        stored, address = state.tables[RECEIVERS].objects, request.address
+        stored = state.tables[RECEIVERS].objects
+        address = request.address
         _check_capacity(RECEIVERS, len(stored.keys() - {name}), RECEIVERS_MAX)
         data_key, encrypt = call.agent.vault.prepare_encryption(state)
         fields = dict(request, address=encrypt(encode(address)))
@@ -103,9 +107,11 @@ async def remove_receiver(call: Call) -> WriteReply:
 @routes.handle(endpoints.TEST_RECEIVER)
 async def send_test(call: Call) -> WriteReply:
     """Send a test notification to a receiver, once, from the responding voter. A 409 explains a failure."""
-    agent, name = call.agent, call.path["receiver"]
+    agent = call.agent
+    name = call.path["receiver"]
     await call.catch_up()
-    state, summary = agent.consensus.replica.state, f"{call.principal.name} sent this test from {agent.name}"
+    state = agent.consensus.replica.state
+    summary = f"{call.principal.name} sent this test from {agent.name}"
     test = AlertNotification(
         secrets.token_hex(6), TEST, agent.cluster, TEST, name, summary, "swarmlet alert ls", call.now()
     )
@@ -128,7 +134,8 @@ def list_silences(snapshot: ClusterSnapshot, _call: Call) -> list[SilenceView]:
 @routes.handle(endpoints.ADD_SILENCE)
 async def add_silence(call: Call[SilenceRequest]) -> SilenceView:
     """Mute matching alerts for a period."""
-    request, now = call.body, call.now()
+    request = call.body
+    now = call.now()
     silence = AlertSilence(
         id=secrets.token_hex(4),
         subject=request.subject,
@@ -161,7 +168,8 @@ async def remove_silence(call: Call) -> WriteReply:
 
 
 def _get_or_refuse(state: ClusterState, prefix: str, name: str) -> Versioned[Any]:
-    stored, kind = state.tables[prefix].objects.get(name), prefix.removesuffix("s/")
+    stored = state.tables[prefix].objects.get(name)
+    kind = prefix.removesuffix("s/")
     if stored is None:
         message = f"{kind} {quote_for_message(name)} not found: see 'swarmlet alert {kind} ls'"
         raise AdmissionError(AdmissionRefusal(f"unknown-{kind}", prefix + name, message, kind=RefusalKind.UNKNOWN))

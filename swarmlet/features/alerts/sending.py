@@ -33,8 +33,11 @@ from swarmlet.outbound.http import fetch
 from swarmlet.outbound.rules import OutboundRules
 
 APPRISE_TIMEOUT_S = 25.0
-FIRING, RESOLVED, TEST = "firing", "resolved", "test"
-SUCCEEDED, FAILED = "succeeded", "failed"
+FIRING = "firing"
+RESOLVED = "resolved"
+TEST = "test"
+SUCCEEDED = "succeeded"
+FAILED = "failed"
 STYLES = {"critical": "failure", "warning": "warning", FAILED: "failure", RESOLVED: "success", SUCCEEDED: "success"}
 """The notification type of apprise for each label."""
 _APPRISE_TURNS: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -111,7 +114,8 @@ async def notify_receiver(
 
 async def send_notification(outbound: OutboundRules, address: ReceiverAddress, notification: AlertNotification) -> None:
     """Send a notification to an address. Raises `NotificationNotDelivered`."""
-    title, body = notification.title, notification.body
+    title = notification.title
+    body = notification.body
     match address.kind:
         case ReceiverKind.WEBHOOK:
             payload = {**asdict(notification), "text": f"{title}\n{body}"}
@@ -133,7 +137,8 @@ async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, title:
         ):
             request["guard"] = guard.format_url("socks5")
             child.stdin.write(f"{json.dumps(request)}\n".encode())
-            problem, status = (await child.stdout.read()).decode(), await child.wait()
+            problem = (await child.stdout.read()).decode()
+            status = await child.wait()
     except OSError as error:
         raise NotificationNotDelivered(_describe_error(error)) from None
     if problem and guard.failure:

@@ -22,11 +22,14 @@ from swarmlet._util import strict_paths
 from swarmlet.errors import SwarmletError
 from swarmlet.model.volumes import compute_reserve_bytes
 
-RETENTION_S, EXPIRY_S = 7 * 86_400, 3600
+RETENTION_S = 7 * 86_400
+EXPIRY_S = 3600
 CAPACITY_BYTES_MIN = 16 << 20
 """The archive shrinks to this size while the disk has less than its reserve."""
-EVICTIONS_MAX, ROW_BYTES = 64, 150
-EXPIRED, EVICTED = "earlier lines were deleted after seven days", "earlier lines were deleted for lack of space"
+EVICTIONS_MAX = 64
+ROW_BYTES = 150
+EXPIRED = "earlier lines were deleted after seven days"
+EVICTED = "earlier lines were deleted for lack of space"
 _SCHEMA = """
 PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; PRAGMA journal_size_limit = 4194304;
 CREATE TABLE IF NOT EXISTS blocks (
@@ -96,13 +99,15 @@ class LogArchive:
     """The archive's database, which is created by the first write. Thread-safe."""
 
     def __init__(self, directory: Path) -> None:
-        self.path, self.size_bytes_max = directory / "logs.db", CAPACITY_BYTES_MIN
+        self.path = directory / "logs.db"
+        self.size_bytes_max = CAPACITY_BYTES_MIN
         self.cursors: dict[str, Cursor] = {}
         self.shipped = 0
         """The id of the last block that the sink has received."""
         self.has_file = False
         self._database: sqlite3.Connection | None = None
-        self._lock, self._expired_at = threading.Lock(), 0.0
+        self._lock = threading.Lock()
+        self._expired_at = 0.0
 
     def load(self) -> None:
         """Read the saved positions, if there is an archive."""
@@ -161,7 +166,8 @@ class LogArchive:
                 if self._database is None:
                     self.path.parent.mkdir(0o700, exist_ok=True)
                     database = sqlite3.connect(self.path, check_same_thread=False)
-                    self._database, self.has_file = database.executescript(_SCHEMA).connection, True
+                    self._database = database.executescript(_SCHEMA).connection
+                    self.has_file = True
                 with self._database:
                     yield self._database
         except (OSError, sqlite3.Error, DecodeError, UnicodeDecodeError) as error:
@@ -185,10 +191,12 @@ class LogArchive:
             if used <= min(self.size_bytes_max, max(available, CAPACITY_BYTES_MIN)):
                 return False
             (stack,) = database.execute("SELECT stack FROM blocks GROUP BY stack ORDER BY sum(size) DESC").fetchone()
-            wanted, until = min(used // 32, 8 << 20), 0.0
+            wanted = min(used // 32, 8 << 20)
+            until = 0.0
             oldest = database.execute("SELECT last_at, size FROM blocks WHERE stack = ? ORDER BY last_at", [stack])
             while wanted > 0 and (row := oldest.fetchone()):
-                until, wanted = row[0], wanted - row[1]
+                until = row[0]
+                wanted = wanted - row[1]
             oldest.close()
             _delete_until(database, stack, until, EVICTED)
         return True

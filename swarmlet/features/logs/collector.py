@@ -23,7 +23,8 @@ from swarmlet.node.runtime.interface import ContainerId, Runtime
 from swarmlet.node.tasks.state import LocalTaskState
 
 FLUSH_S = 5.0
-CATCH_UP_S, LAST_LINES_S = 2.0, 30.0
+CATCH_UP_S = 2.0
+LAST_LINES_S = 30.0
 """How long a search, and the removal of a container, wait for unread lines."""
 BYTES_PER_S_MAX = 8 << 20
 """Limits the processor time that a flood of output can take from the node."""
@@ -33,18 +34,25 @@ class LogCollector:
     """Runs a reader for each of this node's containers, and writes their lines to the archive in batches."""
 
     def __init__(self, archive: LogArchive, runtime: Runtime, state: Callable[[], ClusterState]) -> None:
-        self._archive, self._runtime, self._state = archive, runtime, state
+        self._archive = archive
+        self._runtime = runtime
+        self._state = state
         self.read_secrets: Callable[[Task], list[bytes] | None] = lambda _task: None
         """Set by the tasks feature."""
-        self.changed, self.written = ChangeSignal(), ChangeSignal()
-        self.problem, self.counters = "", {"archived": 0, "gaps": 0}
+        self.changed = ChangeSignal()
+        self.written = ChangeSignal()
+        self.problem = ""
+        self.counters = {"archived": 0, "gaps": 0}
         self._readers: dict[ContainerId, LogReader] = {}
         self._current: dict[TaskId, LogReader] = {}
-        self._pending, self._urgent = asyncio.Event(), asyncio.Event()
+        self._pending = asyncio.Event()
+        self._urgent = asyncio.Event()
 
     def on_task_step(self, known: LocalTaskState) -> None:
         """Follow a task's container. Must be called before a task that has ended loses its secrets."""
-        container, task, reader = known.container, known.task, self._current.get(known.task_id)
+        container = known.container
+        task = known.task
+        reader = self._current.get(known.task_id)
         if reader and reader.container != container and (container or not known.needs_inspection):
             self._current.pop(known.task_id).end()
         if container is not None and container not in self._readers:
@@ -67,7 +75,8 @@ class LogCollector:
 
     async def catch_up(self, is_selected: Callable[[Source], bool]) -> list[Source]:
         """Archive what some tasks have written until now, and return the tasks for which that takes too long."""
-        readers, now = [reader for reader in self._readers.values() if is_selected(reader.saved.source)], time.time()
+        readers = [reader for reader in self._readers.values() if is_selected(reader.saved.source)]
+        now = time.time()
         for reader in readers:
             reader.woken.set()
         await self._wait(lambda: all(reader.read_to >= now for reader in readers), CATCH_UP_S)

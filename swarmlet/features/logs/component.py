@@ -30,7 +30,8 @@ from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretKind, SecretVal
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import Runtime
 
-SEARCH_S, SEARCHES_MAX = 30.0, 2
+SEARCH_S = 30.0
+SEARCHES_MAX = 2
 _HEADER = re.compile(r"([\w-]+): *([ -~]+)", re.ASCII)
 
 
@@ -68,7 +69,9 @@ class LogsComponent(AgentComponent):
             await asyncio.to_thread(LineFinder, query.grep or "")
         except ValueError as error:
             raise InvalidQuery(f"grep takes a regular expression in RE2's syntax: {error}") from None
-        cluster, found, unreached = self._cluster, Findings(), list[str]()
+        cluster = self._cluster
+        found = Findings()
+        unreached = list[str]()
         observed = cluster.membership.observed()
 
         async def ask(node: NodeId, name: str) -> None:
@@ -101,7 +104,8 @@ class LogsComponent(AgentComponent):
 
     @override
     def configure(self, config: Config) -> None:
-        self._archive.size_bytes_max, self._secret = config.logs.size_max, config.logs.headers_from or ""
+        self._archive.size_bytes_max = config.logs.size_max
+        self._secret = config.logs.headers_from or ""
         self.shipper.url = config.logs.sink or ""
         self.shipper.configured.notify()
 
@@ -125,7 +129,9 @@ class LogsComponent(AgentComponent):
         return {"logs": self.collector.counters | self.shipper.counters}
 
     async def _search_here(self, _caller: NodeId, request: _SearchRequest) -> Findings:
-        stack, query, deadline = request.stack, request.query, time.monotonic() + SEARCH_S
+        stack = request.stack
+        query = request.query
+        deadline = time.monotonic() + SEARCH_S
         behind = await self.collector.catch_up(lambda source: source.stack == stack and is_selected(source, query))
         async with self._searches:
             found = await asyncio.to_thread(search_archive, self._archive, stack, query, deadline)

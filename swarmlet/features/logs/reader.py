@@ -23,8 +23,10 @@ from swarmlet.node.runtime.interface import ContainerId, ContainerState, LogLine
 from swarmlet.node.tasks.private_values import TaskOutputFilter
 from swarmlet.node.tasks.state import LocalTaskState
 
-POLL_S, RETRY_S = 1.0, 5.0
-BLOCK_BYTES, LINE_BYTES = 512 << 10, 100
+POLL_S = 1.0
+RETRY_S = 5.0
+BLOCK_BYTES = 512 << 10
+LINE_BYTES = 100
 """The size of a reader's buffer, and what each line counts besides its text."""
 UNREAD = "its last lines may be missing: its container was removed before they were archived"
 ROTATED = "earlier lines may be missing: the log was rotated while it was not being read"
@@ -38,7 +40,8 @@ def list_revisions(state: ClusterState, task: Task) -> list[tuple[float, int]]:
     name = task.service.partition(".")[2]
     history = [stored.value for _, stored in sorted(state.stack_revisions.get(stack_of(task.service), {}).items())]
     is_deployed = any(revision.changed.get(name) == task.revision for revision in history)
-    revisions, belongs = [], True
+    revisions = []
+    belongs = True
     for revision in history:
         if given := revision.changed.get(name):  # a service also changes without a deploy, as when a secret is rotated
             belongs = given == task.revision if is_deployed else revision.created_at <= task.created_at
@@ -60,9 +63,11 @@ class Batch(Struct, frozen=True):
 
     def encode(self) -> Iterator[Block]:
         """Yield a redacted block for each stack revision, and one for each gap."""
-        redactor, after = TaskOutputFilter(self.environment if self.lines else {}, self.secrets), self.after
+        redactor = TaskOutputFilter(self.environment if self.lines else {}, self.secrets)
+        after = self.after
         for (number, gap), group in groupby(self.lines, self._classify):
-            lines, source = list(group), replace(self.cursor.source, revision=number)
+            lines = list(group)
+            source = replace(self.cursor.source, revision=number)
             times = [line.at for line in lines]
             if gap or not redactor.is_complete:
                 yield Block(source, min(after, *times), max(times), gap or WITHHELD)
@@ -90,25 +95,26 @@ class LogReader:
         flush: Callable[[bool], None],
         changed: ChangeSignal,
     ) -> None:
-        self._runtime, self.container, self.saved, self._flush, self._changed = (
-            runtime,
-            container,
-            saved,
-            flush,
-            changed,
-        )
+        self._runtime = runtime
+        self.container = container
+        self.saved = saved
+        self._flush = flush
+        self._changed = changed
         self.task: Task | None = None
         self.revisions = [(0.0, saved.source.revision)]
         self.lines: list[LogLine] = []
         self.read_to = 0.0
         """The time up to which the log is known to be read."""
         self.woken = asyncio.Event()
-        self._at, self._count, self._size_bytes = saved.at, saved.count, 0
+        self._at = saved.at
+        self._count = saved.count
+        self._size_bytes = 0
         self._environment: dict[str, str] | None = None
         self._secrets: list[list[bytes]] = []
         """The secrets at the start, before their last rotation, and now."""
         self._seen: tuple[ContainerState | None, object] = ContainerState.CREATED, None
-        self._is_unread, self._is_ending = False, False
+        self._is_unread = False
+        self._is_ending = False
         self.following = asyncio.create_task(self._follow())
 
     @property
@@ -118,7 +124,9 @@ class LogReader:
 
     def update(self, known: LocalTaskState) -> bool:
         """Take note of the container's state, and return whether it has changed."""
-        self.task, before, self._seen = known.task, self._seen, (known.state, known.last_end)
+        self.task = known.task
+        before = self._seen
+        self._seen = (known.state, known.last_end)
         if before != self._seen:
             self._is_unread |= before[0] is not ContainerState.RUNNING
             self.read_to = 0.0
@@ -155,7 +163,8 @@ class LogReader:
     def commit(self, batch: Batch) -> None:
         """Forget lines that are now in the archive."""
         del self.lines[: len(batch.lines)]
-        self.saved, self._size_bytes = batch.cursor, self._size_bytes - batch.size_bytes
+        self.saved = batch.cursor
+        self._size_bytes = self._size_bytes - batch.size_bytes
 
     def discard_lines(self) -> None:
         """Replace the buffered lines with a gap."""
@@ -193,7 +202,9 @@ class LogReader:
 
     async def _read(self) -> None:
         """Read the log from its start, and buffer the lines after the cursor."""
-        began_at, repeated, is_new = time.time(), self._count, self._count == 0
+        began_at = time.time()
+        repeated = self._count
+        is_new = self._count == 0
         is_cursor_ahead = False
 
         async def pause() -> None:

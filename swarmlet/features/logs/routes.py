@@ -12,7 +12,8 @@ routes = Routes()
 @routes.handle(SEARCH_LOGS, by_voter=True)
 async def search_logs(call: Call[None, LogSearchQuery]) -> LogSearchReply:
     """Search the last seven days of a stack's redacted logs on all nodes. The stack may have been removed."""
-    stack, revision = StackName(call.path["stack"]), call.query.revision
+    stack = StackName(call.path["stack"])
+    revision = call.query.revision
     reply = await call.agent.get(LogsComponent).search(stack, call.query)
     if revision is not None and not reply.lines and revision not in call.state.stack_revisions.get(stack, ()):
         reply.gaps.append(f"the history of {stack} has no revision {revision}: see 'swarmlet stack history {stack}'")

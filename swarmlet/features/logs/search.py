@@ -10,7 +10,9 @@ from swarmlet.features.logs.archive import ArchiveFailed, Block, LogArchive, Sou
 from swarmlet.features.logs.endpoints import LogSearchQuery
 from swarmlet.model.quantities import format_time
 
-REPLY_BYTES_MAX, PAGE_BYTES, GAPS_MAX = 2 << 20, 128 << 10, 100
+REPLY_BYTES_MAX = 2 << 20
+PAGE_BYTES = 128 << 10
+GAPS_MAX = 100
 _BLOCKS = (
     "stack = ? AND last_at BETWEEN ? AND ? AND first_at <= ? AND (last_at, id) {} (?, ?) ORDER BY last_at {}, id {}"
 )
@@ -45,7 +47,8 @@ class Findings(Struct):
                 del self.matches[count:]
                 self.is_truncated = True
             size_bytes += len(match.text.encode())
-        since, until = query.since, inf if query.until is None else query.until
+        since = query.since
+        until = inf if query.until is None else query.until
         if not self.is_truncated:
             return since, until
         edge = self.matches[-1].at if self.matches else -inf if query.from_start else inf
@@ -60,15 +63,19 @@ def is_selected(source: Source, query: LogSearchQuery) -> bool:
 
 def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadline: float) -> Findings:
     """Search a stack's blocks until a monotonic time. Raises `ValueError` for an invalid pattern."""
-    found, gaps, finder = Findings(), list[Block](), LineFinder(query.grep) if query.grep else None
+    found = Findings()
+    gaps = list[Block]()
+    finder = LineFinder(query.grep) if query.grep else None
     condition = _BLOCKS.format(">", "ASC", "ASC") if query.from_start else _BLOCKS.format("<", "DESC", "DESC")
-    (since, until), position = found.trim(query), (-inf if query.from_start else inf, 0)
+    (since, until) = found.trim(query)
+    position = (-inf if query.from_start else inf, 0)
     try:
         while True:
             times = (max(since, position[0]), inf) if query.from_start else (since, position[0])
             if not (blocks := archive.select(condition, (stack, *times, until, *position), PAGE_BYTES)):
                 break
-            position, before = (blocks[-1].last_at, blocks[-1].id), len(found.matches)
+            position = (blocks[-1].last_at, blocks[-1].id)
+            before = len(found.matches)
             for block in blocks:
                 source = block.source
                 if time.monotonic() > deadline:
@@ -85,7 +92,8 @@ def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadl
                     if since <= lines.times[number] <= until
                 ]
                 if len(lines.text) > PAGE_BYTES and len(found.matches) > before:  # it may be highly compressed
-                    (since, until), before = found.trim(query), len(found.matches)
+                    (since, until) = found.trim(query)
+                    before = len(found.matches)
             if len(found.matches) > before:
                 since, until = found.trim(query)
     except ArchiveFailed as error:

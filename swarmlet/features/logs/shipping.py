@@ -24,8 +24,10 @@ from swarmlet.outbound.errors import RequestFailed
 from swarmlet.outbound.http import fetch
 from swarmlet.outbound.rules import OutboundRules
 
-BACKOFF, TIMEOUT_S = Backoff(initial_s=0.5, max_s=15.0), 10.0
-PAGE_BYTES, REQUEST_BYTES = 128 << 10, 512 << 10
+BACKOFF = Backoff(initial_s=0.5, max_s=15.0)
+TIMEOUT_S = 10.0
+PAGE_BYTES = 128 << 10
+REQUEST_BYTES = 512 << 10
 REJECTED = (400, 413)
 """The statuses that blame the content, which would fail again and hold up all later lines."""
 PARTLY_REJECTED = "the sink rejected some lines of a batch"
@@ -43,10 +45,14 @@ class LogShipper:
         node: str,
         get_headers: Callable[[], Awaitable[dict[str, str]]],
     ) -> None:
-        self._archive, self._node, self._get_headers = archive, node, get_headers
+        self._archive = archive
+        self._node = node
+        self._get_headers = get_headers
         self._outbound = outbound
-        self.url, self.configured = "", ChangeSignal()
-        self.failure, self.counters = "", {"batches_shipped": 0, "batches_failed": 0}
+        self.url = ""
+        self.configured = ChangeSignal()
+        self.failure = ""
+        self.counters = {"batches_shipped": 0, "batches_failed": 0}
         self._rejected_until = 0
         """Blocks up to this id are sent one by one, so that a task's bad line costs no other task its lines."""
 
@@ -92,7 +98,8 @@ class LogShipper:
 
     async def _send(self, blocks: list[Block]) -> tuple[int, str]:
         """Send the first blocks, and return their number and the reason if any is rejected. Raises `SwarmletError`."""
-        secret_headers, url = await self._get_headers(), self.url
+        secret_headers = await self._get_headers()
+        url = self.url
         count, body = await asyncio.to_thread(encode_request, blocks, self._node)
         headers = {**secret_headers, "Content-Type": "application/json", "Content-Encoding": "gzip"}
         or_plain = not secret_headers or URL(url).host in ("127.0.0.1", "::1")
@@ -115,7 +122,8 @@ class LogShipper:
 def encode_request(blocks: Iterable[Block], node: str) -> tuple[int, bytes]:
     """Encode the first blocks as a compressed `ExportLogsServiceRequest`, and return their number with it."""
     resources: list[bytes] = []
-    size_bytes, streams = 0, {stream: _attributes({"log.iostream": stream}) for stream in ("stdout", "stderr")}
+    size_bytes = 0
+    streams = {stream: _attributes({"log.iostream": stream}) for stream in ("stdout", "stderr")}
     for block in blocks:
         source = block.source
         if lines := block.decompress():

@@ -48,7 +48,8 @@ def format_history(history: MetricsHistoryView) -> Iterator[str]:
     yield f"{'METRIC':16}  {'NOW':>12}  {'PEAK':>12}  SINCE {format_time(history.timestamps[0])}"
     for name, values in history.series:
         title = name.removesuffix("_per_s").removesuffix("_s").removesuffix("_bytes").replace("_", " ")
-        now, peak = _format_value(name, values[-1]), _format_value(name, _find_peak(values))
+        now = _format_value(name, values[-1])
+        peak = _format_value(name, _find_peak(values))
         yield f"{title:16}  {now:>12}  {peak:>12}  {_draw_sparkline(values)}".rstrip()
     for deploy in history.deploys[-DEPLOYS_SHOWN:]:
         yield f"deployed: {deploy.service} revision {deploy.revision} at {format_time(deploy.at)}"
@@ -61,7 +62,8 @@ def _find_peak(values: list[float | None]) -> float | None:
 
 def _draw_sparkline(values: list[float | None]) -> str:
     """Draw the peak of each group of steps on a scale from zero. Gaps are blank."""
-    size, top = math.ceil(len(values) / CHART_WIDTH), _find_peak(values) or 1
+    size = math.ceil(len(values) / CHART_WIDTH)
+    top = _find_peak(values) or 1
     peaks = (_find_peak(values[start : start + size]) for start in range(0, len(values), size))
     return "".join(" " if peak is None else BARS[round(peak / top * (len(BARS) - 1))] for peak in peaks)
 

@@ -26,7 +26,9 @@ class HistoryComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
         cluster = agent.get(ClusterComponent)
-        self._cluster, self._data_plane, self._runtime = cluster, agent.get(DataPlaneController), agent.get(Runtime)
+        self._cluster = cluster
+        self._data_plane = agent.get(DataPlaneController)
+        self._runtime = agent.get(Runtime)
         self.history = agent.provide(MetricsHistory(cluster.data.path, cluster.network))
 
     @override
@@ -53,7 +55,8 @@ class HistoryComponent(AgentComponent):
 
     def _read_volumes(self, tasks: list[Task]) -> dict[Source, float]:
         """Return the sizes of the tasks' volumes. A shared volume counts once, for the first task."""
-        observed, node = self._cluster.membership.observed(), self._cluster.node_id
+        observed = self._cluster.membership.observed()
+        node = self._cluster.node_id
         owners = {volume.id: task.service for task in reversed(tasks) for volume in task.volumes.values()}
         return {
             Source(service, Metric.DISK_USED_BYTES, volume): report.used_bytes
@@ -64,7 +67,8 @@ class HistoryComponent(AgentComponent):
         }
 
     def _read_ingress(self, tasks: list[Task]) -> IngressReading | None:
-        reports, pid = self._data_plane.reports, self._data_plane.supervisor.pid
+        reports = self._data_plane.reports
+        pid = self._data_plane.supervisor.pid
         if reports.ingress_metrics_at is None or not pid:
             return None
         services = filter(None, (self._cluster.state.services.get(task.service) for task in tasks))

@@ -36,7 +36,8 @@ class AgentMetricsCollector(Collector):
     """The Prometheus collector for an agent's Raft, store, task and ingress metrics."""
 
     def __init__(self, agent: AgentContext, counters: Counters) -> None:
-        self._agent, self._counters = agent, counters
+        self._agent = agent
+        self._counters = counters
 
     def describe(self) -> Iterable[Metric]:
         """Return no descriptions, so that registration does not trigger a collection."""
@@ -115,7 +116,8 @@ def _observed_metrics(agent: AgentContext) -> Iterator[Metric]:
             waiting[service, unplaceable.reason] += unplaceable.count
     text = "Tasks that no node can take, by the rule that refuses the closest ones; told by the leader"
     yield _gauges("swarmlet_unplaceable_tasks", text, "service reason", waiting)
-    cpus, memory = dict[tuple[str, ...], float](), dict[tuple[str, ...], float]()
+    cpus = dict[tuple[str, ...], float]()
+    memory = dict[tuple[str, ...], float]()
     for task, status in tasks.items():
         if (usage := observed.usage_of(agent.node_id, task)) is not None:
             cpus[task, status.service] = usage.cpu_milli / 1000
@@ -153,7 +155,8 @@ def _autoscaling_metrics(state: ClusterState) -> Metric:
 
 def _pool_metrics(agent: AgentContext) -> Iterator[Metric]:
     snapshot = agent.take_snapshot()
-    pools, machines = snapshot.state.node_pools, [stored.value for stored in snapshot.state.machines.values()]
+    pools = snapshot.state.node_pools
+    machines = [stored.value for stored in snapshot.state.machines.values()]
     counts = Counter[tuple[str, ...]]({(name, state): 0 for name in pools for state in MachineState})
     counts.update((machine.pool, machine.state) for machine in machines)
     yield _gauges("swarmlet_pool_machines", "Machines of a node pool by state", "pool state", counts)
@@ -174,7 +177,8 @@ def _volume_metrics(agent: AgentContext) -> Iterator[Metric]:
     inputs = agent.take_snapshot().reconcile_input
     values: dict[str, dict[tuple[str, ...], float]] = {name: {} for name in VOLUME_METRICS}
     faults: dict[tuple[str, ...], float] = {}
-    latest, usage = find_latest_operations(inputs.state), VolumeUsage(inputs.state)
+    latest = find_latest_operations(inputs.state)
+    usage = VolumeUsage(inputs.state)
     for name, stored in inputs.state.volumes.items():
         volume = stored.value
         faults |= {(name, fault.kind): 1 for fault in find_faults(inputs, volume, latest.get(volume.id), usage)}

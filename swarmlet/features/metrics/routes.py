@@ -81,7 +81,8 @@ async def list_host_usage(snapshot: ClusterSnapshot, call: Call) -> list[HostUsa
 @routes.view(endpoints.LIST_SCRAPE_TARGETS)
 async def list_scrape_targets(snapshot: ClusterSnapshot, call: Call) -> ScrapeTargets:
     """List every node's API address for Prometheus's `http_sd_configs`, including nodes that are down."""
-    agent, groups = call.agent, []
+    agent = call.agent
+    groups = []
     for node in sorted(_list_members(snapshot), key=snapshot.node_name):
         labels = {"cluster": agent.cluster, "node": snapshot.node_name(node)}
         groups.append(ScrapeTargetGroup(targets=[str(_find_api_address(snapshot, node, agent.node_id))], labels=labels))

@@ -16,17 +16,20 @@ class EventCursor:
         """Create a cursor. `on_resume` is called on reconnection, since task and node events in the gap are lost."""
         self.after = after
         """The store revision to resume after. None starts at the present."""
-        self._on_resume, self._has_read = on_resume, False
+        self._on_resume = on_resume
+        self._has_read = False
 
     def follow(self, client: ApiClient) -> Generator[EventView, None, None]:
         """Yield the server-sent events after this position, and advance it."""
         request = build_request(STREAM_EVENTS, query=EventsQuery(from_=self.after))
-        revision, is_resuming = self.after, self._has_read
+        revision = self.after
+        is_resuming = self._has_read
         with client.open_lines(request, EVENTS_TYPE) as (address, lines):
             for line in lines:
                 if is_resuming:
                     self._on_resume()
-                self._has_read, is_resuming = True, False
+                self._has_read = True
+                is_resuming = False
                 if line.startswith(b"id: "):
                     # Only a transaction's last change has an id, so an interrupted transaction is replayed in full.
                     revision = _parse_id(line, address)

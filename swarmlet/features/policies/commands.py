@@ -309,7 +309,8 @@ def _format_policy(policy: PolicyView) -> Iterator[str]:
     if (scanning := policy.vulnerabilities) is not None:
         fixable = ", if fixable" if scanning.only_fixable else ""
         yield f"  vulnerabilities: {scanning.action} from severity {scanning.severity}{fixable}"
-    state, images = format_size(policy.state_bytes_max), format_size(policy.image_bytes_max)
+    state = format_size(policy.state_bytes_max)
+    images = format_size(policy.image_bytes_max)
     yield f"  limits per stack: {policy.tasks_max:,} tasks, {state} of state, {images} of images"
     yield from (f"  signer {signer.name}: {signer.images or 'all images'}" for signer in policy.signers)
     for exception in policy.exceptions:

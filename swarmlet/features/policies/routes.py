@@ -102,7 +102,8 @@ async def grant_policy_exception(call: Call[PolicyExceptionRequest]) -> PolicyRe
 @routes.handle(endpoints.REVOKE_POLICY_EXCEPTION)
 async def revoke_policy_exception(call: Call[None, ServiceQuery]) -> PolicyReport:
     """Revoke an exemption from a policy rule."""
-    service, rule = call.query.service, _name(call, "rule")
+    service = call.query.service
+    rule = _name(call, "rule")
     return await _change(call, lambda state, scope: commands.revoke_policy_exception(state, scope, service, rule))
 
 
@@ -133,9 +134,11 @@ async def _change(call: Call, command: Callable[[ClusterState, str], Transaction
     scope = CLUSTER_SCOPE if call.path["scope"] == CLUSTER_SCOPE else _name(call, "scope")
 
     if call.is_dry_run:
-        revision, change = 0, command((await call.read_snapshot()).state, scope)
+        revision = 0
+        change = command((await call.read_snapshot()).state, scope)
     else:
-        revision, change = (await call.commit(lambda state: command(state, scope))).revision, call.committed
+        revision = (await call.commit(lambda state: command(state, scope))).revision
+        change = call.committed
 
     def after(snapshot: ClusterSnapshot) -> PolicyReport:
         for key, value in change.final_values().items():

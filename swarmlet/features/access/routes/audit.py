@@ -32,7 +32,9 @@ async def read_audit(call: Call[None, AuditLogQuery]) -> AuditView | web.StreamR
     With `follow`, stream all records from `since` (by default from now) as they are written.
     """
     options = call.query
-    agent, audit_query, only = call.agent, _build_audit_query(options), options.node
+    agent = call.agent
+    audit_query = _build_audit_query(options)
+    only = options.node
     if not (names := _node_names(agent, only)):
         raise NotFound(f"node {only!r} not found: see 'swarmlet node ls'")
     if not options.follow:

@@ -50,7 +50,8 @@ async def show_roots(call: Call[None, RootsQuery]) -> ApiRootsView:
 
     With `pin=SHA256`, return the root that a token pins, even if it is retired.
     """
-    state, pin = call.state, call.query.pin
+    state = call.state
+    pin = call.query.pin
     roots = [root.value.certificate for root in list_root_cas(state)]
     if pin is not None:
         roots = [root for root in ca_roots_in_use(state) if fingerprint(root).hex() == pin]
@@ -71,7 +72,8 @@ def list_credentials(snapshot: ClusterSnapshot, _call: Call) -> list[CredentialV
 @routes.handle(endpoints.ISSUE_TOKEN)
 async def issue_token(call: Call[CredentialRequest]) -> IssuedCredential:
     """Issue an API token. Its value appears only in this response."""
-    request, root = call.body, call.request.app[AUTHENTICATOR].tls.signing_ca_certificate
+    request = call.body
+    root = call.request.app[AUTHENTICATOR].tls.signing_ca_certificate
     token = API_TOKEN_PREFIX + secrets.token_hex(SECRET_BYTES) + (f"_{fingerprint(root).hex()}" if root else "")
     credential = await _store(call, request, CredentialKind.TOKEN, credential_digest(token.encode()), root)
     return IssuedCredential.from_sources(credential, credential.grant, credential=token, is_outdated=False)
@@ -81,7 +83,8 @@ async def issue_token(call: Call[CredentialRequest]) -> IssuedCredential:
 async def issue_certificate(call: Call[ClientCertificateRequest]) -> IssuedCredential:
     """Issue a client certificate for a certificate signing request."""
     request = call.body
-    key, authority = _requested_key(request.csr), call.request.app[AUTHENTICATOR].tls.load_cluster_ca()
+    key = _requested_key(request.csr)
+    authority = call.request.app[AUTHENTICATOR].tls.load_cluster_ca()
     chain = authority.sign_client(key, request.name, call.now(), request.ttl_s)
     digest = fingerprint(chain).hex()
     credential = await _store(call, request, CredentialKind.CERTIFICATE, digest, authority.certificate)

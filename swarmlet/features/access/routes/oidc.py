@@ -77,7 +77,8 @@ def _update_mapping(state: ClusterState, name: str, mapping: ClaimMapping | None
     before = _require_provider(state)
     mappings = {existing.name: existing for existing in before.value.mappings}
     if mapping is not None:
-        mappings[name], reason = mapping, f"{mapping.claim} {mapping.value!r} maps to {mapping.grant}"
+        mappings[name] = mapping
+        reason = f"{mapping.claim} {mapping.value!r} maps to {mapping.grant}"
     elif mappings.pop(name, None) is not None:
         reason = f"mapping {name} is removed"
     else:

@@ -12,7 +12,8 @@ from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.access import STACK_PATTERNS_MAX, AccessRole, CredentialKind, Permission, StackPattern
 
 TUNNEL_PATH = "/ui/tunnel"
-TTL_S, TTL_S_MAX = 30 * 86_400, 365 * 86_400
+TTL_S = 30 * 86_400
+TTL_S_MAX = 365 * 86_400
 
 
 class CredentialRequest(RequestModel):

@@ -24,7 +24,9 @@ from swarmlet.model.voting import majority
 from swarmlet.network.certificate_hosts import select_certificates
 
 CLUSTER = "cluster"
-SHORT_HOLD_S, MEDIUM_HOLD_S, LONG_HOLD_S = 1.5, 4.5, 30.0
+SHORT_HOLD_S = 1.5
+MEDIUM_HOLD_S = 4.5
+LONG_HOLD_S = 30.0
 """Hold times for conditions that are certain, that often heal at once, and that another rule may soon explain."""
 NO_QUORUM_S = 15.0
 """A voter cannot distinguish a lost majority from its own network fault, so it ignores short outages."""
@@ -146,7 +148,8 @@ def check_quorum_lost(facts: AlertContext) -> Iterator[AlertCondition]:
 def check_disk_filling(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each node whose disk has failed, is nearly full or will soon be full."""
     for node in facts.state.nodes:
-        problems, name = facts.problems(node), facts.node_name(node)
+        problems = facts.problems(node)
+        name = facts.node_name(node)
         disk = problems.readings.disk
         if problems.disk_failed:
             summary = f"the disk of {name} is not writable{facts.describe_quorum_risk(node)}"
@@ -186,11 +189,13 @@ def check_certificate_expiry(facts: AlertContext) -> Iterator[AlertCondition]:
             f"the certificate of {name} {'expires' if expires_at > facts.now else 'expired'} "
             f"on {format_time(expires_at, 'day')}"
         )
-        key, is_urgent = AlertKey(AlertRule.CERTIFICATE_EXPIRING, name), expires_at < facts.now + 2 * DAY_S
+        key = AlertKey(AlertRule.CERTIFICATE_EXPIRING, name)
+        is_urgent = expires_at < facts.now + 2 * DAY_S
         return AlertCondition(key, summary, command, hold_s, is_urgent, explained_by=causes)
 
     for certificate in select_certificates(facts.state, (), facts.now).values():
-        is_renewed, left_s = certificate.source is CertificateSource.ACME, certificate.expires_at - facts.now
+        is_renewed = certificate.source is CertificateSource.ACME
+        left_s = certificate.expires_at - facts.now
         if left_s < EXPIRY_WARNING_S and (
             not is_renewed or left_s < ACME_LIFE_LEFT * (certificate.expires_at - certificate.valid_from)
         ):

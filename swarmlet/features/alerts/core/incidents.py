@@ -22,7 +22,8 @@ QUIET_PERIOD = Backoff(initial_s=60.0, max_s=3600.0)
 FLAP_WINDOW_S = 1800.0
 EVALUATION_GAP_MAX_S = 5.0
 """A longer gap between evaluations resets the timers, since the conditions in between are unknown."""
-OPEN_MAX, RESOLVED_MAX = 500, 100
+OPEN_MAX = 500
+RESOLVED_MAX = 100
 TEXT_CHARS_MAX = 400
 """The limit for a summary or a verdict. ntfy accepts 4096 bytes."""
 
@@ -76,7 +77,8 @@ class IncidentTracker:
     """State machine that opens, escalates and resolves incidents from alert conditions."""
 
     def __init__(self) -> None:
-        self._holding, self._quiet = ConditionTimers(), ConditionTimers()
+        self._holding = ConditionTimers()
+        self._quiet = ConditionTimers()
         self._evaluated_at = -inf
 
     def evaluate(
@@ -87,7 +89,8 @@ class IncidentTracker:
         `now` is monotonic time, and `wall` is Unix time. One key may have conditions with different hold times.
         """
         if now - self._evaluated_at > EVALUATION_GAP_MAX_S:
-            self._holding, self._quiet = ConditionTimers(), ConditionTimers()
+            self._holding = ConditionTimers()
+            self._quiet = ConditionTimers()
         self._evaluated_at = now
         open_ = {AlertKey.from_incident(incident): incident for incident in incidents if incident.resolved_at is None}
         resolved = sorted(

@@ -18,11 +18,13 @@ RULES = {
 
 def evaluate_pool_rules(facts: AlertContext) -> Iterable[AlertCondition]:
     """Return a condition for each kind of problem of each node pool."""
-    own, conditions = facts.observed.nodes.get(facts.own), dict[AlertKey, AlertCondition]()
+    own = facts.observed.nodes.get(facts.own)
+    conditions = dict[AlertKey, AlertCondition]()
     for decision in own.pool_decisions if own else ():
         if decision.problem in RULES:
             rule, hold_s = RULES[decision.problem]
-            key, summary = AlertKey(rule, decision.pool), f"node pool {decision.pool}: {decision.message}"
+            key = AlertKey(rule, decision.pool)
+            summary = f"node pool {decision.pool}: {decision.message}"
             conditions.setdefault(
                 key, AlertCondition(key, summary, f"swarmlet machine pool explain {decision.pool}", hold_s)
             )

@@ -17,8 +17,10 @@ SAMPLE_EVERY_S = 2.0
 WINDOWS = ((1.5, 60.0), (60.0, 3600.0), (600.0, inf))
 """For each window, a third of its length and how far ahead it may forecast, in seconds."""
 SAMPLES_MAX = 1000
-FORECAST_BELOW, FULL_BELOW = 0.4, 0.03
-MEMORY_PERCENT, MEMORY_RECOVERY_PERCENT = 90, 85
+FORECAST_BELOW = 0.4
+FULL_BELOW = 0.03
+MEMORY_PERCENT = 90
+MEMORY_RECOVERY_PERCENT = 85
 CLOCK_SKEW_THRESHOLD_S = 10.0
 
 

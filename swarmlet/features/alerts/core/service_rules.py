@@ -47,7 +47,8 @@ class ServiceAlertRules:
     """The alert rules for one service or job."""
 
     def __init__(self, facts: AlertContext, service: Service) -> None:
-        self._facts, self._service = facts, service
+        self._facts = facts
+        self._service = service
         stored = facts.state.rollouts.get(service.id)
         self._rollout = stored.value if stored and stored.value.revision == service.revision else None
         self._is_rolling = self._rollout is None or self._rollout.state is RolloutState.RUNNING
@@ -75,9 +76,11 @@ class ServiceAlertRules:
             return
         before = self._facts.state.history.get(self._service.id, {}).get(rollout.number - 1)
         if rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
-            number, outcome = rollout.number, "is paused:"
+            number = rollout.number
+            outcome = "is paused:"
         elif rollout.rollback and before is not None and before.value.outcome is RevisionOutcome.FAILED:
-            number, outcome = before.value.number, "goes"
+            number = before.value.number
+            outcome = "goes"
         else:
             return
         summary = f"revision {number} has failed and {outcome} {rollout.reason}"
@@ -101,7 +104,9 @@ class ServiceAlertRules:
 
     def check_degraded(self) -> Iterator[AlertCondition]:
         """Yield conditions if fewer tasks are ready than desired."""
-        facts, service, spec = self._facts, self._service, self._service.spec
+        facts = self._facts
+        service = self._service
+        spec = self._service.spec
         leader = facts.observed.nodes.get(facts.own)
         problem = leader.problems.get(service.id) if leader else None
         unplaced = sum(group.count for group in problem.unplaceable) if problem else 0
@@ -159,7 +164,8 @@ class ServiceAlertRules:
 
     def _is_handled_by_rollout(self, task: Task) -> bool:
         """Return whether the current rollout is evaluating the task or rolling it back."""
-        service, rollout = self._service, self._rollout
+        service = self._service
+        rollout = self._rollout
         if not self._is_rolling:
             return False
         if task.revision != service.revision:
@@ -170,7 +176,8 @@ class ServiceAlertRules:
 
     def _causes(self, tasks: list[Task]) -> Iterator[AlertKey]:
         """Yield the keys of the alerts that would explain why these tasks are not ready."""
-        facts, service = self._facts, self._service
+        facts = self._facts
+        service = self._service
         if self._rollout is not None and self._rollout.state is RolloutState.PAUSED:
             yield AlertKey(AlertRule.ROLLOUT_FAILED, service.id, str(self._rollout.number))
         for name in service.spec.depends_on:
@@ -196,8 +203,10 @@ class ServiceAlertRules:
         is_critical: bool = False,
         dedup_key: str = "",
     ) -> AlertCondition:
-        id_, stack = self._service.id, self._service.stack
-        key, command = AlertKey(rule, id_, dedup_key), f"swarmlet diagnose {id_}"
+        id_ = self._service.id
+        stack = self._service.stack
+        key = AlertKey(rule, id_, dedup_key)
+        command = f"swarmlet diagnose {id_}"
         return AlertCondition(key, f"{id_}: {summary}", command, hold_s, is_critical, stack, tuple(causes))
 
 

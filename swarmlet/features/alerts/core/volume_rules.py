@@ -35,7 +35,8 @@ def _build_conditions(facts: AlertContext, volume: Volume, fault: VolumeFault) -
     def build(
         rule: AlertRule, hold_s: float, *causes: AlertKey, is_critical: bool = False, dedup_key: str = ""
     ) -> AlertCondition:
-        key, command = AlertKey(rule, volume.name, dedup_key), f"swarmlet volume inspect {volume.name}"
+        key = AlertKey(rule, volume.name, dedup_key)
+        command = f"swarmlet volume inspect {volume.name}"
         return AlertCondition(key, fault.summary, command, hold_s, is_critical, volume.stack, causes)
 
     match fault.kind:

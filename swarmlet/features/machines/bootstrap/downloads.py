@@ -26,7 +26,8 @@ from swarmlet.model.authority import JOIN_TOKENS
 from swarmlet.model.releases.archives import RELEASE_REPOSITORY
 
 DOWNLOADS_MAX = 8
-CHUNK_TIMEOUT_S, DOWNLOAD_TIMEOUT_S = 30.0, 300.0
+CHUNK_TIMEOUT_S = 30.0
+DOWNLOAD_TIMEOUT_S = 300.0
 REQUEST = re.compile(r"release ([0-9a-f]{12}) ([0-9a-f]{64}) ([0-9]{1,10}) ([0-9a-f]{64})")
 
 
@@ -34,7 +35,8 @@ class ReleaseDownloads:
     """Sends release archives to hosts that are about to join."""
 
     def __init__(self, distributor: Distributor, audit: AuditLog) -> None:
-        self._distributor, self._audit = distributor, audit
+        self._distributor = distributor
+        self._audit = audit
         self._slots = asyncio.Semaphore(DOWNLOADS_MAX)
         self.counters = {"completed": 0, "refused": 0, "busy": 0}
 

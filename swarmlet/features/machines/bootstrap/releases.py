@@ -59,7 +59,8 @@ async def fetch_release(distributor: Distributor, digest: str) -> Release:
 
 async def validate_upload(distributor: Distributor, digest: str) -> tuple[StoredRelease, ImageManifest]:
     """Check that an uploaded blob is a release, and return it with the unwritten record of its manifest."""
-    state, blob = distributor.calls.state, f"sha256:{digest}"
+    state = distributor.calls.state
+    blob = f"sha256:{digest}"
     size_bytes = linked_size(state, RELEASE_REPOSITORY, blob)
     if size_bytes is None or blob not in state.image_blobs:
         raise ActionFailed("NotUploaded", f"the archive {digest[:12]} is not in the cluster: upload it first")

@@ -55,7 +55,8 @@ def doctor(
     """
     results: list[CheckResultView] = []
     if not (only or config or settings) and _is_only_a_client():
-        only, fix = DoctorScope.CLUSTER, "run `swarmlet doctor host` on a node, or on a host that is to become one"
+        only = DoctorScope.CLUSTER
+        fix = "run `swarmlet doctor host` on a node, or on a host that is to become one"
         message = "this host has no node configuration"
         results.append(CheckResultView(scope="host", check="host", severity="skipped", message=message, fix=fix))
     own = _load_config(config, settings or []) if config or only is not DoctorScope.CLUSTER else None
@@ -97,9 +98,11 @@ def _load_config(file: Path | None, settings: list[str]) -> "Config":
 
 
 def _skipped_cluster_result(error: SwarmletError) -> CheckResultView:
-    message, fix = str(error), "run `swarmlet doctor cluster` on a voter"
+    message = str(error)
+    fix = "run `swarmlet doctor cluster` on a voter"
     if isinstance(error, NoAgentError):
-        message, fix = "no agent is reachable", f"start one (a new host: `swarmlet init` or `swarmlet join`), or {fix}"
+        message = "no agent is reachable"
+        fix = f"start one (a new host: `swarmlet init` or `swarmlet join`), or {fix}"
     return CheckResultView(scope="cluster", check="cluster", severity="skipped", message=message, fix=fix)
 
 

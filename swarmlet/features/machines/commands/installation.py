@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from swarmlet.features.machines.install.service import StartedAgent
     from swarmlet.node.config import Config
 
-STALL_TIMEOUT_S, POLL_S = 60.0, 0.03
+STALL_TIMEOUT_S = 60.0
+POLL_S = 0.03
 STARTUP_CPU_S_MAX = 60
 """An agent that uses more CPU time than this without responding is not starting, but spinning."""
 NameOption = Annotated[str, typer.Option(help="The node's name.", show_default="the hostname")]
@@ -58,12 +59,14 @@ def finish_installation(config: "Config", start: bool, done: str, **fields: str)
 
     _warn_of_host_problems(config)
     command = f"swarmlet agent --config {config.file}"
-    runs, pid = f"Start its agent: {command}", None
+    runs = f"Start its agent: {command}"
+    pid = None
     if start:
         agent = start_agent(config)
         with heartbeat("the agent is starting"):
             _wait_until_ready(config, agent)
-        runs, pid = f"Its agent runs as a service (log: {agent.log}).", agent.pid
+        runs = f"Its agent runs as a service (log: {agent.log})."
+        pid = agent.pid
         if pid is not None:
             runs = f"Its agent runs as process {pid} (log: {agent.log}). After a reboot: {command}"
     if is_machine_readable():

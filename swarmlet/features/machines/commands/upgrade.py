@@ -87,7 +87,8 @@ def _plan(client: ApiClient, file: Path | None, dry_run: bool) -> "Release":
     """Read or build the release, and print the steps. Raises `ActionFailed` if a node cannot be upgraded."""
     from swarmlet.features.machines.release import Target, build_release, read_release
 
-    plan, current = client.call(PLAN_UPGRADE), client.call(GET_RELEASES).current
+    plan = client.call(PLAN_UPGRADE)
+    current = client.call(GET_RELEASES).current
     if obstacles := [f"{node.name}: {node.obstacle}" for node in plan.nodes if node.obstacle]:
         raise ActionFailed("CannotUpgrade", f"nothing was changed: {'; '.join(obstacles)}")
     # Pools may still create machines for a target that no node has now.

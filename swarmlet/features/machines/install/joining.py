@@ -27,7 +27,8 @@ async def join_cluster(config: Config, token: ParsedJoinToken, addresses: Sequen
     """
     is_new = read_identity(config.data_dir) is None
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as data:
-        key, client = NodeKey.load_or_create(data.path), JoinClient(addresses, token)
+        key = NodeKey.load_or_create(data.path)
+        client = JoinClient(addresses, token)
         has_log = strict_paths.exists(data.raft_log)
         request = JoinRequest(
             node=data.node_id, name=config.name, keys=key.public, secret=token.secret, has_log=has_log

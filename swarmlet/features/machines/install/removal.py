@@ -40,7 +40,8 @@ from swarmlet.node.runtime.secret_files import SHARED_MEMORY
 
 COMMAND_TIMEOUT_S = 3_600.0
 """Long enough for a database's grace period, and for deleting large volumes."""
-EXIT_TIMEOUT_S, POLL_S = 10.0, 0.1
+EXIT_TIMEOUT_S = 10.0
+POLL_S = 0.1
 AGENT = re.compile(rb"[^\0]*python[^\0]*\0(-\w+\0)*[^\0]*swarmlet\0agent\0")
 HELPERS = re.compile(rf"[^\0]*\0-P\0-m\0({re.escape(launch.MODULE)}|{re.escape(helper.__name__)})\0".encode())
 """The command lines of the agent, and of the processes that outlive it."""
@@ -127,7 +128,8 @@ def _remove_units() -> None:
 
 def _end_processes(command_line: re.Pattern[bytes]) -> None:
     for number in (signal.SIGTERM, signal.SIGKILL):
-        deadline, signalled = time.monotonic() + EXIT_TIMEOUT_S, set[int]()
+        deadline = time.monotonic() + EXIT_TIMEOUT_S
+        signalled = set[int]()
         while (pids := _find_processes(command_line)) and time.monotonic() < deadline:
             for pid in pids - signalled:
                 with suppress(ProcessLookupError):
@@ -140,7 +142,8 @@ def _end_processes(command_line: re.Pattern[bytes]) -> None:
 
 def _find_processes(command_line: re.Pattern[bytes]) -> set[int]:
     """Return the matching processes of this host, without those of users and those in containers."""
-    found, network = set(), Path("/proc/self/ns/net").readlink()
+    found = set()
+    network = Path("/proc/self/ns/net").readlink()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(FileNotFoundError, ProcessLookupError):
             if (

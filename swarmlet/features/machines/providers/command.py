@@ -56,7 +56,8 @@ class CommandProvider:
     """Delegates each call to the command, and checks its responses."""
 
     def __init__(self, settings: Settings, credentials: Mapping[str, str]) -> None:
-        self._settings, self._credentials = settings, credentials
+        self._settings = settings
+        self._credentials = credentials
 
     def list_offers(self) -> list[MachineOffer]:
         """Return the command's offers."""

@@ -12,7 +12,8 @@ from swarmlet.features.machines.providers.interface import ProviderFailed, Provi
 from swarmlet.model.quantities import BadQuantity, parse_size_bytes
 from swarmlet.model.redaction import has_credentials
 
-CLUSTER_TAG, MACHINE_TAG = "swarmlet-cluster", "swarmlet-machine"
+CLUSTER_TAG = "swarmlet-cluster"
+MACHINE_TAG = "swarmlet-machine"
 CALL_TIMEOUT_S = 120.0
 REQUEST_TIMEOUT_S = 30.0
 
@@ -44,7 +45,8 @@ class Deadline:
     """The time by which all steps of a call must be done."""
 
     def __init__(self, timeout_s: float = CALL_TIMEOUT_S) -> None:
-        self._timeout_s, self._ends_at = timeout_s, time.monotonic() + timeout_s
+        self._timeout_s = timeout_s
+        self._ends_at = time.monotonic() + timeout_s
 
     def check(self) -> float:
         """Return the remaining seconds, or raise `ProviderFailed` if there are none."""

@@ -102,7 +102,8 @@ class Ec2Provider:
 
     def list_offers(self) -> list[MachineOffer]:
         """Return the allowed instance types in the subnets' zones."""
-        architecture, zones = self._describe_image()["Architecture"], self._describe_subnets()
+        architecture = self._describe_image()["Architecture"]
+        zones = self._describe_subnets()
         offers = []
         for size in self._list("describe_instance_types", "InstanceTypes", InstanceTypes=self._settings.sizes):
             name = size["InstanceType"]
@@ -127,9 +128,11 @@ class Ec2Provider:
 
     def create_server(self, request: ServerRequest) -> Server:
         """Launch an instance. Its client token keeps a repeated request from launching another."""
-        settings, offer = self._settings, request.offer
+        settings = self._settings
+        offer = request.offer
         with without_effect():
-            root_device, subnets = self._describe_image()["RootDeviceName"], self._describe_subnets()
+            root_device = self._describe_image()["RootDeviceName"]
+            subnets = self._describe_subnets()
         if offer.location not in subnets:
             raise ProviderRefused(f"none of the subnets is in {offer.location}: save the pool again")
         tags = [{"Key": key, "Value": value} for key, value in {**build_tags(request), "Name": request.name}.items()]
@@ -192,7 +195,8 @@ class Ec2Provider:
         return by_zone
 
     def _list(self, operation: str, key: str, **parameters: Any) -> list[dict[str, Any]]:
-        deadline, items = Deadline(), []
+        deadline = Deadline()
+        items = []
         with _classify_errors():
             for page in self._client.get_paginator(operation).paginate(**parameters):
                 deadline.check()
@@ -205,7 +209,8 @@ def _classify_errors() -> Iterator[None]:
     try:
         yield
     except ClientError as error:
-        details, status = error.response.get("Error", {}), error.response["ResponseMetadata"]["HTTPStatusCode"]
+        details = error.response.get("Error", {})
+        status = error.response["ResponseMetadata"]["HTTPStatusCode"]
         code = details.get("Code") or str(status)
         message = f"{details.get('Message')} ({code})"
         if code in SOLD_OUT_CODES:

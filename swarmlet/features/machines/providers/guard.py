@@ -13,14 +13,17 @@ from swarmlet.model.machines import MachineOffer
 from swarmlet.model.redaction import Redactor
 
 T = TypeVar("T")
-MESSAGE_CHARS_MAX, READ_CHARS_MAX = 500, 4000
+MESSAGE_CHARS_MAX = 500
+READ_CHARS_MAX = 4000
 
 
 class GuardedProvider:
     """Wraps a provider so that it raises only `ProviderFailed`, with one line that is safe to log."""
 
     def __init__(self, name: str, provider: Provider, secrets: Sequence[str]) -> None:
-        self._name, self._provider, self._secrets = name, provider, secrets
+        self._name = name
+        self._provider = provider
+        self._secrets = secrets
 
     def list_offers(self) -> list[MachineOffer]:
         """Return the allowed sizes and locations."""
@@ -44,9 +47,11 @@ class GuardedProvider:
         try:
             return function()
         except ProviderFailed as error:
-            error_type, message = type(error), str(error)
+            error_type = type(error)
+            message = str(error)
         except Exception as error:  # noqa: BLE001 - whatever an SDK raises, the outcome is unknown
-            error_type, message = ProviderFailed, f"{type(error).__name__}: {error}"
+            error_type = ProviderFailed
+            message = f"{type(error).__name__}: {error}"
         redactor = Redactor(self._secrets, quoted_in_part=[*self._secrets, *documents])
         cause = " ".join(redactor.redact_start(message, READ_CHARS_MAX).split())
         raise error_type(f"{self._name}: {escape_unprintable(cause[:MESSAGE_CHARS_MAX])}")

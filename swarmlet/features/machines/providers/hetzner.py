@@ -156,7 +156,8 @@ class HetznerProvider:
             return
 
     def _list(self, resource: str, **parameters: str) -> list[dict[str, Any]]:
-        deadline, page = Deadline(), 1
+        deadline = Deadline()
+        page = 1
         items: list[dict[str, Any]] = []
         totals = set()
         while page:

@@ -59,7 +59,8 @@ def _communicate(process: subprocess.Popen[bytes], stdin: bytes, deadline: Deadl
     assert process.stdin
     assert process.stdout
     assert process.stderr
-    stdout, stderr = bytearray(), bytearray()
+    stdout = bytearray()
+    stderr = bytearray()
     os.set_blocking(process.stdin.fileno(), False)
     with selectors.DefaultSelector() as selector:
         selector.register(process.stdin, selectors.EVENT_WRITE)

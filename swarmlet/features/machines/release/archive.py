@@ -94,7 +94,8 @@ def read_release(path: Path) -> Release:
             if not ID_PATTERN.fullmatch(manifest["id"]):
                 raise ValueError("its ID is invalid")
             targets = tuple(Target(str(python), str(architecture)) for python, architecture in manifest["targets"])
-            version, level = str(manifest["version"]), int(manifest["feature_level"])
+            version = str(manifest["version"])
+            level = int(manifest["feature_level"])
         except (tarfile.TarError, KeyError, TypeError, ValueError) as error:
             message = f"{path} is not a complete release archive ({error}): build one with scripts/release"
             raise ActionFailed("InvalidRelease", message) from error

@@ -15,7 +15,9 @@ import sys
 from pathlib import Path
 
 ROOT = Path("/opt/swarmlet")
-RELEASES, CURRENT, PREVIOUS = ROOT / "releases", ROOT / "current", ROOT / "previous"
+RELEASES = ROOT / "releases"
+CURRENT = ROOT / "current"
+PREVIOUS = ROOT / "previous"
 UNSUPPORTED_OS = ROOT / "unsupported-os"
 COMMAND = Path("/usr/local/bin/swarmlet")
 SYSTEM_UNITS = Path("/etc/systemd/system")

@@ -41,7 +41,8 @@ async def send_probes(call: Call[ProbeRequest]) -> ProbeReply:
 
 
 async def _facts(agent: AgentContext) -> ExaminedCluster:
-    snapshot, raft = agent.take_snapshot(), agent.consensus.raft
+    snapshot = agent.take_snapshot()
+    raft = agent.consensus.raft
     members = sorted({agent.node_id, *snapshot.state.nodes, *snapshot.voters}, key=snapshot.node_name)
     alive = [node for node in members if snapshot.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)]
     positions, surveys = await asyncio.gather(agent.log_positions.fetch(), agent.get(ClusterProber).probe_nodes(alive))
@@ -57,7 +58,8 @@ async def _facts(agent: AgentContext) -> ExaminedCluster:
 def _node(
     snapshot: ClusterSnapshot, node: NodeId, log: VoterView | None, survey: NodeProbeResult | None
 ) -> ExaminedNode:
-    seen, certificate = snapshot.observed.nodes.get(node), snapshot.state.tables[NODE_CERTIFICATES].objects.get(node)
+    seen = snapshot.observed.nodes.get(node)
+    certificate = snapshot.state.tables[NODE_CERTIFICATES].objects.get(node)
     return ExaminedNode(
         id=node,
         name=snapshot.node_name(node),

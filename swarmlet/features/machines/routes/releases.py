@@ -28,7 +28,8 @@ async def show_releases(call: Call) -> ReleasesView:
 @routes.handle(endpoints.RECORD_RELEASE)
 async def record_release(call: Call[ReleaseRequest]) -> ReleasesView:
     """Validate an uploaded archive and record it as the latest upload, and optionally as the first current release."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     await agent.consensus.read_barrier()
     release, manifest = await validate_upload(agent.get(ImageServices).distributor, request.digest)
     fields = dict.fromkeys(("uploaded", "current") if request.make_current else ("uploaded",), release)

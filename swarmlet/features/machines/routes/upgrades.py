@@ -40,7 +40,8 @@ async def plan_upgrade(call: Call) -> UpgradePlanView:
 @routes.handle(endpoints.START_UPGRADE)
 async def start_upgrade(call: Call[UpgradeRequest]) -> UpgradeView:
     """Start a rolling upgrade to the release that was uploaded last."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     await agent.consensus.read_barrier()
     survey = await agent.get(UpgradeDriver).survey()
 
@@ -53,7 +54,8 @@ async def start_upgrade(call: Call[UpgradeRequest]) -> UpgradeView:
         pool_targets = current.targets if current and state.node_pools else ()
         if refusals := find_refusals(release, state.active_feature_level, survey, pool_targets):
             raise web.HTTPConflict(text=f"nothing was changed: {'; '.join(refusals)}")
-        limits, reason = request.model_dump(exclude={"digest"}), f"upgrade to {release.id} (sha256:{release.digest})"
+        limits = request.model_dump(exclude={"digest"})
+        reason = f"upgrade to {release.id} (sha256:{release.digest})"
         upgrade = Upgrade(id=secrets.token_hex(8), release=release, step_started_at=survey.now, **limits)
         return (
             build_write(upgrade, state.upgrade, reason)

@@ -18,7 +18,8 @@ OWN_PORTS = ("tcp", 0), ("udp", 0), ("tcp", 1), ("tcp", 2), ("udp", 2), ("udp", 
 def find_collisions(facts: HostFacts, config: Config) -> Iterator[Collision]:
     """Yield the collisions of a node that would have this configuration."""
     yield from _check_ports(facts, config)
-    services, tasks = config.proxy.service_addresses, config.proxy.task_addresses
+    services = config.proxy.service_addresses
+    tasks = config.proxy.task_addresses
     if config.runtime.kind != "podman" or not services:
         return
     for key, addresses in (("proxy.service_addresses", services), ("proxy.task_addresses", tasks)):

@@ -21,7 +21,8 @@ INPUT_CHUNK_BYTES = 64 * 1024
 LOGIN_TIMEOUT_S = 180.0
 """Long enough to compare a host key and to type a passphrase."""
 OUTPUT_BYTES_MAX = 1024 * 1024
-ERROR_LINES_MAX, ERROR_CHARS_MAX = 3, 600
+ERROR_LINES_MAX = 3
+ERROR_CHARS_MAX = 600
 SSH_FAILED = 255
 GREETING = "swarmlet-login"
 LOGIN = f"""
@@ -102,7 +103,8 @@ class HostConnection:
                 raise HostFailed(self.destination, problem + hint)
         if privilege == "none":
             raise HostFailed(self.destination, "this user is not root, and sudo is not installed: log in as root")
-        self.user_id, self.needs_password = int(user_id), privilege == "password"
+        self.user_id = int(user_id)
+        self.needs_password = privilege == "password"
 
     def run(
         self,
@@ -158,7 +160,8 @@ class HostConnection:
             except OSError as error:
                 raise HostFailed(self.destination, f"ssh cannot be run ({error}): install OpenSSH") from error
             self._processes.append(process)
-            advanced, ended = threading.Event(), threading.Event()
+            advanced = threading.Event()
+            ended = threading.Event()
 
             def kill_when_stalled() -> None:
                 while not ended.is_set() and not self._is_closed and advanced.wait(timeout_s):

@@ -89,9 +89,12 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
     peers = [member.peer for member in inputs.members if member.peer]
     voters = sum(member.role is NodeRole.VOTER and not member.is_outbound_only for member in inputs.members)
     voters += sum(host.role is NodeRole.VOTER and facts.node_id not in members for host, facts in hosts)
-    plans, problems, seen = [], [], dict[str, str]()
+    plans = []
+    problems = []
+    seen = dict[str, str]()
     for index, (host, facts) in enumerate(hosts):
-        member, is_founder = members.get(facts.node_id), inputs.creates_cluster and index == 0
+        member = members.get(facts.node_id)
+        is_founder = inputs.creates_cluster and index == 0
         try:
             for identity in filter(None, (facts.instance, facts.node_id)):
                 if identity in seen:
@@ -189,7 +192,8 @@ def _check_families(peer: Peer, others: Sequence[Peer]) -> None:
     versions = {address.version for address in peer.addresses}
     for other in others:
         if versions.isdisjoint(address.version for address in other.addresses):
-            own, foreign = peer.addresses[0], other.addresses[0]
+            own = peer.addresses[0]
+            foreign = other.addresses[0]
             problem = f"it has only IPv{own.version} ({own}), and {other.name} only IPv{foreign.version} ({foreign})"
             raise Unsuitable(f"{problem}: give one of them an address of the other kind")
 

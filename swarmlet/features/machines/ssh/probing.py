@@ -12,7 +12,8 @@ from swarmlet.features.machines.ssh.connection import HostConnection, HostFailed
 from swarmlet.features.machines.ssh.facts import LISTENERS
 from swarmlet.features.machines.ssh.reach import Probe
 
-LIFETIME_S, TIMEOUT_S = 600, 240.0
+LIFETIME_S = 600
+TIMEOUT_S = 240.0
 # Waits until a token from the host itself has been recorded, and so those that arrived before it.
 FLUSH = f"""
 flush() {{

@@ -13,7 +13,8 @@ from typing import NamedTuple
 from swarmlet.features.machines.ssh.facts import IpAddress
 from swarmlet.model.ids import PEER_PORT, describe_peer_ports, is_private_address
 
-HUBS_MAX, ADDRESSES_MAX = 8, 6
+HUBS_MAX = 8
+ADDRESSES_MAX = 6
 """A pair is tested if one of the two is a hub, so the number of probes grows linearly."""
 CLUSTER = "the cluster"
 """The source of the probes that a voter sends."""
@@ -22,10 +23,13 @@ CLUSTER = "the cluster"
 class Port(Enum):
     """A port that other nodes connect to."""
 
-    AGENT, RELAY, GOSSIP = ("tcp", 0), ("tcp", 1), ("udp", 0)
+    AGENT = ("tcp", 0)
+    RELAY = ("tcp", 1)
+    GOSSIP = ("udp", 0)
 
     def __init__(self, protocol: str, offset: int) -> None:
-        self.protocol, self.offset = protocol, offset
+        self.protocol = protocol
+        self.offset = offset
 
 
 class Peer(NamedTuple):
@@ -112,7 +116,8 @@ class Reach:
         pairs = [(source, name) for source in self._paths[name]]
         pairs += [(name, target) for target in self._targets if name in self._paths[target]]
         for source, target_name in pairs:
-            target, path = self._targets[target_name], self._select_path(source, target_name)
+            target = self._targets[target_name]
+            path = self._select_path(source, target_name)
             closed = path.closed - ({Port.GOSSIP} if self.is_outbound_only(source) else set())
             at_fault = target_name if target.is_new and path.open else source
             if not closed or at_fault != name or self.is_outbound_only(target_name):

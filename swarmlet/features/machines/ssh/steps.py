@@ -15,7 +15,9 @@ from swarmlet.features.machines.ssh.facts import INSPECT, HostFacts, parse_facts
 from swarmlet.features.machines.ssh.planning import HostPlan
 from swarmlet.model.backups import RepositoryAccess
 
-INSPECT_TIMEOUT_S, STEP_TIMEOUT_S, INSTALL_TIMEOUT_S = 60.0, 900.0, 3_600.0
+INSPECT_TIMEOUT_S = 60.0
+STEP_TIMEOUT_S = 900.0
+INSTALL_TIMEOUT_S = 3_600.0
 RESTORE_TIMEOUT_S = 6 * 3_600.0
 """A restore downloads all pushed images."""
 WITH_LOCK = """

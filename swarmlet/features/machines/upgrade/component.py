@@ -27,8 +27,11 @@ class UpgradesComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
         cluster = agent.get(ClusterComponent)
-        self._cluster, consensus, grace_s = cluster, cluster.consensus, cluster.config.scheduling.agent_grace
-        distributor, statuses = agent.get(ImageServices).distributor, agent.get(NodeReconciler).statuses
+        self._cluster = cluster
+        consensus = cluster.consensus
+        grace_s = cluster.config.scheduling.agent_grace
+        distributor = agent.get(ImageServices).distributor
+        statuses = agent.get(NodeReconciler).statuses
         supervisor = agent.get(DataPlaneController).supervisor
         self._node = NodeUpgrader(consensus, distributor, grace_s, statuses, supervisor.is_current)
         self.driver = agent.provide(UpgradeDriver(consensus, cluster.network, cluster.clocks.now, grace_s))

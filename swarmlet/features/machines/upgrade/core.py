@@ -108,7 +108,9 @@ def _find_failure(upgrade: Upgrade, order: UpgradeOrder | None, member: Member) 
 
 
 def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
-    members, orders, now = survey.members, upgrade.orders, survey.now
+    members = survey.members
+    orders = upgrade.orders
+    now = survey.now
     if absent := sorted(member.name for member in members.values() if not member.report.is_in_sync):
         return _update(upgrade, f"{absent[0]}: waiting for its agent")
     pending = [
@@ -123,7 +125,8 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
         step = {} if kept == orders else {"orders": kept, "step_started_at": now}
         return _update(upgrade, "confirming the release on all nodes", **step)
     node = min(pending, key=lambda node: (node not in orders, survey.rank(node)))
-    name, report = members[node].name, members[node].report
+    name = members[node].name
+    report = members[node].report
     if node not in orders:
         return _give_order(upgrade, survey, node, UpgradeOrder.STAGE, "installing")
     if orders[node] is not UpgradeOrder.STAGE:
@@ -159,7 +162,8 @@ def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
 
 def _prepare_restart(upgrade: Upgrade, survey: Survey, node: NodeId, pending: Collection[NodeId]) -> Decision | None:
     """Return the decision that must precede a node's restart, or None if it may restart now."""
-    name, voters = survey.members[node].name, survey.voters
+    name = survey.members[node].name
+    voters = survey.voters
     others = [voter for voter in survey.members.keys() & voters - {node} if survey.members[voter].report.is_in_sync]
     if node in voters and len(others) < min(majority(len(voters)), len(voters) - 1):
         return _update(upgrade, f"{name}: waiting for other voters, since its restart would lose the quorum")
@@ -170,7 +174,8 @@ def _prepare_restart(upgrade: Upgrade, survey: Survey, node: NodeId, pending: Co
 
 
 def _give_order(upgrade: Upgrade, survey: Survey, node: NodeId, order: UpgradeOrder, activity: str) -> Decision:
-    orders, name = upgrade.orders | {node: order}, survey.members[node].name
+    orders = upgrade.orders | {node: order}
+    name = survey.members[node].name
     return _update(upgrade, f"{name}: {activity}", orders=orders, node=node, step_started_at=survey.now)
 
 

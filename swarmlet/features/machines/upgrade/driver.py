@@ -26,7 +26,10 @@ class UpgradeDriver:
     """Drives the committed upgrade while this node leads."""
 
     def __init__(self, consensus: Consensus, network: PeerNetwork, now: Callable[[], float], grace_s: float) -> None:
-        self._consensus, self._network, self._now, self.grace_s = consensus, network, now, grace_s
+        self._consensus = consensus
+        self._network = network
+        self._now = now
+        self.grace_s = grace_s
 
     async def survey(self, upgrade_id: str = "") -> Survey:
         """Poll all nodes for their releases and their progress in an upgrade."""
@@ -55,7 +58,8 @@ class UpgradeDriver:
         )
 
     async def _step(self, term: Term) -> StepResult:
-        consensus, stored = self._consensus, term.state.upgrade
+        consensus = self._consensus
+        stored = term.state.upgrade
         assert stored is not None
         survey = await self.survey(stored.value.id)
         term.require_current()

@@ -24,9 +24,15 @@ from swarmlet.model.frozen import FieldOf
 from swarmlet.model.releases.upgrades import UpgradeOrder
 
 REQUEST = Path("/run/swarmlet/upgrade-request")
-FALLBACK, DIRECTORY = layout.ROOT / "fallback", layout.ROOT / "upgrade"
-STATUS, NEW_UNITS, OLD_UNITS = DIRECTORY / "status.json", DIRECTORY / "new-units", DIRECTORY / "old-units"
-POLL_S, STOP_TIMEOUT_S, SYSTEMCTL_TIMEOUT_S, STAGE_TIMEOUT_S = 0.25, 5.0, 30.0, 840.0
+FALLBACK = layout.ROOT / "fallback"
+DIRECTORY = layout.ROOT / "upgrade"
+STATUS = DIRECTORY / "status.json"
+NEW_UNITS = DIRECTORY / "new-units"
+OLD_UNITS = DIRECTORY / "old-units"
+POLL_S = 0.25
+STOP_TIMEOUT_S = 5.0
+SYSTEMCTL_TIMEOUT_S = 30.0
+STAGE_TIMEOUT_S = 840.0
 
 
 def read_status() -> GuardStatus:
@@ -57,7 +63,8 @@ def main() -> None:
 
 
 def _stage(request: GuardRequest) -> None:
-    status, unpacked = GuardStatus(request.upgrade, old=request.running), DIRECTORY / "archive"
+    status = GuardStatus(request.upgrade, old=request.running)
+    unpacked = DIRECTORY / "archive"
     try:
         shutil.rmtree(DIRECTORY, ignore_errors=True)
         unpacked.mkdir(parents=True)
@@ -116,7 +123,8 @@ def _activate(release: str, units: list[Path], source: Path) -> int:
     _link(layout.CURRENT, release)
     _copy_units(units, source, layout.SYSTEM_UNITS)
     _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "daemon-reload")
-    pid, deadline = _find_agent(), time.monotonic() + STOP_TIMEOUT_S
+    pid = _find_agent()
+    deadline = time.monotonic() + STOP_TIMEOUT_S
     _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "restart", "--no-block", "swarmlet")
     while pid and Path(f"/proc/{pid}").exists():
         if time.monotonic() > deadline:  # systemd would wait for minutes
@@ -134,7 +142,8 @@ def _list_units() -> list[Path]:
 def _copy_units(units: list[Path], source: Path, target: Path) -> None:
     """Make the files in `target` equal to those in `source`, or absent like them."""
     for unit in units:
-        shipped, path = source / unit, target / unit
+        shipped = source / unit
+        path = target / unit
         if not shipped.exists():
             path.unlink(missing_ok=True)
         elif not path.exists() or path.read_bytes() != shipped.read_bytes():

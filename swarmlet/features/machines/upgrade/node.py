@@ -23,7 +23,9 @@ from swarmlet.model.observed import Phase as TaskPhase
 from swarmlet.model.observed import TaskStatus
 from swarmlet.model.releases.upgrades import UpgradeOrder
 
-GRACE_MIN_S, SYNC_TIMEOUT_S, FETCH_TIMEOUT_S = 30.0, 3.0, 600.0
+GRACE_MIN_S = 30.0
+SYNC_TIMEOUT_S = 3.0
+FETCH_TIMEOUT_S = 600.0
 
 
 class NodeUpgrader:
@@ -37,8 +39,11 @@ class NodeUpgrader:
         statuses: Callable[[], Mapping[TaskId, TaskStatus]],
         has_current_data_plane: Callable[[], bool],
     ) -> None:
-        self._consensus, self._distributor, self.grace_s = consensus, distributor, agent_grace_s
-        self._statuses, self._has_current_data_plane = statuses, has_current_data_plane
+        self._consensus = consensus
+        self._distributor = distributor
+        self.grace_s = agent_grace_s
+        self._statuses = statuses
+        self._has_current_data_plane = has_current_data_plane
         self._release = running_release_id() or ""
         self._archives: dict[str, str] = {}
         self._finished: tuple[str, UpgradeOrder] | None = None
@@ -48,11 +53,14 @@ class NodeUpgrader:
         """Pass this node's order to the guard, unless it is done. Raises `SwarmletError`, `OSError` or `ValueError`."""
         if self._find_order() in (None, self._finished) or not await self._is_in_sync():
             return
-        stored, found = self._consensus.replica.state.upgrade, self._find_order()
+        stored = self._consensus.replica.state.upgrade
+        found = self._find_order()
         if stored is None or found is None:
             return
-        upgrade, order = stored.value, found[1]
-        status, digest = await _read_status(upgrade.id), upgrade.release.digest
+        upgrade = stored.value
+        order = found[1]
+        status = await _read_status(upgrade.id)
+        digest = upgrade.release.digest
         done = {UpgradeOrder.STAGE: Phase.STAGED, UpgradeOrder.KEEP: Phase.KEPT}.get(order)
         if status.phase in (done, Phase.REVERTED) or (status.phase is Phase.UNTOUCHED and done is not Phase.STAGED):
             self._finished = found

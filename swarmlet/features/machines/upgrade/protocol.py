@@ -74,10 +74,12 @@ class Trial:
     """The judge of a new agent, from the switch until the upgrade ends. Times are monotonic."""
 
     def __init__(self, switch: GuardRequest, release: str, now: float) -> None:
-        self._switch, self._release = switch, release
+        self._switch = switch
+        self._release = release
         self._started_at = self._heard_at = now
         self._healthy_since: float | None = None
-        self._phase, self._problem = Phase.SWITCHED, ""
+        self._phase = Phase.SWITCHED
+        self._problem = ""
 
     def judge(self, request: GuardRequest | None, has_exited: bool, now: float) -> tuple[Phase, str]:
         """Return the node's phase, and the failure if it must revert. `request` is the new heartbeat, if any."""
@@ -89,7 +91,8 @@ class Trial:
                 return Phase.KEPT if request.order is UpgradeOrder.KEEP else Phase.REVERTING, ""
             self._heard_at = now
             if request.problem:
-                self._healthy_since, self._problem = None, request.problem
+                self._healthy_since = None
+                self._problem = request.problem
             elif self._healthy_since is None:
                 self._healthy_since = now
             if self._healthy_since is not None and now - self._healthy_since >= limits.settle_s:

@@ -39,7 +39,8 @@ class HistoryDatabase:
     """The file that holds a node's points. It is open only during a call."""
 
     def __init__(self, path: Path, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
-        self._path, self._size_bytes_max = path, size_bytes_max
+        self._path = path
+        self._size_bytes_max = size_bytes_max
 
     def append(self, at: int, sample: Mapping[str, Point]) -> None:
         """Add the sample that starts at a Unix time, and drop old steps. Raises `HistoryUnavailable`."""

@@ -82,7 +82,8 @@ def _compute_requests(before: IngressReading, after: IngressReading) -> dict[str
     elapsed_s = after.at - before.at
     if after.pid != before.pid or elapsed_s <= 0:
         return {}
-    points, reset = defaultdict[str, Point](Point), set[str]()
+    points = defaultdict[str, Point](Point)
+    reset = set[str]()
 
     def count(subject: str, requests: int, errors: int) -> None:
         points[subject].add(Metric.REQUESTS_PER_S, requests / elapsed_s)
@@ -92,9 +93,11 @@ def _compute_requests(before: IngressReading, after: IngressReading) -> dict[str
         count(subject, 0, 0)
     earlier = {route[:3]: route for route in merge_route_metrics([before.routes])}
     for route in merge_route_metrics([after.routes]):
-        by_status, by_time = list(route.by_status), list(route.by_time)
+        by_status = list(route.by_status)
+        by_time = list(route.by_time)
         if old := earlier.get(route[:3]):
-            by_status, by_time = list(map(sub, by_status, old.by_status)), list(map(sub, by_time, old.by_time))
+            by_status = list(map(sub, by_status, old.by_status))
+            by_time = list(map(sub, by_time, old.by_time))
         subjects = {HOST, route.service}
         if min(*by_status, *by_time) < 0:
             reset |= subjects  # not necessarily to zero: one of several worker processes may have exited

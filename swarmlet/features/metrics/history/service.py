@@ -69,14 +69,17 @@ class MetricsHistory:
     """This node's metrics history, and the client for that of other nodes."""
 
     def __init__(self, data_dir: Path, network: PeerNetwork) -> None:
-        self._data_dir, self._network = data_dir, network
+        self._data_dir = data_dir
+        self._network = network
         self._database = HistoryDatabase(data_dir / HISTORY_FILE)
         self._thread = ThreadPoolExecutor(1, "history")
         self._thread.submit(int)  # starting the thread later would block the running event loop
         self._reads: set[asyncio.Future[dict[int, Point]]] = set()
-        self._previous, self._error = Reading(), ""
+        self._previous = Reading()
+        self._error = ""
         self.counters = {"samples": 0, "samples_skipped": 0, "writes_failed": 0}
-        self._usage, self._usage_at = HostUsage(), 0.0
+        self._usage = HostUsage()
+        self._usage_at = 0.0
         network.serve(HISTORY_RPC, self._handle_request)
         network.serve(HOST_USAGE_RPC, self._get_usage)
 
@@ -100,7 +103,8 @@ class MetricsHistory:
 
     async def query(self, nodes: Iterable[NodeId], request: HistoryRequest) -> MergedHistory:
         """Fetch and merge the history of several nodes, waiting at most `CALL_TIMEOUT_S` for them."""
-        responses, missing = list[dict[int, Point]](), dict[NodeId, str]()
+        responses = list[dict[int, Point]]()
+        missing = dict[NodeId, str]()
 
         async def fetch(node: NodeId) -> None:
             try:
@@ -126,7 +130,8 @@ class MetricsHistory:
         reading = replace(workloads, values={**workloads.values, **read_host(self._data_dir)})
         before, self._previous = self._previous, reading
         sample = compute_sample(before, reading)
-        self._usage, self._usage_at = describe_host_usage(sample.get(HOST, Point()), self._data_dir), reading.at
+        self._usage = describe_host_usage(sample.get(HOST, Point()), self._data_dir)
+        self._usage_at = reading.at
         if due is None:
             return
         if abs(time.time() - due) > SAMPLE_DELAY_S_MAX:  # the clock was stepped, or the agent was held up

@@ -20,7 +20,8 @@ def wait_until_drained(
 
     Without a timeout, this waits until the drain's deadline, and beyond that as long as there is progress.
     """
-    grace_s, left = 0.0, ""
+    grace_s = 0.0
+    left = ""
     for view in poll_until_timeout(lambda: client.latest.call(GET_NODE, node), timeout_s, progress):
         if view.drain is None:
             raise ActionFailed("DrainEnded", f"{node}: the drain was cancelled because the node was uncordoned")

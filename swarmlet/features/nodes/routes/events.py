@@ -53,7 +53,8 @@ async def stream_events(call: Call[None, EventsQuery]) -> web.StreamResponse:
 async def _follow(agent: AgentContext, principal: Principal, last: int, response: web.StreamResponse) -> None:
     """Write events until the client falls behind the retained history."""
     await response.write(f"id: {last}\n: follow\n\n".encode())
-    observed, epoch = agent.membership.observed(), agent.consensus.machine.epoch
+    observed = agent.membership.observed()
+    epoch = agent.consensus.machine.epoch
     alive_at = time.monotonic() + KEEPALIVE_S
     with subscribe_to_signals(agent.consensus.applied, agent.membership.changed) as woken:
         while True:

@@ -48,7 +48,8 @@ async def list_join_tokens(call: Call) -> list[JoinTokenView]:
 @routes.handle(endpoints.CREATE_JOIN_TOKEN)
 async def create_join_token(call: Call[JoinTokenRequest]) -> NewJoinToken:
     """Create a token with which hosts can join the cluster."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     terms = JoinTokenOptions(request.role, request.ttl_s, request.uses, request.labels)
     await agent.consensus.read_barrier()
     await agent.authority.wait_for_rotation(agent.membership.observed)
@@ -83,11 +84,13 @@ async def show_ca(call: Call) -> CaView:
 @routes.handle(endpoints.ROTATE_CA)
 async def rotate_ca(call: Call[CaRotationRequest]) -> CaView:
     """Create a new root certificate. The old one is retired after the overlap period."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     await agent.authority.rotate_root(request.overlap_s, dry_run=call.is_dry_run)
     state = agent.consensus.replica.state
     if call.is_dry_run:
-        old, overlap = signing_root(state).id, timedelta(seconds=request.overlap_s)
+        old = signing_root(state).id
+        overlap = timedelta(seconds=request.overlap_s)
         names = ", ".join(sorted(outdated_credentials(state, after_rotation=True)))
         warnings = [f"clients could not verify the cluster with the root CA of {names}"] if names else []
         call.end_dry_run(f"replace root {old}, which expires with its join tokens after {overlap}", warnings=warnings)

@@ -65,7 +65,8 @@ def get_node(snapshot: ClusterSnapshot, call: Call) -> NodeView:
 @routes.handle(endpoints.CHANGE_NODE)
 async def change_node(call: Call[NodeChange]) -> WriteReply:
     """Cordon or uncordon a node, or change its labels, taints and SSH destination."""
-    name, request = call.path["node"], call.body
+    name = call.path["node"]
+    request = call.body
     taints = [Taint(key=taint.key, value=taint.value, effect=TaintEffect(taint.effect)) for taint in request.taints]
     untaint = [
         TaintSelector(taint.key, TaintEffect(taint.effect) if taint.effect else None) for taint in request.untaint
@@ -89,7 +90,8 @@ async def drain_node(call: Call[DrainRequest]) -> WriteReply:
 
     `GET /v1/nodes/NAME` shows the progress, and `PATCH` with `cordoned: false` ends the drain.
     """
-    name, request = call.path["node"], call.body
+    name = call.path["node"]
+    request = call.body
     now = call.now()
     return await call.commit(lambda state: nodes.build_node_drain(state, name, now, request.deadline_s))
 
@@ -101,7 +103,8 @@ async def drain_node(call: Call[DrainRequest]) -> WriteReply:
 async def show_traffic(call: Call[None, NodeQuery]) -> list[ProxyTrafficView]:
     """List the ports and endpoints of this node's proxy, or with `node=NAME` another node's."""
     agent = call.agent
-    snapshot, name = agent.take_snapshot(), call.query.node
+    snapshot = agent.take_snapshot()
+    name = call.query.node
     selected = [agent.node_id] if name is None else [NodeId(view.id) for view in find_nodes(snapshot, name)]
     return [
         schema.ProxyTrafficView.from_sources(
@@ -123,7 +126,8 @@ async def forget_node(call: Call) -> RoleChangeReply:
     name = call.path["node"]
 
     def make(state: ClusterState) -> Transaction:
-        forgotten, id_ = nodes.build_node_deletion(state, name), nodes.find_stored_node(state, name).value.id
+        forgotten = nodes.build_node_deletion(state, name)
+        id_ = nodes.find_stored_node(state, name).value.id
         return _build_removal(call, state, id_) if state.role_of(id_) else forgotten
 
     return await _change_role(call, make)
@@ -139,7 +143,8 @@ async def remove_node(call: Call) -> RoleChangeReply:
 @routes.handle(endpoints.SET_NODE_ROLE)
 async def set_node_role(call: Call[RoleChange]) -> RoleChangeReply:
     """Promote a node to `voter`, or demote it to `node`."""
-    name, role = call.path["node"], NodeRole(call.body.role)
+    name = call.path["node"]
+    role = NodeRole(call.body.role)
     observed = call.agent.membership.observed
     return await _change_role(call, lambda state: roles.build_role_change(state, observed(), name, role))
 
@@ -161,7 +166,8 @@ async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]
     ended_tokens: list[str] = []
 
     def make(state: ClusterState) -> Transaction:
-        transaction, now = change(state), call.now()
+        transaction = change(state)
+        now = call.now()
         after = state.after(transaction)
         voters = (stored.value for id_, stored in state.identities.items() if state.role_of(id_) is NodeRole.VOTER)
         former_voters[:] = [voter.name for voter in voters if after.role_of(voter.node) is not NodeRole.VOTER]
@@ -238,8 +244,10 @@ def find_nodes(snapshot: ClusterSnapshot, requested: str) -> list[NodeView]:
 def _node_view(
     snapshot: ClusterSnapshot, node: NodeId, tasks: int, last_blob_copies: int, retained_data: list[str]
 ) -> NodeView:
-    observed, stored = snapshot.observed.nodes.get(node), snapshot.state.nodes.get(node)
-    facts, committed = observed.facts if observed else None, stored.value if stored else None
+    observed = snapshot.observed.nodes.get(node)
+    stored = snapshot.state.nodes.get(node)
+    facts = observed.facts if observed else None
+    committed = stored.value if stored else None
     reported = observed.node_problems if observed and observed.liveness is Liveness.ALIVE else NodeProblems()
     own = facts.labels if facts else {}
     ignored = sorted(own.keys() - committed.labels.keys()) if committed and committed.is_worker else []
@@ -277,8 +285,11 @@ def _node_view(
 def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainView:
     left: dict[str, int] = defaultdict(int)
     stopping: dict[str, str] = {}
-    grace_s, held, others_leave = 0.0, set[str](), False
-    inputs, usage = snapshot.reconcile_input, snapshot.volume_relations.usage
+    grace_s = 0.0
+    held = set[str]()
+    others_leave = False
+    inputs = snapshot.reconcile_input
+    usage = snapshot.volume_relations.usage
     volumes = [volume for volume in snapshot.state.volumes_on(node.id) if volume.is_provisioned]
     staying = {volume.name: why for volume in volumes if (why := find_drain_obstacle(inputs, usage, volume))}
     moving = {volume.name: describe_drain_progress(inputs, volume) for volume in volumes if volume.name not in staying}

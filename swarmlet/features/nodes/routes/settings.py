@@ -30,7 +30,8 @@ routes = Routes()
 @routes.view(endpoints.LIST_SETTINGS)
 async def list_settings(snapshot: ClusterSnapshot, _call: Call) -> list[SettingView]:
     """List the cluster's settings with their values, defaults and descriptions."""
-    stored, views = read_stored_values(snapshot.state), []
+    stored = read_stored_values(snapshot.state)
+    views = []
     for key, description in sorted((await asyncio.to_thread(_describe_keys)).items()):
         default = "" if DEFAULTS[key] is None else format_toml_value(DEFAULTS[key])
         value = stored.get(key, default)
@@ -41,7 +42,8 @@ async def list_settings(snapshot: ClusterSnapshot, _call: Call) -> list[SettingV
 @routes.handle(endpoints.CHANGE_SETTINGS)
 async def change_settings(call: Call[SettingsChange]) -> WriteReply:
     """Set cluster settings, or return them to their defaults. Every node applies them without a restart."""
-    texts, live = call.body.values, call.agent.config
+    texts = call.body.values
+    live = call.agent.config
 
     def build(state: ClusterState) -> Transaction:
         try:
@@ -85,7 +87,8 @@ def _check_result(state: ClusterState, before: Config, values: Mapping[str, Any]
 
 
 def _plan_change(state: ClusterState, values: Mapping[str, Any]) -> Transaction:
-    steps, summaries = [], []
+    steps = []
+    summaries = []
     for key, value in values.items():
         before = state.tables[SETTINGS].objects.get(key)
         after = None if value is None else Setting(name=key, value=format_toml_value(value))

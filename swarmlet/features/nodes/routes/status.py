@@ -33,13 +33,15 @@ async def healthz(call: Call) -> web.Response:
 @routes.view(endpoints.GET_STATUS)
 async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     """Return a summary of the cluster and its problems, as seen by this node."""
-    agent, principal = call.agent, call.principal
+    agent = call.agent
+    principal = call.principal
     call.request[DESCRIBES_THIS_NODE] = True
 
     def is_counted(stack: str) -> bool:
         return principal.can_read(stack) and not snapshot.state.is_copy(stack)
 
-    revision, services = snapshot.state.revision, await service_views(snapshot, is_counted)
+    revision = snapshot.state.revision
+    services = await service_views(snapshot, is_counted)
     serving = [view for view in services if not view.mode.endswith("-job") and view.status != "succeeded"]
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
     others = [view for view in node_views(snapshot) if view.id != agent.node_id]

@@ -32,9 +32,11 @@ def list_objects(_snapshot: ClusterSnapshot, call: Call[None, PageQuery]) -> Key
     kind = call.path["kind"]
     if kind + "/" not in KINDS:
         raise NotFound(f"unknown object kind '{kind}'; there is {', '.join(sorted(KINDS)).replace('/', '')}")
-    agent, namespace = call.agent, kind + "/"
+    agent = call.agent
+    namespace = kind + "/"
     page = call.query
-    limit, after = min(max(page.limit, 1), PAGE_MAX), page.after
+    limit = min(max(page.limit, 1), PAGE_MAX)
+    after = page.after
     entries = agent.consensus.store.scan(
         namespace + page.prefix, after=None if after is None else namespace + after, limit=limit + 1
     )
@@ -72,7 +74,8 @@ async def backup(call: Call[None, StateBackupQuery]) -> web.StreamResponse:
     consensus = agent.consensus
     if consensus.machine.is_diverged:
         raise StateDiverged
-    view, encoder = consensus.store.view(), BackupEncoder()
+    view = consensus.store.view()
+    encoder = BackupEncoder()
     files = {} if call.query.without_images else select_files(consensus.replica.state)
     head = BackupHeader(
         cluster=agent.cluster,

@@ -7,7 +7,8 @@ from pydantic import Field
 from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.identity import NodeRole
 
-HOUR_S, DAY_S = 3_600.0, 86_400.0
+HOUR_S = 3_600.0
+DAY_S = 86_400.0
 LabelName = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._/-]{0,127}$")]
 LabelValue = Annotated[str, Field(max_length=256)]
 

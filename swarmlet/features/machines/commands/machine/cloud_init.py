@@ -36,7 +36,8 @@ def print_user_data(
 
     with translate_validation_errors():
         request = JoinTokenRequest(ttl_s=parse_duration_s(ttl), uses=uses)
-    client, archive = connect(), read_release(release) if release else None
+    client = connect()
+    archive = read_release(release) if release else None
     current = client.call(GET_RELEASES).current
     if archive is None and current is None:
         raise ActionFailed("NoRelease", "the cluster stores no release: pass --release with its nodes' archive")

@@ -177,7 +177,8 @@ def list_machines() -> None:
 
     client = connect()
     machines = [(pool.name, machine) for pool in fetch_node_pools(client) for machine in pool.machines]
-    nodes, pools = client.call(LIST_NODES), {machine.name: pool for pool, machine in machines}
+    nodes = client.call(LIST_NODES)
+    pools = {machine.name: pool for pool, machine in machines}
     others = [
         NodeView(id="", name=machine.name, address="", liveness=machine.state, status="", role=RaftRole.NONE)
         for _, machine in machines

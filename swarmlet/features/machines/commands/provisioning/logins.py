@@ -59,7 +59,8 @@ def run_on_all(
 ) -> list[ResultT]:
     """Call `work` for each item in a thread. When all have ended, raise `ActionFailed` with a line for each failure."""
     pool = ThreadPoolExecutor(parallel)
-    results, problems = [], []
+    results = []
+    problems = []
     try:
         for future in [pool.submit(copy_context().run, work, item) for item in items]:
             try:

@@ -26,8 +26,11 @@ from swarmlet.features.stacks.endpoints import DEPLOY_STACK, GET_STACK, REMOVE_S
 from swarmlet.model.ids import describe_peer_ports
 from swarmlet.model.image_reference import CHECK_IMAGE
 
-STACK, PORT = "swarmlet-setup-check", 8080
-ATTEMPTS, PAUSE_S, DOWNLOAD_TIMEOUT_S = 5, 2.0, 20
+STACK = "swarmlet-setup-check"
+PORT = 8080
+ATTEMPTS = 5
+PAUSE_S = 2.0
+DOWNLOAD_TIMEOUT_S = 20
 """A new node needs a moment to learn the addresses of the other nodes and services."""
 PARALLEL_SESSIONS_MAX = 4
 """sshd allows only ten sessions on a connection."""
@@ -35,7 +38,8 @@ PARALLEL_SESSIONS_MAX = 4
 
 def check_readiness(client: ApiClient, names: Collection[str]) -> dict[str, str]:
     """Test nodes, and return the reasons for those that could not be tested. Raises `ActionFailed` if a test fails."""
-    progress, nodes = ProgressPrinter(), client.latest.call(LIST_NODES)
+    progress = ProgressPrinter()
+    nodes = client.latest.call(LIST_NODES)
     untested = {node.name: reason for node in nodes if node.name in names and (reason := _find_obstacle(node))}
     ring = [node for node in nodes if node.name in names and node.name not in untested]
     others = [node for node in nodes if node.name not in names and node.liveness == "alive"]

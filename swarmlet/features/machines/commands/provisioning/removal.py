@@ -76,7 +76,8 @@ def _remove_pool_machine(client: ApiClient, node: NodeView, yes: bool) -> NodeVi
         raise ActionFailed("DataOnNode", f"{loss}: to give them up, drain the node and run 'swarmlet node rm'")
     confirm(f"Drain {node.name} and delete its server?", yes)
     if not DRY_RUN.get():
-        client, progress = _connect_to_another_voter(client, node), ProgressPrinter()
+        client = _connect_to_another_voter(client, node)
+        progress = ProgressPrinter()
         progress.update(f"{node.name}: draining")
         _drain(client, node, progress)
         _demote(client, node, progress)
@@ -147,7 +148,8 @@ def _demote(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> Non
 
 
 def _forget_address(destination: str) -> None:
-    address, name = format_api_address(destination), select_context(CONTEXT.get())
+    address = format_api_address(destination)
+    name = select_context(CONTEXT.get())
     if name is not None and name in read_contexts().contexts:
         with edit_contexts() as saved:
             context = saved.get_context(name)

@@ -27,7 +27,9 @@ from swarmlet.model.machines import MachineOffer
 
 STATIC_TAG = "static"
 HOST_PATTERN = re.compile(r"(?:(?P<user>[a-z_][a-z0-9_.-]*)@)?(?P<name>[a-z]([a-z0-9-]{0,38}[a-z0-9])?)")
-BOOT_TIMEOUT_S, LISTING_INTERVAL_S, SSH_INTERVAL_S = 300.0, 3.0, 1.0
+BOOT_TIMEOUT_S = 300.0
+LISTING_INTERVAL_S = 3.0
+SSH_INTERVAL_S = 1.0
 
 
 def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool) -> list[str]:
@@ -40,7 +42,8 @@ def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool
         if (match := HOST_PATTERN.fullmatch(host)) is None or match["name"] in users:
             raise InvalidArgument(host, "a distinct name for a new server, such as prod-1 or admin@prod-1")
         users[match["name"]] = match["user"] or "root"
-    declared, progress = read_file(ProviderFile, file), ProgressPrinter()
+    declared = read_file(ProviderFile, file)
+    progress = ProgressPrinter()
     sys.meta_path.append(PackedWheelFinder(find_cache() / "libraries"))
     provider = create_provider(declared.provider, declared.settings, declared.read_credentials(file))
     if missing := sorted(users.keys() - _find_servers(provider, list(users)).keys()):

@@ -150,15 +150,21 @@ class _Setup:
 
     def __init__(self, cluster: _Cluster, release: Release | None, publishes: bool, options: SetupOptions) -> None:
         self._options = options
-        self._cluster, self._client, self._release, self._publishes = cluster, cluster.client, release, publishes
-        self._progress, self._printing = ProgressPrinter(), threading.Lock()
+        self._cluster = cluster
+        self._client = cluster.client
+        self._release = release
+        self._publishes = publishes
+        self._progress = ProgressPrinter()
+        self._printing = threading.Lock()
         self._calling = threading.Lock()
         """Serializes API calls, since sshd allows only ten sessions on a connection."""
 
     def run(self, hosts: Sequence[_Host]) -> None:
-        joining, remaining = hosts, set(Step)
+        joining = hosts
+        remaining = set(Step)
         if self._options.creates_cluster:
-            joining, remaining = hosts[1:], remaining - {Step.INSTALL}
+            joining = hosts[1:]
+            remaining = remaining - {Step.INSTALL}
             self._save_address(hosts[0].plan.ssh)
             run_on_all(partial(self._run_steps, only={Step.INSTALL}), hosts)
             self._complete(hosts[0], only=remaining)
@@ -243,7 +249,8 @@ class _Setup:
 
     def _save_address(self, destination: str) -> None:
         """Add a voter to the context, so that commands can fail over to it."""
-        name, address = self._cluster.context, format_api_address(destination)
+        name = self._cluster.context
+        address = format_api_address(destination)
         if name is not None and address not in self._cluster.saved_addresses:
             with edit_contexts() as saved:
                 context = saved.contexts.setdefault(name, SavedContext(addresses=()))
@@ -255,7 +262,8 @@ class _Setup:
 
 
 def _select_cluster() -> _Cluster:
-    client, name = ApiClient.from_environment(CONTEXT.get()), select_context(CONTEXT.get())
+    client = ApiClient.from_environment(CONTEXT.get())
+    name = select_context(CONTEXT.get())
     client.while_waiting = heartbeat
     is_ssh = all(address.ssh for address in client.addresses)
     return _Cluster(client, name if is_ssh else None, tuple(address.text for address in client.addresses))
@@ -263,7 +271,8 @@ def _select_cluster() -> _Cluster:
 
 def _select_new_cluster(destination: str) -> _Cluster:
     """Return the context that an earlier run saved for a founder, or else a new one."""
-    address, contexts = format_api_address(destination), read_contexts().contexts
+    address = format_api_address(destination)
+    contexts = read_contexts().contexts
     known = (name for name, context in contexts.items() if address in context.addresses)
     name = CONTEXT.get() or next(known, DEFAULT_CONTEXT)
     if name in contexts and address in contexts[name].addresses:

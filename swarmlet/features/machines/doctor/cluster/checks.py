@@ -9,7 +9,8 @@ from swarmlet.model.ids import describe_peer_ports
 from swarmlet.model.quantities import format_duration
 
 DAY_S = 86_400
-CLOCK_WARNING_S, CLOCK_FAILURE_S = 1.0, 60.0
+CLOCK_WARNING_S = 1.0
+CLOCK_FAILURE_S = 60.0
 """Clock skew thresholds. The first misorders merged logs; the second breaks tokens and schedules."""
 NAMES_MAX = PROBLEMS_MAX = 5
 
@@ -17,7 +18,8 @@ NAMES_MAX = PROBLEMS_MAX = 5
 def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
     """Run all cluster health checks on the collected facts."""
     nodes = cluster.nodes
-    alive, voters = [node for node in nodes if node.is_alive], [node for node in nodes if node.votes]
+    alive = [node for node in nodes if node.is_alive]
+    voters = [node for node in nodes if node.votes]
     tried = sum(len(node.survey.links) for node in nodes)
     return [
         *build_check_results(
@@ -38,11 +40,10 @@ def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
 
 def _check_quorum(voters: Sequence[ExaminedNode], leader: str | None) -> Iterator[CheckProblem]:
     away = [voter.name for voter in voters if not voter.is_alive or voter.health == "silent"]
-    present, needed = len(voters) - len(away), len(voters) // 2 + 1
-    message, fix = (
-        f"{present} of {len(voters)} voters are reachable, and {needed} are needed",
-        f"bring {_format_names(away)} back",
-    )
+    present = len(voters) - len(away)
+    needed = len(voters) // 2 + 1
+    message = f"{present} of {len(voters)} voters are reachable, and {needed} are needed"
+    fix = f"bring {_format_names(away)} back"
     if not voters:
         yield CheckProblem(
             "failure", "this node belongs to no cluster yet", "`swarmlet status` shows what it is waiting for"
@@ -125,7 +126,8 @@ def _check_clocks(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
 
 def _check_certificates(cluster: ExaminedCluster) -> Iterator[CheckProblem]:
     for node in cluster.nodes:
-        left_s, subject = node.certificate_left_s, f"the certificate of {node.name}"
+        left_s = node.certificate_left_s
+        subject = f"the certificate of {node.name}"
         if left_s is not None and left_s <= 0:
             fix = f"if the clocks are right, join {node.name} again (`swarmlet cluster join-token create`)"
             yield CheckProblem("failure", f"{subject} has expired", fix)
@@ -142,7 +144,8 @@ def _check_certificates(cluster: ExaminedCluster) -> Iterator[CheckProblem]:
 
 def _check_links(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     """Yield one problem per unreachable port, listing all nodes that cannot reach it."""
-    nodes, passes = {member.id: member for member in alive}, {}
+    nodes = {member.id: member for member in alive}
+    passes = {}
     if outbound_only := [node.name for node in alive if node.is_outbound_only]:
         message = f"{_format_names(outbound_only)} can be reached only over connections from there, and so never votes"
         yield CheckProblem("note", message, f"if that is not intended, allow {describe_peer_ports()} to it")

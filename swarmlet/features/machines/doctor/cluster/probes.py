@@ -7,12 +7,15 @@ from contextlib import suppress
 from swarmlet.model.ids import Address
 
 TIMEOUT_S = 6.0
-DATAGRAMS, DATAGRAM_INTERVAL_S = 3, 0.2
+DATAGRAMS = 3
+DATAGRAM_INTERVAL_S = 0.2
 
 
 async def send_token(protocol: str, address: Address, token: str) -> bool:
     """Send a line over "tcp" or "udp", and return whether a TCP connection was accepted."""
-    loop, line, has_connected = asyncio.get_running_loop(), f"{token}\n".encode(), False
+    loop = asyncio.get_running_loop()
+    line = f"{token}\n".encode()
+    has_connected = False
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
     with suppress(OSError), socket.socket(family, kind) as sender:

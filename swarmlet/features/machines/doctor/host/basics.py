@@ -62,7 +62,8 @@ def measure_disk_space(path: Path) -> DiskFacts:
     kind = next(
         (kinds[bytes(directory)] for directory in (existing, *existing.parents) if bytes(directory) in kinds), b""
     )
-    inodes, block_bytes = stats.f_favail if stats.f_files else None, stats.f_frsize
+    inodes = stats.f_favail if stats.f_files else None
+    block_bytes = stats.f_frsize
     return DiskFacts(str(path), stats.f_blocks * block_bytes, stats.f_bavail * block_bytes, inodes, os.fsdecode(kind))
 
 

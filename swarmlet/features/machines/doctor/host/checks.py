@@ -16,15 +16,22 @@ from swarmlet.features.machines.doctor.results import CheckProblem, CheckResult,
 from swarmlet.model.quantities import format_size
 from swarmlet.model.settings import SET_COMMAND
 
-MIB, GIB = 1 << 20, 1 << 30
-FULL_BYTES, LOW_BYTES, AMPLE_BYTES, LOW_SHARE = 64 * MIB, GIB, 20 * GIB, 0.05
+MIB = 1 << 20
+GIB = 1 << 30
+FULL_BYTES = 64 * MIB
+LOW_BYTES = GIB
+AMPLE_BYTES = 20 * GIB
+LOW_SHARE = 0.05
 """A disk is low if it cannot fit a large image, or if its free share is small and below `AMPLE_BYTES`."""
 LOW_INODES = 10_000
-VOLATILE, REMOTE = ("tmpfs", "ramfs"), ("nfs", "nfs4", "cifs", "smb3", "fuse.sshfs")
+VOLATILE = ("tmpfs", "ramfs")
+REMOTE = ("nfs", "nfs4", "cifs", "smb3", "fuse.sshfs")
 SLOW_SYNC_S = 0.025
 """Every cluster write waits for an fsync. An SSD takes about 1 ms and a spinning disk 10 ms."""
 DESCRIPTORS_MIN = 8_192
-STREAM_MTU, DATAGRAM_MTU, CONTAINER_MTU = 1_280, 1_448, 1_500
+STREAM_MTU = 1_280
+DATAGRAM_MTU = 1_448
+CONTAINER_MTU = 1_500
 """The MTUs needed by agent TCP connections and by the largest gossip datagram over IPv6, and that of containers."""
 CONNTRACK_USED_MAX = 0.8
 PROGRAMS = {
@@ -78,7 +85,8 @@ def check_host_prerequisites(facts: BasicHostFacts) -> list[CheckResult]:
 def check_disk_space(check: str, disk: DiskFacts, move: str) -> list[CheckResult]:
     """Check a disk's free space, inodes and file system. `move` tells the user how to choose another disk."""
     free = format_size(disk.free_bytes)
-    message, problems = f"{disk.path} has {free} free", []
+    message = f"{disk.path} has {free} free"
+    problems = []
     fix = f"free up space (`podman image prune --all` removes unused images), or {move} to a larger disk"
     if disk.free_bytes < max(LOW_BYTES, min(AMPLE_BYTES, disk.size_bytes * LOW_SHARE)):
         problems.append(CheckProblem("failure" if disk.free_bytes < FULL_BYTES else "warning", message, fix))

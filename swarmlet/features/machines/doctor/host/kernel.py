@@ -28,13 +28,19 @@ from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.podman.networks import BRIDGE_NAME_PATTERN
 
-NET, SELINUX_MODE = Path("/proc/sys/net"), Path("/sys/fs/selinux/enforce")
+NET = Path("/proc/sys/net")
+SELINUX_MODE = Path("/sys/fs/selinux/enforce")
 PROBE_TIMEOUT_S = 20.0
-SYNCS, SYNCS_WITHIN_S, PAGE_BYTES = 50, 1.0, 4_096
-TIME_ERROR, TIMEX_BYTES_MAX = 5, 512
+SYNCS = 50
+SYNCS_WITHIN_S = 1.0
+PAGE_BYTES = 4_096
+TIME_ERROR = 5
+TIMEX_BYTES_MAX = 512
 """See adjtimex(2)."""
-PODMAN_DEFAULT_RANGE, SUBNET = "10.88.0.0/16", "10.88.1.0/24"
-NFT, IP = "nft --file -", "ip -batch -"
+PODMAN_DEFAULT_RANGE = "10.88.0.0/16"
+SUBNET = "10.88.1.0/24"
+NFT = "nft --file -"
+IP = "ip -batch -"
 FEATURE_PROBES = {
     "bridges": (IP, "link add t0 type bridge\nlink add t1 type veth peer name t2"),
     "NAT": (NFT, f"table ip t {{ {render_redirect_rules(SUBNET, 1, 2)} }}"),
@@ -49,7 +55,8 @@ def collect_kernel_facts() -> KernelFacts:
     for program in (IP, NFT):  # without these programs, every feature would appear to be missing
         if refusal := _try_in_namespace(program, ""):
             raise OSError(refusal)
-    count, limit = NET / "netfilter/nf_conntrack_count", NET / "netfilter/nf_conntrack_max"
+    count = NET / "netfilter/nf_conntrack_count"
+    limit = NET / "netfilter/nf_conntrack_max"
     entries_max = int(limit.read_text()) if limit.exists() else 0
     return KernelFacts(
         {name: _try_in_namespace(*trial) for name, trial in FEATURE_PROBES.items()},
@@ -64,7 +71,8 @@ def collect_firewall_facts(config: Config) -> FirewallFacts:
 
     Forwarding is checked only once tasks exist, because Podman adds its exceptions with the first container.
     """
-    ruleset, port = Nftables().list_ruleset(), config.address.port + 2
+    ruleset = Nftables().list_ruleset()
+    port = config.address.port + 2
     subnet = next(iter(_task_subnets()), config.proxy.task_addresses or PODMAN_DEFAULT_RANGE)
     drops_forwarded = bool(_task_subnets()) and is_forwarding_blocked(ruleset, subnet)
     fix = describe_forwarding_fix(ruleset, config.proxy.task_addresses or subnet) if drops_forwarded else ""
@@ -85,7 +93,8 @@ def measure_fsync_latencies_s(directory: Path) -> list[float]:
     took_s: list[float] = []
     with tempfile.TemporaryFile(dir=nearest_existing_path(directory), buffering=0) as file:
         while len(took_s) < SYNCS and sum(took_s) < SYNCS_WITHIN_S:
-            page, began = os.urandom(PAGE_BYTES), time.monotonic()
+            page = os.urandom(PAGE_BYTES)
+            began = time.monotonic()
             file.write(page)
             os.fdatasync(file.fileno())
             took_s.append(time.monotonic() - began)
@@ -99,7 +108,8 @@ def _task_subnets() -> list[str]:
 
 
 def _try_in_namespace(program: str, commands: str) -> str:
-    argv, path = ["unshare", "--net", *program.split()], {"PATH": program_search_path()}
+    argv = ["unshare", "--net", *program.split()]
+    path = {"PATH": program_search_path()}
     try:
         done = subprocess.run(
             argv, input=commands + "\n", env=path, capture_output=True, text=True, timeout=PROBE_TIMEOUT_S, check=False

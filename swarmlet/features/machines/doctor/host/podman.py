@@ -36,9 +36,12 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
     query_podman(url, lambda client: client.containers.list(all=True, sparse=True))
     listing_s = time.monotonic() - began
     networks = query_podman(url, lambda client: [network.attrs for network in client.networks.list()])
-    host, store, version = info["host"], info["store"], info["version"]["Version"]
+    host = info["host"]
+    store = info["store"]
+    version = info["version"]["Version"]
     command, environment = _inspect_socket_owner(url)
-    settings, unified = read_engine_settings(environment), CGROUPS / "unified/cgroup.controllers"
+    settings = read_engine_settings(environment)
+    unified = CGROUPS / "unified/cgroup.controllers"
     is_delegated = host["cgroupManager"] == "systemd" and {"memory", "pids"} <= {*(host["cgroupControllers"] or ())}
     # `init` and `join` install the profile, so a host that is not a node yet does not lack it.
     lacks_profile = config.file.exists() and needs_task_profile() and not TASK_PROFILE.exists()

@@ -36,7 +36,8 @@ def _required_ports(config: Config) -> Iterator[RequiredPort]:
 
 
 def _bind_problem(config: Config, required: RequiredPort) -> str:
-    family, is_tcp = socket.AF_INET6 if ":" in required.host else socket.AF_INET, required.protocol == "tcp"
+    family = socket.AF_INET6 if ":" in required.host else socket.AF_INET
+    is_tcp = required.protocol == "tcp"
     try:
         with socket.socket(family, socket.SOCK_STREAM if is_tcp else socket.SOCK_DGRAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_tcp)

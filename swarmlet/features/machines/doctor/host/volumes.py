@@ -17,8 +17,10 @@ TIMEOUT_S = 10.0
 
 def collect_volume_facts(config: Config) -> VolumeFacts:
     """Examine the programs, kernel support, helper and pool that volumes need. Raises `OSError`."""
-    directory, is_root = config.volumes.dir, os.geteuid() == 0
-    image, pool = directory / IMAGE_NAME, directory / POOL_NAME
+    directory = config.volumes.dir
+    is_root = os.geteuid() == 0
+    image = directory / IMAGE_NAME
+    pool = directory / POOL_NAME
     has_btrfs = "btrfs" in Path("/proc/filesystems").read_text().split()
     return VolumeFacts(
         disk=measure_disk_space(directory),

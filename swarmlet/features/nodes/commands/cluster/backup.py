@@ -40,7 +40,8 @@ def save(
         raise ActionFailed("NotSaved", "a backup can't be written to standard output: specify a file")
     if not force and strict_paths.exists(file):
         raise ActionFailed("NotSaved", f"{file} was not written: it already exists; --force replaces it")
-    client, images = connect(), FileStreamParser()
+    client = connect()
+    images = FileStreamParser()
     query = StateBackupQuery(consistency="local" if local else "linearizable", without_images=without_images)
     parts = client.stream(DOWNLOAD_STATE_BACKUP, query=query)
     try:
