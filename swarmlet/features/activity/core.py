@@ -54,10 +54,14 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
     sources = (_derive_deploys, _derive_rollouts, _derive_nodes, _derive_volumes, _derive_backups, _derive_alerts)
     for entry in chain(*(derive(state) for derive in sources), _derive_crashes(state, observed, now)):
         entries.setdefault(entry.id, entry)
-    kept = _select_kept(entries.values(), now)
-    changes = [stored[id_].build_delete() for id_ in sorted(stored.keys() - {entry.id for entry in kept})]
-    changes += [build_write(entry, None) for entry in reversed(kept) if entry.id not in stored]
-    return [merge_all(changes[:CHANGES_PER_TRANSACTION_MAX], "add and drop events")] if changes else []
+
+    retained = _select_kept(entries.values(), now)
+    retained_ids = {entry.id for entry in retained}
+    changes = [stored[id_].build_delete() for id_ in sorted(stored.keys() - retained_ids)]
+    changes += [build_write(entry, None) for entry in reversed(retained) if entry.id not in stored]
+    if not changes:
+        return []
+    return [merge_all(changes[:CHANGES_PER_TRANSACTION_MAX], "add and drop events")]
 
 
 def _select_kept(entries: Iterable[Activity], now: float) -> list[Activity]:
@@ -65,8 +69,9 @@ def _select_kept(entries: Iterable[Activity], now: float) -> list[Activity]:
     shown = (entry for entry in entries if not is_temporary_copy(entry.stack) and now - entry.at < KEPT_S)
     recent = sorted(shown, key=lambda entry: (-entry.at, entry.id))
     by_kind = _interleave(recent, lambda entry: (entry.stack, entry.kind), ENTRIES_PER_KIND_MAX)
-    kept = {entry.id for entry in _interleave(by_kind, lambda entry: entry.stack, ENTRIES_MAX)[:ENTRIES_MAX]}
-    return [entry for entry in recent if entry.id in kept]
+    by_stack = _interleave(by_kind, lambda entry: entry.stack, ENTRIES_MAX)
+    retained_ids = {entry.id for entry in by_stack[:ENTRIES_MAX]}
+    return [entry for entry in recent if entry.id in retained_ids]
 
 
 def _interleave(entries: list[Activity], group_of: Callable[[Activity], Hashable], count_max: int) -> list[Activity]:

@@ -71,6 +71,7 @@ class AlertDispatcher:
         store = self._term_store
         before = {incident.id: incident for incident in self._store.all()}
         changes = self._tracker.evaluate(conditions, list(before.values()), time.monotonic(), wall)
+
         for incident in await asyncio.gather(*map(self._with_verdict, changes.opened[:CHANGES_PER_PASS_MAX])):
             if await store.compare_and_swap(None, incident):
                 log.warning(
@@ -80,14 +81,16 @@ class AlertDispatcher:
             await store.compare_and_swap(before[incident.id], incident)
         for incident in changes.forgotten[:CHANGES_PER_PASS_MAX]:
             await store.compare_and_swap(incident, None)
+
         incidents = {incident.id: incident for incident in store.all()}
         holding = {condition.key for condition in conditions}
         for due in self._schedule.due_attempts(self._state(), incidents.values(), holding, time.monotonic(), wall):
-            if (
-                due[:2] not in self._sending
-                and sum(to == due.receiver for _, to in self._sending) < CONCURRENT_SENDS_MAX
-            ):
-                self._sending.add(due[:2])
+            delivery = (due.incident, due.receiver)
+            if delivery in self._sending:
+                continue
+            running_count = sum(receiver == due.receiver for _, receiver in self._sending)
+            if running_count < CONCURRENT_SENDS_MAX:
+                self._sending.add(delivery)
                 self._start_sender(self._deliver(due, incidents[due.incident]))
 
     async def _with_verdict(self, incident: Incident) -> Incident:

@@ -13,6 +13,7 @@ from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_quorum_lost, evaluate_cluster_rules
 from swarmlet.features.alerts.core.deliveries import delivery_problems
 from swarmlet.features.alerts.core.image_rules import check_image_copies
+from swarmlet.features.alerts.core.incidents import AlertCondition
 from swarmlet.features.alerts.core.pool_rules import evaluate_pool_rules
 from swarmlet.features.alerts.core.service_rules import evaluate_service_rules
 from swarmlet.features.alerts.core.volume_rules import evaluate_volume_rules
@@ -96,7 +97,9 @@ class AlertEvaluator:
     async def _evaluate_rules(self) -> StepResult:
         facts = self._facts()
         self._results.start_due(facts.now)
-        conditions = [condition for rule in RULES for condition in rule(facts)]
+        conditions: list[AlertCondition] = []
+        for rule in RULES:
+            conditions.extend(rule(facts))
         await self._as_leader.process_conditions(conditions, facts.now)
         has_timers = conditions or any(incident.resolved_at is None for incident in self._stored.all())
         return StepResult(wake_at=facts.now + INTERVAL_S if has_timers else inf)

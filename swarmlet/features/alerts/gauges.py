@@ -84,14 +84,17 @@ class NodeGauges:
 
     async def _memory(self) -> dict[TaskId, int]:
         tasks = self._consensus.replica.state.tasks_on(self._consensus.node_id)
-        limits = {task.id: limit for task in tasks if (limit := task.template.limits.memory_bytes)}
+        limits = {}
+        for task in tasks:
+            if limit_bytes := task.template.limits.memory_bytes:
+                limits[task.id] = limit_bytes
+
         percents = self.readings.memory_percent
         with log_and_suppress_errors("memory_not_measured"):
             async with asyncio.timeout(MEMORY_TIMEOUT_S):
-                used = await self._runtime.usage() if limits else {}
-            percents = tasks_near_memory_limit(
-                {task: usage.memory_bytes for task, usage in used.items()}, limits, percents
-            )
+                usages = await self._runtime.usage() if limits else {}
+            used_bytes = {task_id: usage.memory_bytes for task_id, usage in usages.items()}
+            percents = tasks_near_memory_limit(used_bytes, limits, percents)
         return dict(islice(percents.items(), TASKS_MAX))
 
     async def _clock(self, is_old: bool) -> int:

@@ -84,9 +84,8 @@ class MemoryIncidentStore:
 
     def drop_undelivered(self) -> None:
         """Drop incidents that reached no receiver: this voter was partitioned, which the leader has reported."""
-        delivered = (
-            incident
-            for incident in self.all()
-            if any(delivery.is_sent or delivery.is_resolution for delivery in incident.deliveries.values())
-        )
-        self._incidents = {incident.id: incident for incident in delivered}
+        delivered = {}
+        for incident in self.all():
+            if any(delivery.is_sent or delivery.is_resolution for delivery in incident.deliveries.values()):
+                delivered[incident.id] = incident
+        self._incidents = delivered

@@ -68,9 +68,11 @@ class AlertReceiverCache:
         if not (self._consensus.is_voter and state.tables[RECEIVERS].objects):
             return []
         objects = [
-            stored for kind in (RECEIVERS, SILENCES, DATA_KEYS) for stored in state.tables[kind].objects.values()
+            *state.tables[RECEIVERS].objects.values(),
+            *state.tables[SILENCES].objects.values(),
+            *state.tables[DATA_KEYS].objects.values(),
         ]
-        objects += [
-            state.nodes[voter] for voter in sorted(self._consensus.raft.membership.voters) if voter in state.nodes
-        ]
+        for voter in sorted(self._consensus.raft.membership.voters):
+            if voter in state.nodes:
+                objects.append(state.nodes[voter])
         return [(stored.key, encode(stored.value), stored.revision) for stored in objects]

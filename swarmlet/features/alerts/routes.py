@@ -88,11 +88,15 @@ async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
 
 
 def _clear_failed_deliveries(state: ClusterState, receiver: str) -> list[Transaction]:
-    return [
-        stored.build_update(deliveries={name: to for name, to in stored.value.deliveries.items() if name != receiver})
-        for stored in state.tables[INCIDENTS].objects.values()
-        if stored.value.resolved_at is None and (last := stored.value.deliveries.get(receiver)) and last.problem
-    ][:RETRIED_MAX]
+    updates = []
+    for stored in state.tables[INCIDENTS].objects.values():
+        incident = stored.value
+        last_delivery = incident.deliveries.get(receiver)
+        if incident.resolved_at is None and last_delivery and last_delivery.problem:
+            other_deliveries = dict(incident.deliveries)
+            del other_deliveries[receiver]
+            updates.append(stored.build_update(deliveries=other_deliveries))
+    return updates[:RETRIED_MAX]
 
 
 @routes.handle(endpoints.REMOVE_RECEIVER)

@@ -14,7 +14,7 @@ from math import inf
 
 from swarmlet._util.waiting import ChangeSignal, wait_for_event, wait_until
 from swarmlet.errors import SwarmletError
-from swarmlet.features.logs.archive import EXPIRY_S, ArchiveFailed, Cursor, LogArchive, Source
+from swarmlet.features.logs.archive import EXPIRY_S, ArchiveFailed, Block, Cursor, LogArchive, Source
 from swarmlet.features.logs.reader import LogReader, list_revisions
 from swarmlet.model.ids import TaskId, stack_of
 from swarmlet.model.objects import Task
@@ -137,13 +137,17 @@ class LogCollector:
         for reader in self._readers.values():
             if reader.lines:
                 self._refresh(reader)
+
         batches = {container: reader.take_batch() for container, reader in self._readers.items()}
         ended = {container for container, reader in self._readers.items() if reader.is_done}
         cursors = self._archive.cursors | {container: batch.cursor for container, batch in batches.items()}
         cursors = {container: cursor for container, cursor in cursors.items() if container not in ended}
 
         def write() -> None:
-            self._archive.write([block for batch in batches.values() for block in batch.encode()], cursors, time.time())
+            blocks: list[Block] = []
+            for batch in batches.values():
+                blocks.extend(batch.encode())
+            self._archive.write(blocks, cursors, time.time())
 
         try:
             await asyncio.to_thread(write)

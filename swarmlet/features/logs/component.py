@@ -69,31 +69,40 @@ class LogsComponent(AgentComponent):
             await asyncio.to_thread(LineFinder, query.grep or "")
         except ValueError as error:
             raise InvalidQuery(f"grep takes a regular expression in RE2's syntax: {error}") from None
+
         cluster = self._cluster
-        found = Findings()
+        findings = Findings()
         unreached = list[str]()
         observed = cluster.membership.observed()
 
         async def ask(node: NodeId, name: str) -> None:
             is_alive = node == cluster.node_id or observed.liveness(node) is Liveness.ALIVE
             try:
-                own = await cluster.network.call(node, SEARCH, _SearchRequest(stack, query), None if is_alive else 3.0)
+                reply = await cluster.network.call(
+                    node, SEARCH, _SearchRequest(stack, query), None if is_alive else 3.0
+                )
             except CallFailed:
                 unreached.append(name)
                 return
-            found.matches += [replace(match, node=name) for match in own.matches[: query.tail]]
-            found.gaps += [f"{name}: {gap[:500]}" for gap in own.gaps[: 2 * GAPS_MAX]]
-            found.is_truncated |= own.is_truncated
-            found.trim(query)
+            findings.matches += [replace(match, node=name) for match in reply.matches[: query.tail]]
+            findings.gaps += [f"{name}: {gap[:500]}" for gap in reply.gaps[: 2 * GAPS_MAX]]
+            findings.is_truncated |= reply.is_truncated
+            findings.trim(query)
 
         await asyncio.gather(*(ask(node, stored.value.name) for node, stored in cluster.state.nodes.items()))
-        since = max(found.trim(query)[0], cluster.clocks.now() - RETENTION_S)
+
+        # A removed node is a gap only if it was a member during the period that the reply covers.
+        period_start, _ = findings.trim(query)
+        since = max(period_start, cluster.clocks.now() - RETENTION_S)
         removed = [stored.value.name for stored in cluster.state.identities.values() if stored.value.removed_at > since]
         gaps = [f"{name} did not respond, so its lines are missing" for name in sorted(unreached)]
         gaps += [f"{name} was removed from the cluster, with any lines that it had" for name in sorted(removed)]
-        matches = found.matches if query.from_start else reversed(found.matches)
+
+        matches = findings.matches if query.from_start else reversed(findings.matches)
         lines = await asyncio.to_thread(lambda: [ArchivedLine.from_sources(match, match.source) for match in matches])
-        return LogSearchReply(lines=lines, gaps=gaps + found.gaps, unreached=unreached, is_truncated=found.is_truncated)
+        return LogSearchReply(
+            lines=lines, gaps=gaps + findings.gaps, unreached=unreached, is_truncated=findings.is_truncated
+        )
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:

@@ -203,8 +203,9 @@ class LogReader:
     async def _read(self) -> None:
         """Read the log from its start, and buffer the lines after the cursor."""
         began_at = time.time()
-        repeated = self._count
-        is_new = self._count == 0
+        # Several lines may have the cursor's time, and `_count` of them were read before.
+        repeats_to_skip = self._count
+        is_past_cursor = self._count == 0
         is_cursor_ahead = False
 
         async def pause() -> None:
@@ -217,26 +218,30 @@ class LogReader:
 
         async with aclosing(self._runtime.logs(self.container, None, True, pause)) as lines:
             async for line in lines:
-                if not is_new:
+                if not is_past_cursor:
                     if line.at == self._at and line.stream != "gap":
-                        repeated -= 1
-                        is_new = not repeated
+                        repeats_to_skip -= 1
+                        is_past_cursor = repeats_to_skip == 0
                         continue
                     if line.at < self._at:
                         continue
                     # A later time means either that the cursor's line is gone, or that the clock was set back.
-                    if repeated == self._count and (is_cursor_ahead := is_cursor_ahead or await self._find_cursor()):
+                    is_cursor_unseen = repeats_to_skip == self._count
+                    if is_cursor_unseen and (is_cursor_ahead := is_cursor_ahead or await self._find_cursor()):
                         continue
-                    is_new = True
-                    if repeated == self._count and line.stream != "gap":
+                    is_past_cursor = True
+                    if repeats_to_skip == self._count and line.stream != "gap":
                         self.lines.append(LogLine(line.at, "gap", ROTATED))
+
                 if self._environment is None and self.task is not None:
                     await self._read_environment(self.task)
                 if not self.lines:
                     self._flush(False)
                 self.lines.append(line)
                 if line.stream != "gap":
-                    self._at, self._count = line.at, self._count + 1 if line.at == self._at else 1
+                    self._count = self._count + 1 if line.at == self._at else 1
+                    self._at = line.at
+
                 self._size_bytes += len(line.text) + LINE_BYTES
                 if self._size_bytes > BLOCK_BYTES:
                     self._flush(True)

@@ -47,11 +47,14 @@ class Findings(Struct):
                 del self.matches[count:]
                 self.is_truncated = True
             size_bytes += len(match.text.encode())
+
         since = query.since
         until = inf if query.until is None else query.until
         if not self.is_truncated:
             return since, until
-        edge = self.matches[-1].at if self.matches else -inf if query.from_start else inf
+        if not self.matches:
+            return (since, -inf) if query.from_start else (inf, until)
+        edge = self.matches[-1].at
         return (since, edge) if query.from_start else (edge, until)
 
 

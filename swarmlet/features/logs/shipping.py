@@ -80,17 +80,24 @@ class LogShipper:
         )
         if not blocks:
             return False
-        count, rejection = await self._send(blocks[:1] if blocks[0].id <= self._rejected_until else blocks)
+
+        # After a batch was rejected, its blocks are sent one at a time.
+        is_retry = blocks[0].id <= self._rejected_until
+        count, rejection = await self._send(blocks[:1] if is_retry else blocks)
         if rejection not in ("", PARTLY_REJECTED) and count > 1:
             self._rejected_until = blocks[count - 1].id
             return True
+
         if rejection:
             # These have the current time, since a sink may reject old lines. If it rejects them too, it is
             # misconfigured, and the lines are kept.
             reason = f"lines from {format_time(min(block.first_at for block in blocks))} on may be missing: {rejection}"
             sources = dict.fromkeys(block.source for block in blocks[:count])
-            if (await self._send([Block(source, 0.0, time.time(), reason) for source in sources]))[1]:
+            gap_blocks = [Block(source, 0.0, time.time(), reason) for source in sources]
+            _, gap_rejection = await self._send(gap_blocks)
+            if gap_rejection:
                 raise RequestFailed(self.url, rejection)
+
         self._report(rejection)
         with suppress(ArchiveFailed):  # on a full disk the sink is the best place for logs, so keep sending
             await asyncio.to_thread(self._archive.mark_shipped, blocks[count - 1].id)

@@ -57,14 +57,17 @@ class HistoryComponent(AgentComponent):
         """Return the sizes of the tasks' volumes. A shared volume counts once, for the first task."""
         observed = self._cluster.membership.observed()
         node = self._cluster.node_id
-        owners = {volume.id: task.service for task in reversed(tasks) for volume in task.volumes.values()}
-        return {
-            Source(service, Metric.DISK_USED_BYTES, volume): report.used_bytes
-            for volume, service in owners.items()
-            if (report := observed.copy_report(node, volume))
-            and report.role is CopyRole.PRIMARY
-            and report.used_bytes is not None
-        }
+        service_by_volume = {}
+        for task in reversed(tasks):
+            for volume in task.volumes.values():
+                service_by_volume[volume.id] = task.service
+
+        sizes: dict[Source, float] = {}
+        for volume_id, service in service_by_volume.items():
+            report = observed.copy_report(node, volume_id)
+            if report and report.role is CopyRole.PRIMARY and report.used_bytes is not None:
+                sizes[Source(service, Metric.DISK_USED_BYTES, volume_id)] = report.used_bytes
+        return sizes
 
     def _read_ingress(self, tasks: list[Task]) -> IngressReading | None:
         reports = self._data_plane.reports

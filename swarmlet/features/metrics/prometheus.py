@@ -97,25 +97,30 @@ def render_metrics(agent: AgentContext, counters: Counters) -> bytes:
 def _observed_metrics(agent: AgentContext) -> Iterator[Metric]:
     """Yield node and task metrics. Only local tasks are included, so that scraping all nodes counts none twice."""
     observed = agent.membership.observed()
-    own = observed.nodes.get(agent.node_id)
-    tasks, problems = (own.tasks, own.problems) if own else ({}, {})
+    local_node = observed.nodes.get(agent.node_id)
+    tasks = local_node.tasks if local_node else {}
+    problems = local_node.problems if local_node else {}
+
     nodes = Counter[tuple[str, ...]]({(liveness,): 0 for liveness in Liveness})
     nodes.update((node.liveness,) for node in observed.nodes.values())
     yield _gauges("swarmlet_nodes", "Nodes by liveness, as seen from here", "liveness", nodes)
-    round_trips_s: dict[tuple[str, ...], float] = {
-        (node.name,): distance_ms / 1000
-        for node in observed.nodes.values()
-        if (distance_ms := observed.distance_ms(agent.node_id, node.id))
-    }
+
+    round_trips_s: dict[tuple[str, ...], float] = {}
+    for node in observed.nodes.values():
+        if distance_ms := observed.distance_ms(agent.node_id, node.id):
+            round_trips_s[(node.name,)] = distance_ms / 1000
     yield _gauges("swarmlet_peer_round_trip_seconds", "Round-trip time to a distant node", "peer", round_trips_s)
+
     phases = Counter[tuple[str, ...]]((status.phase,) for status in tasks.values())
     yield _gauges("swarmlet_tasks", "Tasks of this node by phase", "phase", phases)
+
     waiting = Counter[tuple[str, ...]]()
     for service, problem in problems.items():
         for unplaceable in problem.unplaceable:
             waiting[service, unplaceable.reason] += unplaceable.count
     text = "Tasks that no node can take, by the rule that refuses the closest ones; told by the leader"
     yield _gauges("swarmlet_unplaceable_tasks", text, "service reason", waiting)
+
     cpus = dict[tuple[str, ...], float]()
     memory = dict[tuple[str, ...], float]()
     for task, status in tasks.items():
@@ -157,15 +162,22 @@ def _pool_metrics(agent: AgentContext) -> Iterator[Metric]:
     snapshot = agent.take_snapshot()
     pools = snapshot.state.node_pools
     machines = [stored.value for stored in snapshot.state.machines.values()]
-    counts = Counter[tuple[str, ...]]({(name, state): 0 for name in pools for state in MachineState})
+
+    counts = Counter[tuple[str, ...]]()
+    for name in pools:
+        for state in MachineState:
+            counts[name, state] = 0
     counts.update((machine.pool, machine.state) for machine in machines)
     yield _gauges("swarmlet_pool_machines", "Machines of a node pool by state", "pool state", counts)
+
     limits: dict[tuple[str, ...], float] = {(name,): stored.value.max_count for name, stored in pools.items()}
     yield _gauges("swarmlet_pool_machines_max", "Maximum count of a node pool", "pool", limits)
+
     costs: dict[tuple[str, ...], float] = {(name,): 0.0 for name in pools}
     for machine in machines:
         costs[machine.pool,] += machine.offer.hourly_cost or 0.0
     yield _gauges("swarmlet_pool_hourly_cost", "Sum of the known prices of a node pool's machines", "pool", costs)
+
     problems = Counter[tuple[str, ...]](
         (decision.pool, decision.problem) for decision in snapshot.pool_decisions if decision.problem
     )
@@ -181,33 +193,40 @@ def _volume_metrics(agent: AgentContext) -> Iterator[Metric]:
     usage = VolumeUsage(inputs.state)
     for name, stored in inputs.state.volumes.items():
         volume = stored.value
-        faults |= {(name, fault.kind): 1 for fault in find_faults(inputs, volume, latest.get(volume.id), usage)}
+        for fault in find_faults(inputs, volume, latest.get(volume.id), usage):
+            faults[name, fault.kind] = 1
         if report := inputs.observed.copy_report(agent.node_id, volume.id):
-            found = (report.used_bytes, report.free_bytes, report.capacity_bytes, replica_lag_s(inputs, report))
-            for metric, value in zip(VOLUME_METRICS, found, strict=True):
+            readings = (report.used_bytes, report.free_bytes, report.capacity_bytes, replica_lag_s(inputs, report))
+            for metric, value in zip(VOLUME_METRICS, readings, strict=True):
                 if value is not None:
                     values[metric][name, report.role] = value
     for metric, text in VOLUME_METRICS.items():
         yield _gauges(f"swarmlet_volume_{metric}", text, "volume role", values[metric])
     yield _gauges("swarmlet_volume_fault", "1 while a volume has a fault, as seen from here", "volume kind", faults)
-    deliveries = {(name,): stored.value.delivery for name, stored in inputs.state.volumes.items()}
-    undelivered: dict[tuple[str, ...], float] = {
-        labels: result.conflict_count + result.held_back for labels, result in deliveries.items() if result
-    }
+
+    undelivered: dict[tuple[str, ...], float] = {}
+    for name, stored in inputs.state.volumes.items():
+        if delivery := stored.value.delivery:
+            undelivered[(name,)] = delivery.conflict_count + delivery.held_back
     text = "Changes in a relative directory that its volume has not taken"
     yield _gauges("swarmlet_volume_undelivered_files", text, "volume", undelivered)
 
 
 def _backup_metrics(state: ClusterState) -> Iterator[Metric]:
-    records = {(name,): stored.value for name, stored in records_of(state).items() if name in state.volumes}
-    newest = {labels: record.newest_of(state.volumes[record.name].value.id) for labels, record in records.items()}
-    times: dict[tuple[str, ...], float] = {labels: last.created_at if last else 0 for labels, last in newest.items()}
-    yield _gauges("swarmlet_backup_last_success_seconds", "Unix time of a volume's newest backup", "volume", times)
+    times: dict[tuple[str, ...], float] = {}
     failed: dict[tuple[str, ...], float] = {}
-    for (name,), record in records.items():
-        failed[name, "backup"] = bool(record.error or ((last := newest[name,]) and last.warning))
+    for name, stored in records_of(state).items():
+        if name not in state.volumes:
+            continue
+        record = stored.value
+        newest_backup = record.newest_of(state.volumes[record.name].value.id)
+        last_test = record.last_test_of(state.volumes[name].value.id)
+        times[(name,)] = newest_backup.created_at if newest_backup else 0
+        failed[name, "backup"] = bool(record.error or (newest_backup and newest_backup.warning))
         failed[name, "check"] = bool(record.check_error or record.missing)
-        failed[name, "test"] = bool((test := record.last_test_of(state.volumes[name].value.id)) and test.error)
+        failed[name, "test"] = bool(last_test and last_test.error)
+
+    yield _gauges("swarmlet_backup_last_success_seconds", "Unix time of a volume's newest backup", "volume", times)
     yield _gauges("swarmlet_backup_failed", "1 if the last backup, check or test restore failed", "volume step", failed)
 
 

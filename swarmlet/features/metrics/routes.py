@@ -50,10 +50,12 @@ async def get_metrics_history(snapshot: ClusterSnapshot, call: Call[None, Histor
     if subject and subject not in (snapshot.state.services if options.service else snapshot.state.stacks):
         kind = "service" if options.service else "stack"
         raise NotFound(f"there is no {kind} {subject!r}: see 'swarmlet {kind} ls'")
+
     nodes = {node for node in _list_members(snapshot) if options.node in (None, node, snapshot.node_name(node))}
     if options.node is not None and not nodes:
         raise NotFound(f"there is no node {options.node!r}: see 'swarmlet node ls'")
     down = {node: "it is down" for node in nodes if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT)}
+
     query = HistoryRequest(subject, options.range_s, snapshot.now)
     merged = await call.agent.get(MetricsHistory).query(nodes - down.keys(), query)
     missing = sorted((snapshot.node_name(node), reason) for node, reason in (down | merged.missing).items())
@@ -108,20 +110,24 @@ def _find_api_address(snapshot: ClusterSnapshot, node: NodeId, own: NodeId) -> A
 
 
 def _build_series(points: list[Point]) -> HistorySeries:
-    series = {metric.name.lower(): [point.mean(metric) for point in points] for metric in Metric}
+    series = {}
+    for metric in Metric:
+        series[metric.name.lower()] = [point.mean(metric) for point in points]
     for percent in (50, 95, 99):
         series[f"latency_p{percent}_s"] = [point.estimate_latency_s(percent / 100) for point in points]
     return HistorySeries(**series)
 
 
 def _list_deploys(snapshot: ClusterSnapshot, subject: str, since: float) -> list[DeployMark]:
-    deploys = sorted(
-        (stored.value.started_at, service, number)
-        for service, revisions in snapshot.state.history.items()
-        if subject in (HOST, service, service.partition(".")[0])
-        for number, stored in revisions.items()
-        if stored.value.started_at >= since
-    )
+    deploys = []
+    for service, revisions in snapshot.state.history.items():
+        stack = service.partition(".")[0]
+        if subject not in (HOST, service, stack):
+            continue
+        for number, stored in revisions.items():
+            if stored.value.started_at >= since:
+                deploys.append((stored.value.started_at, service, number))
+    deploys.sort()
     return [DeployMark(at=at, service=service, revision=number) for at, service, number in deploys[-DEPLOYS_MAX:]]
 
 

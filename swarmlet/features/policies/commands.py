@@ -5,6 +5,7 @@ Every change reports the running services that the new policy would reject.
 
 import time
 from collections.abc import Callable, Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Annotated
 
@@ -91,7 +92,7 @@ REQUIREMENTS = ", ".join(PolicyRequirement)
 def inspect() -> None:
     """Show the cluster's policy and each stack's overrides."""
     policies = connect().call(LIST_POLICIES)
-    print_result(policies, (line for policy in policies for line in _format_policy(policy)))
+    print_result(policies, chain.from_iterable(map(_format_policy, policies)))
 
 
 @app.command()
@@ -140,19 +141,25 @@ def configure(
     if not (level or registry or require or vulnerabilities or max_tasks or max_state or max_images or reset):
         options = "--level, --registry, --require, --vulnerabilities, --max-tasks, --max-state, --max-images or --reset"
         raise ActionFailed("NothingToSet", f"specify what to set: {options}")
-    request = PolicySettings.model_construct(
-        level=level,
-        registries=None
-        if not registry
-        else ()
-        if registry == ["any"]
-        else tuple(prefix.rstrip("/") for prefix in registry),
-        required=None if not require else () if require == ["none"] else tuple(map(_parse_requirement, require)),
-        vulnerabilities=VulnerabilityPolicy(
+
+    # None stands for a setting that was not given, and an empty tuple for 'any' or 'none'.
+    registries: tuple[str, ...] | None = None
+    if registry:
+        registries = () if registry == ["any"] else tuple(prefix.rstrip("/") for prefix in registry)
+    requirements = None
+    if require:
+        requirements = () if require == ["none"] else tuple(map(_parse_requirement, require))
+    vulnerability_policy = None
+    if vulnerabilities:
+        vulnerability_policy = VulnerabilityPolicy(
             action=vulnerabilities, severity=severity or Severity.HIGH, only_fixable=only_fixable
         )
-        if vulnerabilities
-        else None,
+
+    request = PolicySettings.model_construct(
+        level=level,
+        registries=registries,
+        required=requirements,
+        vulnerabilities=vulnerability_policy,
         tasks_max=max_tasks,
         state_bytes_max=parse_size_bytes(max_state) if max_state else None,
         image_bytes_max=parse_size_bytes(max_images) if max_images else None,

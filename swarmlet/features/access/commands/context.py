@@ -75,12 +75,14 @@ def create(
 ) -> None:
     """Save a cluster's addresses and credentials under a name."""
     check_context_name(name)
-    addresses = [part for address in addresses for part in address.split(",")]  # as in SWARMLET_ADDR
+    urls = []
+    for argument in addresses:
+        for address in argument.split(","):  # as in SWARMLET_ADDR
+            has_scheme = "://" in address or address.startswith("unix:")
+            urls.append(address if has_scheme else f"https://{address}")
+
     context = SavedContext(
-        addresses=tuple(
-            address if "://" in address or address.startswith("unix:") else f"https://{address}"
-            for address in addresses
-        ),
+        addresses=tuple(urls),
         ca_file=ca_file and ca_file.absolute(),
         cert_file=cert_file and cert_file.absolute(),
         key_file=key_file and key_file.absolute(),
@@ -92,6 +94,7 @@ def create(
         )
     TlsFiles(context.ca_file, context.cert_file, context.key_file).create_context()
     ApiClient.from_context(name, context)  # validates the addresses
+
     with edit_contexts() as saved:
         if name == LOCAL or name in saved.contexts:
             raise ActionFailed("ContextExists", f"context {name!r} already exists: choose another name, or remove it")
@@ -132,5 +135,11 @@ def context_view(saved: SavedContexts, name: str) -> ContextView:
     if name == LOCAL:
         return ContextView(name=name, current=name == saved.current)
     context = saved.get_context(name)
-    kind = "login" if context.login else "token" if context.token else "certificate" if context.cert_file else None
+    kind = None
+    if context.login:
+        kind = "login"
+    elif context.token:
+        kind = "token"
+    elif context.cert_file:
+        kind = "certificate"
     return ContextView(name=name, current=name == saved.current, addresses=context.addresses, credential=kind)

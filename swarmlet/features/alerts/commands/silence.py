@@ -82,6 +82,10 @@ def remove_silence(
 def _list_alert_subjects() -> Iterator[str]:
     client = connect()
     yield "cluster"
-    yield from (name for service in client.call(LIST_SERVICES) for name in (service.stack, service.id))
-    yield from (node.name for node in client.call(LIST_NODES))
-    yield from (certificate.host for certificate in client.call(LIST_CERTIFICATES))
+    for service in client.call(LIST_SERVICES):
+        yield service.stack
+        yield service.id
+    for node in client.call(LIST_NODES):
+        yield node.name
+    for certificate in client.call(LIST_CERTIFICATES):
+        yield certificate.host

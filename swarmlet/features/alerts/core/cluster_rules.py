@@ -91,24 +91,27 @@ class AlertContext(Struct, frozen=True):
 
 def check_node_lost(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each undrained node that is down or whose agent has not come back."""
-    for node in (stored.value for stored in facts.state.nodes.values()):
+    for stored in facts.state.nodes.values():
+        node = stored.value
         if node.status is NodeStatus.UP or node.drain is not None:
             continue
+
         is_down = node.status is NodeStatus.DOWN
-        summary = (
-            f"{node.name} is not responding"
-            if is_down
-            else f"the agent of {node.name} has exited and has not restarted"
-        )
+        if is_down:
+            summary = f"{node.name} is not responding"
+        else:
+            summary = f"the agent of {node.name} has exited and has not restarted"
         summary += facts.describe_quorum_risk(node.id)
-        if volumes := format_name_list(
-            volume.name for volume in facts.state.volumes_on(node.id) if volume.is_provisioned
-        ):
+        volumes = format_name_list(volume.name for volume in facts.state.volumes_on(node.id) if volume.is_provisioned)
+        if volumes:
             summary += f"; it holds the data of {volumes}"
         services = format_name_list(task.service for task in facts.state.tasks_on(node.id))
+        if services:
+            summary += f"; it had tasks of {services}"
+
         yield AlertCondition(
             facts.node_alert_key(AlertRule.NODE_LOST, node.id),
-            summary + (f"; it had tasks of {services}" if services else ""),
+            summary,
             f"swarmlet diagnose {node.name}",
             SHORT_HOLD_S if is_down else facts.agent_grace_s,
             is_critical=True,

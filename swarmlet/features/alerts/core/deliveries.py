@@ -79,11 +79,16 @@ def _next_attempt(incident: Incident, receiver: AlertReceiver, holds: bool) -> t
 def find_unsent_results(state: ClusterState, wall: float) -> dict[str, Activity]:
     """Return the oldest recent deploy result that each receiver lacks. A new receiver gets no earlier results."""
     receivers = [stored for stored in state.tables[RECEIVERS].objects.values() if not stored.value.only_critical]
-    entries = state.tables[ACTIVITY].objects.values() if receivers else ()
-    results = (stored for stored in entries if stored.value.kind is ActivityKind.DEPLOY)
-    recent = [stored for stored in results if wall - stored.value.at < RESULT_SENT_WITHIN_S]
+    if not receivers:
+        return {}
+
+    recent_results = []
+    for stored in state.tables[ACTIVITY].objects.values():
+        if stored.value.kind is ActivityKind.DEPLOY and wall - stored.value.at < RESULT_SENT_WITHIN_S:
+            recent_results.append(stored)
+
     unsent: dict[str, Activity] = {}
-    for result in sorted(recent, key=lambda stored: stored.value.at):
+    for result in sorted(recent_results, key=lambda stored: stored.value.at):
         for receiver in receivers:
             if receiver.created < result.created and receiver.value.name not in result.value.sent_to:
                 unsent.setdefault(receiver.value.name, result.value)

@@ -92,36 +92,42 @@ class IncidentTracker:
             self._holding = ConditionTimers()
             self._quiet = ConditionTimers()
         self._evaluated_at = now
-        open_ = {AlertKey.from_incident(incident): incident for incident in incidents if incident.resolved_at is None}
-        resolved = sorted(
-            (incident for incident in incidents if incident.resolved_at), key=lambda incident: incident.resolved_at or 0
-        )
-        holding = {condition.key for condition in conditions}
-        changes = IncidentChanges([], [], resolved[:-RESOLVED_MAX])
-        for due in self._due(conditions, holding | open_.keys(), now):
-            if (existing := open_.get(due.key)) is None:
-                if len(open_) + len(changes.opened) < OPEN_MAX or not due.stack:
+
+        open_by_key = {
+            AlertKey.from_incident(incident): incident for incident in incidents if incident.resolved_at is None
+        }
+        resolved = [incident for incident in incidents if incident.resolved_at]
+        resolved.sort(key=lambda incident: incident.resolved_at or 0)
+        holding_keys = {condition.key for condition in conditions}
+        changes = IncidentChanges(opened=[], changed=[], forgotten=resolved[:-RESOLVED_MAX])
+
+        # A condition that has held long enough opens an incident, or escalates the open one.
+        for due in self._due(conditions, holding_keys | open_by_key.keys(), now):
+            existing = open_by_key.get(due.key)
+            if existing is None:
+                has_room = len(open_by_key) + len(changes.opened) < OPEN_MAX
+                if has_room or not due.stack:
                     changes.opened.append(_new_incident(due, resolved, wall))
             elif due.is_critical and existing.severity is AlertSeverity.WARNING:
                 escalation = {"severity": AlertSeverity.CRITICAL, "summary": truncate_alert_text(due.summary)}
                 changes.changed.append(existing.model_copy(update=escalation))
-        quiet_s = self._quiet.update_durations(open_.keys() - holding, now)
-        changes.changed.extend(
-            incident.model_copy(update={"resolved_at": wall})
-            for key, incident in open_.items()
-            if quiet_s.get(key, 0.0) >= QUIET_PERIOD.delay_s(2 * incident.flaps + 1)
-        )
+
+        # An incident is resolved after a quiet period, which grows each time that it flaps.
+        quiet_s = self._quiet.update_durations(open_by_key.keys() - holding_keys, now)
+        for key, incident in open_by_key.items():
+            required_quiet_s = QUIET_PERIOD.delay_s(2 * incident.flaps + 1)
+            if quiet_s.get(key, 0.0) >= required_quiet_s:
+                changes.changed.append(incident.model_copy(update={"resolved_at": wall}))
         return changes
 
     def _due(self, conditions: Iterable[AlertCondition], active: set[AlertKey], now: float) -> list[AlertCondition]:
         """Return the uninhibited conditions that have held long enough, critical ones first."""
         uninhibited = [condition for condition in conditions if active.isdisjoint(condition.explained_by)]
         held_s = self._holding.update_durations(((condition.key, condition.hold_s) for condition in uninhibited), now)
-        due = {
-            condition.key: condition
-            for condition in uninhibited
-            if held_s[condition.key, condition.hold_s] >= condition.hold_s
-        }
+        due = {}
+        for condition in uninhibited:
+            if held_s[condition.key, condition.hold_s] >= condition.hold_s:
+                due[condition.key] = condition
         return sorted(due.values(), key=lambda condition: not condition.is_critical)
 
 
@@ -134,15 +140,20 @@ def truncate_alert_text(text: str) -> str:
 def _new_incident(condition: AlertCondition, resolved: Iterable[Incident], wall: float) -> Incident:
     """Create an incident. Its id is deterministic, so only one of two competing leaders can store it."""
     earlier = [incident for incident in resolved if AlertKey.from_incident(incident) == condition.key]
-    named_by = (*condition.key, *(f"{incident.id} {incident.opened_at}" for incident in earlier))
-    recent = (incident for incident in earlier if wall - (incident.resolved_at or 0) < FLAP_WINDOW_S)
+    id_parts = list(condition.key)
+    flaps = 0
+    for incident in earlier:
+        id_parts.append(f"{incident.id} {incident.opened_at}")
+        if wall - (incident.resolved_at or 0) < FLAP_WINDOW_S:
+            flaps = max(flaps, incident.flaps + 1)
+
     return Incident(
-        id=sha256(" ".join(named_by).encode()).hexdigest()[:12],
+        id=sha256(" ".join(id_parts).encode()).hexdigest()[:12],
         **condition.key._asdict(),
         stack=condition.stack,
         severity=AlertSeverity.CRITICAL if condition.is_critical else AlertSeverity.WARNING,
         summary=truncate_alert_text(condition.summary),
         command=condition.command,
         opened_at=wall,
-        flaps=max((incident.flaps + 1 for incident in recent), default=0),
+        flaps=flaps,
     )

@@ -8,7 +8,6 @@
 """
 
 from collections.abc import Iterable, Iterator
-from itertools import takewhile
 
 from swarmlet.features.alerts.core.cluster_rules import MEDIUM_HOLD_S, SHORT_HOLD_S, AlertContext, format_name_list
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
@@ -62,13 +61,16 @@ class ServiceAlertRules:
     def check_job_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the job's last finished run failed, with one incident per revision."""
         job = self._facts.state.jobs.get(self._service.id)
-        kept = {stored.value.number: stored.value for stored in self._facts.state.job_runs_of(self._service.id)}
-        numbers = range(job.value.last_number if job else 0, 0, -1)
-        runs = (kept[number] for number in takewhile(kept.__contains__, numbers))  # a pruned run may have succeeded
-        last = next((run for run in runs if run.state in (RunState.SUCCEEDED, RunState.FAILED)), None)
-        if last is not None and last.state is RunState.FAILED:
-            summary = f"run {last.number} has failed: {last.reason}"
-            yield self._condition(AlertRule.JOB_FAILED, summary, dedup_key=last.revision)
+        runs = {stored.value.number: stored.value for stored in self._facts.state.job_runs_of(self._service.id)}
+        last_number = job.value.last_number if job else 0
+        for number in range(last_number, 0, -1):
+            run = runs.get(number)
+            if run is None or run.state is RunState.SUCCEEDED:  # a pruned run may have succeeded
+                return
+            if run.state is RunState.FAILED:
+                summary = f"run {run.number} has failed: {run.reason}"
+                yield self._condition(AlertRule.JOB_FAILED, summary, dedup_key=run.revision)
+                return
 
     def check_rollout_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the rollout failed, until the service is deployed again or resumed."""
@@ -112,20 +114,29 @@ class ServiceAlertRules:
         unplaced = sum(group.count for group in problem.unplaceable) if problem else 0
         slots = len({slot_key(task, spec.mode) for task, _ in self._tasks})
         desired = facts.state.desired_replicas_of(service) if spec.mode is ServiceMode.REPLICATED else slots
-        if (ready := self._ready_count()) >= desired:
+        ready = self._ready_count()
+        if ready >= desired:
             return
-        absent = [(task, status) for task, status in self._tasks if not self._serves(task, status)]
-        causes = [AlertKey(AlertRule.CRASH_LOOP, service.id), *self._causes([task for task, _ in absent])]
+
+        unready = [(task, status) for task, status in self._tasks if not self._serves(task, status)]
+        causes = [AlertKey(AlertRule.CRASH_LOOP, service.id), *self._causes([task for task, _ in unready])]
         summary = f"{ready} of {desired} tasks are ready"
         if problem and slots < desired:
             summary += f": {problem.message}"
             causes += self._nodes_lost_since_deploy()
-        check = spec.template.health_check
-        grace_s = spec.rollout.deadline_s if self._is_rolling else check.start_period_s if check else 0.0
+
+        # Tasks get time to start. If they fail or cannot be placed, a second condition without that grace applies.
+        health_check = spec.template.health_check
+        if self._is_rolling:
+            grace_s = spec.rollout.deadline_s
+        elif health_check:
+            grace_s = health_check.start_period_s
+        else:
+            grace_s = 0.0
         holds_s = [STARTUP_GRACE_S + grace_s]
         is_failing = any(
             _is_failing(status) and facts.is_alive(task.node) and not self._is_handled_by_rollout(task)
-            for task, status in absent
+            for task, status in unready
         )
         if is_failing or (unplaced and slots < desired and not self._has_stopping_task()):
             holds_s.append(MEDIUM_HOLD_S)
@@ -156,11 +167,14 @@ class ServiceAlertRules:
 
     def _has_stopping_task(self) -> bool:
         """Return whether a task is stopping, and so still holds its reservations and ports."""
-        tasks = (stored.value for stored in self._facts.state.tasks_of(self._service.id))
-        statuses = (
-            self._facts.observed.status(task.node, task.id) for task in tasks if self._facts.is_alive(task.node)
-        )
-        return any(status is not None and status.phase is Phase.STOPPING for status in statuses)
+        for stored in self._facts.state.tasks_of(self._service.id):
+            task = stored.value
+            if not self._facts.is_alive(task.node):
+                continue
+            status = self._facts.observed.status(task.node, task.id)
+            if status is not None and status.phase is Phase.STOPPING:
+                return True
+        return False
 
     def _is_handled_by_rollout(self, task: Task) -> bool:
         """Return whether the current rollout is evaluating the task or rolling it back."""
@@ -184,7 +198,8 @@ class ServiceAlertRules:
             for rule in (AlertRule.CRASH_LOOP, AlertRule.SERVICE_DEGRADED):
                 yield AlertKey(rule, f"{service.stack}.{name}")
         if all(not facts.is_alive(task.node) or facts.problems(task.node).disk_failed for task in tasks):
-            yield from (key for task in tasks for key in facts.node_failure_alerts(task.node))
+            for task in tasks:
+                yield from facts.node_failure_alerts(task.node)
 
     def _nodes_lost_since_deploy(self) -> Iterator[AlertKey]:
         """Yield the alerts for nodes lost since the deploy. Earlier failures do not explain a lack of capacity."""

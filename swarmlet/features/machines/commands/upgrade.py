@@ -89,12 +89,17 @@ def _plan(client: ApiClient, file: Path | None, dry_run: bool) -> "Release":
 
     plan = client.call(PLAN_UPGRADE)
     current = client.call(GET_RELEASES).current
-    if obstacles := [f"{node.name}: {node.obstacle}" for node in plan.nodes if node.obstacle]:
+    obstacles = [f"{node.name}: {node.obstacle}" for node in plan.nodes if node.obstacle]
+    if obstacles:
         raise ActionFailed("CannotUpgrade", f"nothing was changed: {'; '.join(obstacles)}")
-    # Pools may still create machines for a target that no node has now.
-    targets = {node.target for node in plan.nodes if node.target} | set(current.targets if current else ())
+
+    targets = {node.target for node in plan.nodes if node.target}
+    if current:
+        # Pools may still create machines for a target that no node has now.
+        targets |= set(current.targets)
     with heartbeat("preparing the release"):
         archive = read_release(file) if file else build_release(Target(*target) for target in targets)
+
     if dry_run:
         print_if_machine_readable(plan)
     if not is_machine_readable():

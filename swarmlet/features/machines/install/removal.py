@@ -65,7 +65,12 @@ class HostData(NamedTuple):
 
     def purgeable(self) -> list[Path]:
         """Return the directories that are named after swarmlet. Any other, such as /srv, may hold foreign files."""
-        return [path for path in self.existing() if any(part.startswith("swarmlet") for part in path.parts[-2:])]
+        directories = []
+        for path in self.existing():
+            parent_and_name = path.parts[-2:]
+            if any(part.startswith("swarmlet") for part in parent_and_name):
+                directories.append(path)
+        return directories
 
 
 def locate_data() -> HostData:

@@ -168,15 +168,12 @@ class Ec2Provider:
 
     def _find_servers(self, name: str, value: str) -> list[Server]:
         filters = [{"Name": name, "Values": [value]}, {"Name": "instance-state-name", "Values": LIVE_STATES}]
-        return [
-            build_server(
-                instance["InstanceId"],
-                {tag["Key"]: tag["Value"] for tag in instance.get("Tags", ())},
-                self._select_address(instance),
-            )
-            for reservation in self._list("describe_instances", "Reservations", Filters=filters, MaxResults=PAGE_SIZE)
-            for instance in reservation["Instances"]
-        ]
+        servers = []
+        for reservation in self._list("describe_instances", "Reservations", Filters=filters, MaxResults=PAGE_SIZE):
+            for instance in reservation["Instances"]:
+                tags = {tag["Key"]: tag["Value"] for tag in instance.get("Tags", ())}
+                servers.append(build_server(instance["InstanceId"], tags, self._select_address(instance)))
+        return servers
 
     def _select_address(self, instance: Mapping[str, Any]) -> str:
         # The private address comes first, but would be unreachable for a caller that waits for a public one.

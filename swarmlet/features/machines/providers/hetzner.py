@@ -91,21 +91,24 @@ class HetznerProvider:
 
     def list_offers(self) -> list[MachineOffer]:
         """Return the allowed server types in the allowed locations, with net prices."""
-        offers = [
-            MachineOffer(
-                size=server_type["name"],
-                location=price["location"],
-                cpus=server_type["cores"],
-                memory_bytes=int(server_type["memory"] * 2**30),
-                architecture=ARCHITECTURES[server_type["architecture"]],
-                hourly_cost=float(price["price_hourly"]["net"]),
-            )
-            for server_type in self._list("server_types")
-            for price in server_type["prices"]
-            if server_type["name"] in self._settings.sizes and price["location"] in self._settings.locations
-        ]
+        offers = []
+        for server_type in self._list("server_types"):
+            for price in server_type["prices"]:
+                if server_type["name"] not in self._settings.sizes or price["location"] not in self._settings.locations:
+                    continue
+                offer = MachineOffer(
+                    size=server_type["name"],
+                    location=price["location"],
+                    cpus=server_type["cores"],
+                    memory_bytes=int(server_type["memory"] * 2**30),
+                    architecture=ARCHITECTURES[server_type["architecture"]],
+                    hourly_cost=float(price["price_hourly"]["net"]),
+                )
+                offers.append(offer)
+
         unknown = {*self._settings.sizes, *self._settings.locations}
-        unknown -= {name for offer in offers for name in (offer.size, offer.location)}
+        for offer in offers:
+            unknown -= {offer.size, offer.location}
         if unknown:
             raise ProviderRefused(f"no offer for {', '.join(sorted(unknown))}: see 'hcloud server-type list'")
         return offers

@@ -57,24 +57,27 @@ def build_release(targets: Iterable[Target], package: Path = PACKAGE) -> Release
     Raises:
         SwarmletError: If a target is not supported, or its wheels cannot be downloaded.
     """
-    ordered = sorted(set(targets))
-    if not ordered or not set(ordered) <= set(TARGETS):
-        raise UnsupportedSystem(f"cannot build a release for {ordered}: choose from {list(TARGETS)}")
+    sorted_targets = sorted(set(targets))
+    if not sorted_targets or not set(sorted_targets) <= set(TARGETS):
+        raise UnsupportedSystem(f"cannot build a release for {sorted_targets}: choose from {list(TARGETS)}")
+
     code = _read_code(package)
     version = _read_constant(code["swarmlet/__init__.py"], "__version__")
-    hashes = {name: hashlib.sha256(content).hexdigest() for name, content in code.items()}
-    release_id = f"{version}-{hashlib.sha256(json.dumps(hashes, sort_keys=True).encode()).hexdigest()[:12]}"
+    file_hashes = {name: hashlib.sha256(content).hexdigest() for name, content in code.items()}
+    code_hash = hashlib.sha256(json.dumps(file_hashes, sort_keys=True).encode()).hexdigest()
+    release_id = f"{version}-{code_hash[:12]}"
     level = int(_read_constant(code["swarmlet/model/releases/versions.py"], "SUPPORTED_LEVEL"))
-    manifest = {"id": release_id, "version": version, "feature_level": level, "targets": ordered}
+    manifest = {"id": release_id, "version": version, "feature_level": level, "targets": sorted_targets}
 
     def write(path: Path) -> None:
         contents = {"packages": "".join(f"{name}\n" for name in PACKAGES).encode(), **code}
         contents["systems"] = "".join(f"{system.id}-{system.version} {system.python}\n" for system in SYSTEMS).encode()
-        contents |= {name: code[f"{OWN_DIRECTORY}/{name}"] for name in ("install.sh", "unpack.py")}
-        dependencies = _collect_dependencies(ordered, code[f"{OWN_DIRECTORY}/requirements.lock"])
+        for name in ("install.sh", "unpack.py"):
+            contents[name] = code[f"{OWN_DIRECTORY}/{name}"]
+        dependencies = _collect_dependencies(sorted_targets, code[f"{OWN_DIRECTORY}/requirements.lock"])
         _write_tar(path, {MANIFEST: json.dumps(manifest).encode(), **contents, **dependencies})
 
-    platforms = "-".join(f"py{target.python}-{target.architecture}" for target in ordered)
+    platforms = "-".join(f"py{target.python}-{target.architecture}" for target in sorted_targets)
     return read_release(cached("archives", f"swarmlet-{release_id}-{platforms}.tar", write))
 
 

@@ -1,6 +1,7 @@
 """The operating systems that releases are built for, and the packages that swarmlet needs from them."""
 
 import re
+from itertools import product
 from typing import NamedTuple
 
 from swarmlet.errors import SwarmletError, quote_for_message
@@ -39,7 +40,7 @@ SYSTEMS = (
     System("ubuntu", "24.04", "3.12"),
     System("ubuntu", "26.04", "3.14"),
 )
-TARGETS = tuple(Target(system.python, architecture) for system in SYSTEMS for architecture in ARCHITECTURES)
+TARGETS = tuple(Target(system.python, architecture) for system, architecture in product(SYSTEMS, ARCHITECTURES))
 
 
 class UnsupportedSystem(SwarmletError):

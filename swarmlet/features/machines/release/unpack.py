@@ -57,8 +57,12 @@ def _add_file(source: Path, target: Path, installed: Path | None) -> None:
     if installed is None or not installed.is_file() or installed.read_bytes() != source.read_bytes():
         shutil.copyfile(source, target)
         return
+
     target.hardlink_to(installed)
-    if source.suffix == ".py" and (bytecode := Path(cache_from_source(str(installed)))).exists():
+    if source.suffix != ".py":
+        return
+    bytecode = Path(cache_from_source(str(installed)))
+    if bytecode.exists():
         (target.parent / "__pycache__").mkdir(exist_ok=True)
         Path(cache_from_source(str(target))).hardlink_to(bytecode)
 

@@ -196,6 +196,11 @@ def _summarize(errors: str) -> str:
     for sign, problem in KNOWN_FAILURES.items():
         if sign in errors:
             return problem
-    lines = [line for line in errors.splitlines() if not line.startswith(HEARTBEAT_PREFIX)]
-    lines = [line.strip().removeprefix("swarmlet: ").removeprefix("error: ") for line in lines]
-    return " ".join([line for line in lines if line][-ERROR_LINES_MAX:])[-ERROR_CHARS_MAX:].rstrip(".")
+
+    messages = []
+    for line in errors.splitlines():
+        message = line.strip().removeprefix("swarmlet: ").removeprefix("error: ")
+        if message and not line.startswith(HEARTBEAT_PREFIX):
+            messages.append(message)
+    summary = " ".join(messages[-ERROR_LINES_MAX:])
+    return summary[-ERROR_CHARS_MAX:].rstrip(".")

@@ -87,26 +87,37 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
     members = {member.id: member for member in inputs.members}
     owners = {member.name: member.id for member in inputs.members}
     peers = [member.peer for member in inputs.members if member.peer]
-    voters = sum(member.role is NodeRole.VOTER and not member.is_outbound_only for member in inputs.members)
-    voters += sum(host.role is NodeRole.VOTER and facts.node_id not in members for host, facts in hosts)
+    voter_count = sum(member.role is NodeRole.VOTER and not member.is_outbound_only for member in inputs.members)
+    voter_count += sum(host.role is NodeRole.VOTER and facts.node_id not in members for host, facts in hosts)
+
     plans = []
     problems = []
-    seen = dict[str, str]()
+    destination_by_identity: dict[str, str] = {}
     for index, (host, facts) in enumerate(hosts):
         member = members.get(facts.node_id)
         is_founder = inputs.creates_cluster and index == 0
         try:
             for identity in filter(None, (facts.instance, facts.node_id)):
-                if identity in seen:
-                    raise Unsuitable(f"it is the same host as {seen[identity]}, or a copy of its disk: list it once")
-                seen[identity] = host.ssh
+                if identity in destination_by_identity:
+                    twin = destination_by_identity[identity]
+                    raise Unsuitable(f"it is the same host as {twin}, or a copy of its disk: list it once")
+                destination_by_identity[identity] = host.ssh
             _check_membership(facts, member, is_ours=is_founder and inputs.is_founder_known and not members)
             _check_role(host, member, is_founder)
+
             name = _choose_name(host, facts)
             is_outbound_only = inputs.reach.is_outbound_only(name) or bool(member and member.is_outbound_only)
-            role = NodeRole.VOTER if is_founder or (voters < VOTERS_DESIRED and not is_outbound_only) else NodeRole.NODE
-            role = member.role if member else host.role or role
-            voters += not (member or host.role) and role is NodeRole.VOTER
+            # Members and declared voters are in `voter_count` already.
+            if member:
+                role = member.role
+            elif host.role:
+                role = host.role
+            elif is_founder or (voter_count < VOTERS_DESIRED and not is_outbound_only):
+                role = NodeRole.VOTER
+                voter_count += 1
+            else:
+                role = NodeRole.NODE
+
             address = _find_fixed_address(facts, member, inputs, name)
             plan = HostPlan(
                 ssh=host.ssh,
@@ -118,16 +129,19 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
                 target=_check_system(host, facts),
                 steps=(),
             )
+
             _claim(plan, owners, member.id if member else host.ssh, inputs.members)
             _check_collisions(facts)
             if not facts.has_run:
-                _check_families(peer := _describe_peer(plan, facts), peers)
+                peer = _describe_peer(plan, facts)
+                _check_families(peer, peers)
                 peers.append(peer)
                 _check_reach(plan, inputs.reach, is_founder)
             steps = tuple(_list_steps(plan, facts, member, inputs, is_founder))
             plans.append(plan.model_copy(update={"steps": steps}))
         except SwarmletError as error:
             problems.append(f"{host.ssh}: {error}")
+
     if problems:
         raise ActionFailed("UnsuitableHost", "\n".join(problems))
     return plans
@@ -135,9 +149,17 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
 
 def list_peers(hosts: Sequence[tuple[HostPlan, HostFacts]], members: Sequence[Member]) -> list[Peer]:
     """Return the members that accept connections and the hosts whose agents have never run, voters first."""
-    peers = [(member.role, member.peer) for member in members if member.peer and not member.is_outbound_only]
-    peers += [(plan.role, _describe_peer(plan, facts)) for plan, facts in hosts if not facts.has_run]
-    return [peer for role, peer in sorted(peers, key=lambda entry: entry[0] is not NodeRole.VOTER)]
+    voters: list[Peer] = []
+    workers: list[Peer] = []
+    for member in members:
+        if member.peer and not member.is_outbound_only:
+            group = voters if member.role is NodeRole.VOTER else workers
+            group.append(member.peer)
+    for plan, facts in hosts:
+        if not facts.has_run:
+            group = voters if plan.role is NodeRole.VOTER else workers
+            group.append(_describe_peer(plan, facts))
+    return voters + workers
 
 
 def fit_release(plan: HostPlan, facts: HostFacts, release_id: str, targets: Sequence[Target]) -> HostPlan:

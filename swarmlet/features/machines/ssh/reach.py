@@ -66,10 +66,16 @@ def list_probes(peers: Sequence[Peer]) -> Iterator[Probe]:
             addresses = [address for address in target.addresses if address not in source.addresses]
             for address, port in product(addresses[:ADDRESSES_MAX] or target.addresses[:1], ports):
                 yield Probe(source.name, target, address, port)
+
     if not all(peer.is_new for peer in peers):
         for target in peers:
-            # A member's data plane may not be running, which a new host could not tell from a firewall's refusal.
-            ports = list(Port) if target.is_new else [Port.RELAY] if target in hubs else []
+            if target.is_new:
+                ports = list(Port)
+            elif target in hubs:
+                # A member's data plane may not be running, which a new host could not tell from a firewall's refusal.
+                ports = [Port.RELAY]
+            else:
+                continue
             for address, port in product(target.addresses[:ADDRESSES_MAX], ports):
                 yield Probe(CLUSTER, target, address, port)
 
@@ -122,10 +128,12 @@ class Reach:
             at_fault = target_name if target.is_new and path.open else source
             if not closed or at_fault != name or self.is_outbound_only(target_name):
                 continue
+
             where = str(path.address) if path.open else " or ".join(map(str, self._paths[target_name][source]))
             ports = ", ".join(f"{port.protocol.upper()} {target.port + port.offset}" for port in Port if port in closed)
             remedy = f"allow {describe_peer_ports(target.port)} in the firewalls of both hosts and their providers"
-            remedy += "" if path.open else f"; if {target_name} is behind a router, forward these ports to it"
+            if not path.open:
+                remedy += f"; if {target_name} is behind a router, forward these ports to it"
             return f"{source} cannot reach {target_name} at {where} on {ports}: {remedy}"
         return ""
 

@@ -111,19 +111,26 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
     members = survey.members
     orders = upgrade.orders
     now = survey.now
-    if absent := sorted(member.name for member in members.values() if not member.report.is_in_sync):
-        return _update(upgrade, f"{absent[0]}: waiting for its agent")
-    pending = [
-        node
-        for node, member in members.items()
-        if member.report.release != upgrade.release.id or (node in orders and member.report.phase not in SETTLED)
-    ]
+    absent_names = [member.name for member in members.values() if not member.report.is_in_sync]
+    if absent_names:
+        return _update(upgrade, f"{min(absent_names)}: waiting for its agent")
+
+    pending = []
+    for node, member in members.items():
+        is_settling = node in orders and member.report.phase not in SETTLED
+        if member.report.release != upgrade.release.id or is_settling:
+            pending.append(node)
+
+    # Once every node runs the release, all of them are told to keep it.
     if not pending:
-        if all(members[node].report.phase is Phase.KEPT for node in members.keys() & orders.keys()):
+        ordered_nodes = members.keys() & orders.keys()
+        if all(members[node].report.phase is Phase.KEPT for node in ordered_nodes):
             return _update(upgrade, "", state=UpgradeState.SUCCEEDED, node=None, step_started_at=now)
-        kept = dict.fromkeys(orders, UpgradeOrder.KEEP)
-        step = {} if kept == orders else {"orders": kept, "step_started_at": now}
-        return _update(upgrade, "confirming the release on all nodes", **step)
+        keep_orders = dict.fromkeys(orders, UpgradeOrder.KEEP)
+        changes = {} if keep_orders == orders else {"orders": keep_orders, "step_started_at": now}
+        return _update(upgrade, "confirming the release on all nodes", **changes)
+
+    # A node that has an order is finished before the next one begins. It installs, restarts and settles.
     node = min(pending, key=lambda node: (node not in orders, survey.rank(node)))
     name = members[node].name
     report = members[node].report
@@ -134,9 +141,9 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
         return _update(upgrade, f"{name}: {activity}")
     if report.phase is not Phase.STAGED:
         return _update(upgrade, f"{name}: {report.problem or 'installing'}")
-    return _prepare_restart(upgrade, survey, node, pending) or _give_order(
-        upgrade, survey, node, UpgradeOrder.SWITCH, "restarting"
-    )
+    if preparation := _prepare_restart(upgrade, survey, node, pending):
+        return preparation
+    return _give_order(upgrade, survey, node, UpgradeOrder.SWITCH, "restarting")
 
 
 def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:

@@ -49,11 +49,15 @@ def wait_until_drained(
 
 
 def _format_remaining_tasks(drain: schema.DrainView) -> str:
-    reasons = {service: f" ({why})" for service, why in drain.waits_for.items()}
-    left = sorted(drain.left.items())
-    tasks = (format_task_count(count, service) + reasons.get(service, "") for service, count in left)
-    volumes = (f"volume {name} ({state})" for name, state in drain.moving_volumes.items())
-    return ", ".join([*volumes, *tasks, *([f"image blobs ({drain.moving_blobs})"] if drain.moving_blobs else [])])
+    parts = [f"volume {name} ({state})" for name, state in drain.moving_volumes.items()]
+    for service, count in sorted(drain.left.items()):
+        tasks = format_task_count(count, service)
+        if service in drain.waits_for:
+            tasks += f" ({drain.waits_for[service]})"
+        parts.append(tasks)
+    if drain.moving_blobs:
+        parts.append(f"image blobs ({drain.moving_blobs})")
+    return ", ".join(parts)
 
 
 def measure_voters(view: VotersView, progress: ProgressPrinter) -> None:

@@ -35,14 +35,14 @@ async def list_join_tokens(call: Call) -> list[JoinTokenView]:
     await call.agent.consensus.read_barrier()
     state = call.state
     trusted = TrustedNodes.from_state(state)
-    return [
-        JoinTokenView.from_sources(
-            token.value,
-            used_by=[trusted.identities[node].name for node in token.value.used_by if node in trusted.identities],
-            state=token_rejection_reason(token.value, state, trusted, call.now()) or "valid",
-        )
-        for token in sorted(state.tables[JOIN_TOKENS].objects.values(), key=lambda token: token.created)
-    ]
+
+    views = []
+    for stored in sorted(state.tables[JOIN_TOKENS].objects.values(), key=lambda stored: stored.created):
+        token = stored.value
+        joined_names = [trusted.identities[node].name for node in token.used_by if node in trusted.identities]
+        rejection = token_rejection_reason(token, state, trusted, call.now())
+        views.append(JoinTokenView.from_sources(token, used_by=joined_names, state=rejection or "valid"))
+    return views
 
 
 @routes.handle(endpoints.CREATE_JOIN_TOKEN)
@@ -57,12 +57,16 @@ async def create_join_token(call: Call[JoinTokenRequest]) -> NewJoinToken:
     if call.is_dry_run:
         hosts = "1 host" if terms.uses == 1 else f"{terms.uses} hosts"
         call.end_dry_run(f"create a token that joins {hosts} as {terms.role} within {timedelta(seconds=terms.ttl_s)}")
+
     snapshot = agent.take_snapshot()
-    voters = (node for node in snapshot.voters if snapshot.observed.liveness(node) is Liveness.ALIVE)
-    nodes = sorted((snapshot.observed.nodes[node] for node in voters), key=lambda node: node.address)
-    others = (address for node in nodes for address in node.connectivity.other_addresses)
-    addresses = [str(address) for address in (*(node.address for node in nodes), *others)][:JOIN_ADDRESSES_MAX]
-    return NewJoinToken(id=stored.id, token=text, addresses=addresses)
+    observed = snapshot.observed
+    live_voters = [observed.nodes[node] for node in snapshot.voters if observed.liveness(node) is Liveness.ALIVE]
+    live_voters.sort(key=lambda voter: voter.address)
+    # The list is cut off, so each voter's main address comes before any other address.
+    addresses = [str(voter.address) for voter in live_voters]
+    for voter in live_voters:
+        addresses.extend(map(str, voter.connectivity.other_addresses))
+    return NewJoinToken(id=stored.id, token=text, addresses=addresses[:JOIN_ADDRESSES_MAX])
 
 
 @routes.handle(endpoints.REVOKE_JOIN_TOKEN)
@@ -103,10 +107,8 @@ def _build_ca_view(call: Call, outdated: Iterable[str] = ()) -> CaView:
     in_use: dict[str, CertificateInUse] = {
         node: stored.value for node, stored in state.tables[NODE_CERTIFICATES].objects.items()
     }
-    members = sorted(
-        (identity for identity in trusted.identities.values() if not identity.is_removed),
-        key=lambda identity: identity.name,
-    )
+    members = [identity for identity in trusted.identities.values() if not identity.is_removed]
+    members.sort(key=lambda identity: identity.name)
     return CaView(
         roots=[CaRootView.from_sources(root.value) for root in list_root_cas(state)],
         nodes=[NodeCertificateView.from_sources(member, in_use.get(member.node)) for member in members],

@@ -106,18 +106,21 @@ async def show_traffic(call: Call[None, NodeQuery]) -> list[ProxyTrafficView]:
     snapshot = agent.take_snapshot()
     name = call.query.node
     selected = [agent.node_id] if name is None else [NodeId(view.id) for view in find_nodes(snapshot, name)]
-    return [
-        schema.ProxyTrafficView.from_sources(
-            endpoint,
-            port=str(PublishedAddress(port.host, port.port, port.protocol)),
-            service=port.service,
-            clients=port.active,
-            node=snapshot.node_name(NodeId(endpoint.node)) if endpoint else "",
-        )
-        for node in selected
-        for port in await agent.get(ProxyStatsRpc).fetch_ports(node)
-        for endpoint in port.endpoints or (None,)
-    ]
+
+    rows = []
+    for node in selected:
+        for port in await agent.get(ProxyStatsRpc).fetch_ports(node):
+            # A port without endpoints gets a row too.
+            for endpoint in port.endpoints or (None,):
+                row = schema.ProxyTrafficView.from_sources(
+                    endpoint,
+                    port=str(PublishedAddress(port.host, port.port, port.protocol)),
+                    service=port.service,
+                    clients=port.active,
+                    node=snapshot.node_name(NodeId(endpoint.node)) if endpoint else "",
+                )
+                rows.append(row)
+    return rows
 
 
 @routes.handle(endpoints.FORGET_NODE)
@@ -175,6 +178,7 @@ async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]
         return transaction
 
     await call.commit(make)
+
     warnings = [roles.VOTER_REMOVED_WARNING.format(name=name) for name in former_voters]
     if ended_tokens:
         warnings.append(f"These unused join tokens no longer work: {', '.join(ended_tokens)}. {NEW_TOKEN_HINT}")
@@ -248,11 +252,24 @@ def _node_view(
     stored = snapshot.state.nodes.get(node)
     facts = observed.facts if observed else None
     committed = stored.value if stored else None
-    reported = observed.node_problems if observed and observed.liveness is Liveness.ALIVE else NodeProblems()
-    own = facts.labels if facts else {}
-    ignored = sorted(own.keys() - committed.labels.keys()) if committed and committed.is_worker else []
-    hint = f"a worker's own labels are ignored ({', '.join(ignored)}): set them with `swarmlet node label`"
     usage = snapshot.observed.usage.get(node) if snapshot.observed.liveness(node) is Liveness.ALIVE else None
+
+    own_labels = facts.labels if facts else {}
+    committed_labels = committed.labels if committed else {}
+    ignored_keys = []
+    if committed and committed.is_worker:
+        ignored_keys = sorted(own_labels.keys() - committed_labels.keys())
+    accepted_labels = {key: value for key, value in own_labels.items() if key not in ignored_keys}
+
+    reported = observed.node_problems if observed and observed.liveness is Liveness.ALIVE else NodeProblems()
+    problems = list(reported.messages)
+    if ignored_keys:
+        problems.append(
+            f"a worker's own labels are ignored ({', '.join(ignored_keys)}): set them with `swarmlet node label`"
+        )
+    for port, reason in sorted(reported.ports.items()):
+        problems.append(f"published port {port}: {reason}")
+
     return NodeView.from_sources(
         facts,
         committed,
@@ -266,7 +283,7 @@ def _node_view(
         round_trip_ms=snapshot.observed.distance_ms(snapshot.local_node, node) or None,
         role=snapshot.roles.get(node, RaftRole.NONE),
         node_role=snapshot.state.role_of(node) or "",
-        labels={key: own[key] for key in own if key not in ignored} | (committed.labels if committed else {}),
+        labels=accepted_labels | committed_labels,
         tasks=tasks,
         cpus_used=sum(millicores for millicores, _ in usage.tasks.values()) / 1000 if usage else None,
         memory_used_bytes=sum(kibibytes for _, kibibytes in usage.tasks.values()) * 1024 if usage else None,
@@ -274,51 +291,58 @@ def _node_view(
         retained_data=retained_data,
         last_blob_copies=last_blob_copies,
         drain=_drain_view(snapshot, committed, committed.drain) if committed and committed.drain else None,
-        problems=[
-            *reported.messages,
-            *([hint] if ignored else []),
-            *(f"published port {port}: {why}" for port, why in sorted(reported.ports.items())),
-        ],
+        problems=problems,
     )
 
 
 def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainView:
-    left: dict[str, int] = defaultdict(int)
-    stopping: dict[str, str] = {}
-    grace_s = 0.0
-    held = set[str]()
-    others_leave = False
     inputs = snapshot.reconcile_input
     usage = snapshot.volume_relations.usage
     volumes = [volume for volume in snapshot.state.volumes_on(node.id) if volume.is_provisioned]
-    staying = {volume.name: why for volume in volumes if (why := find_drain_obstacle(inputs, usage, volume))}
-    moving = {volume.name: describe_drain_progress(inputs, volume) for volume in volumes if volume.name not in staying}
+    staying_volumes = {}
+    moving_volumes = {}
+    for volume in volumes:
+        if obstacle := find_drain_obstacle(inputs, usage, volume):
+            staying_volumes[volume.name] = obstacle
+        else:
+            moving_volumes[volume.name] = describe_drain_progress(inputs, volume)
+
+    remaining_counts: dict[str, int] = defaultdict(int)
+    waits_for: dict[str, str] = {}
+    grace_s = 0.0
+    pinned_services: set[str] = set()
+    has_leaving_task = False
     for task in snapshot.state.tasks_on(node.id):
         is_given_up = task.desired is DesiredTaskState.STOP and node.status is not NodeStatus.UP
-        if occupies_node(task, snapshot.task_status(task)) and not is_given_up:
-            left[task.service] += 1
-            grace_s = max(grace_s, task.template.stop_timeout_s)
-            if task.desired is DesiredTaskState.STOP:
-                stopping[task.service] = f"is stopping, with a grace period of {task.template.stop_timeout_s:g} s"
-                others_leave = True
-            elif not task.run and snapshot.eligibility.is_pinned_by_data(task.service):
-                group = usage.group_of(replicas=[Replica(task.service, task.slot)])
-                if immovable_reason(snapshot.state, group) or staying.keys() & group.volumes:
-                    held.add(task.service)
-                else:
-                    others_leave = True  # it follows its volumes
-            elif task.slot:  # global tasks (slot 0) wait for all others
-                others_leave = True
-    problems = {service: snapshot.service_problem(ServiceId(service)).message for service in left}
-    waits_for = stopping | {service: problem for service, problem in problems.items() if problem}
+        if not occupies_node(task, snapshot.task_status(task)) or is_given_up:
+            continue
+        remaining_counts[task.service] += 1
+        grace_s = max(grace_s, task.template.stop_timeout_s)
+        if task.desired is DesiredTaskState.STOP:
+            waits_for[task.service] = f"is stopping, with a grace period of {task.template.stop_timeout_s:g} s"
+            has_leaving_task = True
+        elif not task.run and snapshot.eligibility.is_pinned_by_data(task.service):
+            group = usage.group_of(replicas=[Replica(task.service, task.slot)])
+            if immovable_reason(snapshot.state, group) or staying_volumes.keys() & group.volumes:
+                pinned_services.add(task.service)
+            else:
+                has_leaving_task = True  # it follows its volumes
+        elif task.slot:  # global tasks (slot 0) wait for all others
+            has_leaving_task = True
+
+    for service in remaining_counts:
+        if problem := snapshot.service_problem(ServiceId(service)).message:
+            waits_for[service] = problem
+
+    can_progress = has_leaving_task or bool(moving_volumes) or drain.deadline is not None
     return DrainView.from_sources(
         drain,
-        left=dict(sorted(left.items())),
+        left=dict(sorted(remaining_counts.items())),
         waits_for=waits_for,
         stop_grace_s=grace_s,
-        pinned_by_data=sorted(held),
-        moving_volumes=moving,
+        pinned_by_data=sorted(pinned_services),
+        moving_volumes=moving_volumes,
         moving_blobs=count_leaving_blobs(snapshot.state, node.id, snapshot.now) if node.status is NodeStatus.UP else 0,
-        staying_volumes=staying,
-        is_blocked=bool(held) and not others_leave and not moving and drain.deadline is None,
+        staying_volumes=staying_volumes,
+        is_blocked=bool(pinned_services) and not can_progress,
     )

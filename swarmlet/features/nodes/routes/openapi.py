@@ -1,6 +1,7 @@
 """The route for the OpenAPI document. It is generated on first request, so most agents never load the generator."""
 
 from functools import lru_cache
+from itertools import chain
 
 from aiohttp import web
 
@@ -23,4 +24,5 @@ async def describe_api(call: Call) -> web.Response:
 def _build_document(served: tuple[Routes, ...]) -> bytes:
     from swarmlet.api.openapi import openapi_document
 
-    return openapi_document(route for group in served for route in group.items)
+    routes = chain.from_iterable(group.items for group in served)
+    return openapi_document(routes)

@@ -71,15 +71,21 @@ def _parse_values(texts: Mapping[str, str | None]) -> dict[str, Any]:
 
 def _check_result(state: ClusterState, before: Config, values: Mapping[str, Any]) -> None:
     """Raise `BadSetting` if the change contradicts another key or a service's port, or names an unknown node."""
-    kept = {key: attrgetter(key)(before) for key in CLUSTER_KEYS if key not in values}
-    after = replace_values(before, kept | {key: value for key, value in values.items() if value is not None})
-    known = set(find_rule_violations(before))
+    unchanged_values = {key: attrgetter(key)(before) for key in CLUSTER_KEYS if key not in values}
+    new_values = {key: value for key, value in values.items() if value is not None}
+    after = replace_values(before, unchanged_values | new_values)
+
+    # Each check below rejects only what this change introduces.
+    earlier_violations = set(find_rule_violations(before))
     for key, message in find_rule_violations(after):
-        if (key, message) not in known:
+        if (key, message) not in earlier_violations:
             raise BadSetting(f"{key}: {message}")
+
     members = sorted(stored.value.name for stored in state.identities.values() if not stored.value.is_removed)
-    if unknown := sorted({*after.ingress.nodes} - {*before.ingress.nodes, *members}):
-        raise BadSetting(f"ingress.nodes: {unknown[0]} is not a node: write one of {format_name_list(members)}")
+    unknown_nodes = set(after.ingress.nodes) - set(before.ingress.nodes) - set(members)
+    if unknown_nodes:
+        raise BadSetting(f"ingress.nodes: {min(unknown_nodes)} is not a node: write one of {format_name_list(members)}")
+
     for name in ("http_port", "https_port"):
         port = getattr(after.ingress, name)
         if port != getattr(before.ingress, name) and (owner := find_port_owner(state, state.services, [port])):

@@ -44,25 +44,32 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     services = await service_views(snapshot, is_counted)
     serving = [view for view in services if not view.mode.endswith("-job") and view.status != "succeeded"]
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
-    others = [view for view in node_views(snapshot) if view.id != agent.node_id]
-    node_problems = [f"{view.name}: {problem}" for view in others for problem in view.problems]
-    node_problems += [
-        f"node pool {decision.pool}: {decision.message}" for decision in snapshot.pool_decisions if decision.problem
-    ]
-    # The port problems of a converged service are listed with the nodes. A scheduled job
-    # always counts as converged, even if its runs are blocked.
-    with_problems = [
-        view
-        for view in services
-        if view.problem and (view.state is not ServiceState.HEALTHY or view.mode.endswith("-job"))
-    ]
-    service_problems = [f"{view.id}: {view.problem}" for view in with_problems]
+
+    node_problems = []
+    for node_view in node_views(snapshot):
+        if node_view.id != agent.node_id:
+            node_problems += [f"{node_view.name}: {problem}" for problem in node_view.problems]
+    for decision in snapshot.pool_decisions:
+        if decision.problem:
+            node_problems.append(f"node pool {decision.pool}: {decision.message}")
+
+    service_problems = []
+    for view in services:
+        # The port problems of a converged service are listed with the nodes. A scheduled job
+        # always counts as converged, even if its runs are blocked.
+        if view.problem and (view.state is not ServiceState.HEALTHY or view.mode.endswith("-job")):
+            service_problems.append(f"{view.id}: {view.problem}")
     for stack in filter(is_counted, sorted(snapshot.state.stacks)):
         service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)
     service_problems += volume_problems(snapshot, principal)
     readable = (stored.value for _, stored in sorted(snapshot.state.services.items()) if is_counted(stored.value.stack))
     service_problems += single_voter_warnings(snapshot.state, readable)
-    machines = (node.facts.architecture for node in nodes if node.facts)
+
+    problems = service_problems
+    if principal.has_permission(Permission.READ):
+        problems = [*agent.problems(), *node_problems, *service_problems]
+
+    architectures = (node.facts.architecture for node in nodes if node.facts)
     builders = sorted(list_builders(snapshot).items(), key=lambda builder: builder[0] == agent.node_id)  # the last wins
     return StatusView.from_sources(
         agent,
@@ -79,9 +86,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         tasks_desired=sum(service.desired for service in serving),
         tasks_ready=sum(service.ready for service in serving),
         feature_level=snapshot.state.active_feature_level,
-        platforms=sorted({f"linux/{normalize_architecture(machine)}" for machine in machines if machine}),
+        platforms=sorted({f"linux/{normalize_architecture(name)}" for name in architectures if name}),
         builders={platform: snapshot.node_name(node) for node, platform in builders},
-        problems=[*agent.problems(), *node_problems, *service_problems]
-        if principal.has_permission(Permission.READ)
-        else service_problems,
+        problems=problems,
     )

@@ -75,11 +75,18 @@ def _voter(
     observed = snapshot.observed.nodes.get(node)
     position = positions.of.get(node) if positions else None
     lag = positions.last_index - position.match_index if positions and position else None
+
     liveness = observed.liveness if observed else None
-    health = liveness or "unknown"
-    if liveness is Liveness.ALIVE:
-        silent = position is not None and not position.recently_active
-        health = "silent" if silent else "behind" if lag is not None and lag > BEHIND_ENTRIES else "healthy"
+    health: str
+    if liveness is not Liveness.ALIVE:
+        health = liveness or "unknown"
+    elif position is not None and not position.recently_active:
+        health = "silent"
+    elif lag is not None and lag > BEHIND_ENTRIES:
+        health = "behind"
+    else:
+        health = "healthy"
+
     return VoterView(
         id=node,
         name=snapshot.node_name(node),

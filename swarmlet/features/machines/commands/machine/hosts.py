@@ -176,18 +176,25 @@ def list_machines() -> None:
     from swarmlet.features.nodes.schema.cluster import NodeView
 
     client = connect()
-    machines = [(pool.name, machine) for pool in fetch_node_pools(client) for machine in pool.machines]
+    pools = fetch_node_pools(client)
     nodes = client.call(LIST_NODES)
-    pools = {machine.name: pool for pool, machine in machines}
-    others = [
-        NodeView(id="", name=machine.name, address="", liveness=machine.state, status="", role=RaftRole.NONE)
-        for _, machine in machines
-        if machine.name not in {node.name for node in nodes}
-    ]
+    node_names = {node.name for node in nodes}
+
+    pool_by_machine = {}
+    unjoined_servers = []
+    for pool in pools:
+        for machine in pool.machines:
+            pool_by_machine[machine.name] = pool.name
+            if machine.name not in node_names:
+                row = NodeView(
+                    id="", name=machine.name, address="", liveness=machine.state, status="", role=RaftRole.NONE
+                )
+                unjoined_servers.append(row)
+
     show_table(
-        [*nodes, *others],
+        [*nodes, *unjoined_servers],
         "name ssh pool address liveness role version architecture | id labels",
-        pool=lambda node: pools.get(node.name),
+        pool=lambda node: pool_by_machine.get(node.name),
         role=lambda node: "worker" if node.node_role == "node" else node.role,
     )
 

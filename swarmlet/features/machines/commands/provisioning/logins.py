@@ -37,10 +37,12 @@ class Logins(ExitStack):
             print(escape_unprintable(f"logging in to {', '.join(destinations)}"), file=sys.stderr)
         with nullcontext() if is_interactive() else heartbeat("logging in"):
             run_on_all(HostConnection.log_in, hosts, parallel=1 if is_interactive() else PARALLEL_HOSTS_MAX)
-        if asking := [host for host in hosts if host.needs_password]:
+
+        hosts_needing_password = [host for host in hosts if host.needs_password]
+        if hosts_needing_password:
             if self._password is None:
-                self._password = self._read_password(", ".join(host.destination for host in asking))
-            for host in asking:
+                self._password = self._read_password(", ".join(host.destination for host in hosts_needing_password))
+            for host in hosts_needing_password:
                 host.password = self._password
         return hosts
 

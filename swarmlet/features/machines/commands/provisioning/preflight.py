@@ -39,25 +39,40 @@ def probe_hosts(client: ApiClient, peers: Sequence[Peer], hosts: Mapping[str, Ho
     """Return whether each probe among the peers arrived. `hosts` has the logins by name. Raises `SwarmletError`."""
     prefix = probing.create_token_prefix()
     tokens = {probe: f"{prefix}{number}" for number, probe in enumerate(list_probes(peers))}
-    if not (new := [peer for peer in peers if peer.is_new]) or not tokens:
+    new_peers = [peer for peer in peers if peer.is_new]
+    if not new_peers or not tokens:
         return {}
 
     def send(source: str) -> list[str]:
-        own = {probe: token for probe, token in tokens.items() if probe.source == source}
-        return _send_from_cluster(client, own) if source == CLUSTER else probing.send_probes(hosts[source], own)
+        source_tokens = {probe: token for probe, token in tokens.items() if probe.source == source}
+        if source == CLUSTER:
+            return _send_from_cluster(client, source_tokens)
+        return probing.send_probes(hosts[source], source_tokens)
 
     try:
-        run_on_all(lambda peer: probing.start_listening(hosts[peer.name], peer.port), new)
-        sent = run_on_all(send, [CLUSTER, *(peer.name for peer in new)], parallel=HOSTS_MAX)
-        received = run_on_all(lambda peer: probing.collect_tokens(hosts[peer.name], peer.port, prefix), new)
+        run_on_all(lambda peer: probing.start_listening(hosts[peer.name], peer.port), new_peers)
+        sources = [CLUSTER, *(peer.name for peer in new_peers)]
+        sender_reports = run_on_all(send, sources, parallel=HOSTS_MAX)
+        listener_reports = run_on_all(
+            lambda peer: probing.collect_tokens(hosts[peer.name], peer.port, prefix), new_peers
+        )
     finally:
-        run_on_all(probing.stop_listening, [hosts[peer.name] for peer in new])
-    responses = {line for lines in sent for line in lines}
-    seen = {peer.name: set(lines) for peer, lines in zip(new, received, strict=True)}
-    results = {probe: token in seen.get(probe.target.name, responses) for probe, token in tokens.items()}
-    relaying = {probe.target for probe, has_arrived in results.items() if has_arrived and probe.port is Port.RELAY}
+        run_on_all(probing.stop_listening, [hosts[peer.name] for peer in new_peers])
+
+    # Only new hosts run a listener. For a probe to a member, the sender's report decides.
+    responses: set[str] = set()
+    for lines in sender_reports:
+        responses.update(lines)
+    tokens_by_listener = {peer.name: set(lines) for peer, lines in zip(new_peers, listener_reports, strict=True)}
+    results = {}
     for probe, token in tokens.items():
-        if probe.port is Port.RELAY and probe.target not in relaying and f"{token} refused" in responses:
+        results[probe] = token in tokens_by_listener.get(probe.target.name, responses)
+
+    relaying_peers = {
+        probe.target for probe, has_arrived in results.items() if has_arrived and probe.port is Port.RELAY
+    }
+    for probe, token in tokens.items():
+        if probe.port is Port.RELAY and probe.target not in relaying_peers and f"{token} refused" in responses:
             results[probe] = True  # no data plane is running there
     return results
 
@@ -70,8 +85,11 @@ def _send_from_cluster(client: ApiClient, tokens: Mapping[Probe, str]) -> list[s
         )
         for (_, target, address, port), token in tokens.items()
     ]
-    batches = (probes[first : first + PROBES_MAX] for first in range(0, len(probes), PROBES_MAX))
-    return [token for batch in batches for token in client.call(SEND_PROBES, body=ProbeRequest(probes=batch)).connected]
+    connected_tokens: list[str] = []
+    for first in range(0, len(probes), PROBES_MAX):
+        request = ProbeRequest(probes=probes[first : first + PROBES_MAX])
+        connected_tokens += client.call(SEND_PROBES, body=request).connected
+    return connected_tokens
 
 
 def _resolve(destination: str) -> list[IpAddress]:
@@ -83,6 +101,10 @@ def _resolve(destination: str) -> list[IpAddress]:
         output = subprocess.run(command, capture_output=True, text=True, timeout=SSH_CONFIG_TIMEOUT_S, check=True)
         options = dict(line.partition(" ")[::2] for line in output.stdout.splitlines())
         if "proxycommand" not in options:  # the name of a tunnel resolves to its provider
-            found = sorted(socket.getaddrinfo(options.get("hostname"), 22, type=socket.SOCK_STREAM))
-            return [address for *_, endpoint in found if (address := parse_ip(str(endpoint[0])))]
+            address_infos = sorted(socket.getaddrinfo(options.get("hostname"), 22, type=socket.SOCK_STREAM))
+            addresses = []
+            for *_, endpoint in address_infos:
+                if address := parse_ip(str(endpoint[0])):
+                    addresses.append(address)
+            return addresses
     return []

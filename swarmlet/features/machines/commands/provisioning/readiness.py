@@ -40,21 +40,32 @@ def check_readiness(client: ApiClient, names: Collection[str]) -> dict[str, str]
     """Test nodes, and return the reasons for those that could not be tested. Raises `ActionFailed` if a test fails."""
     progress = ProgressPrinter()
     nodes = client.latest.call(LIST_NODES)
-    untested = {node.name: reason for node in nodes if node.name in names and (reason := _find_obstacle(node))}
+    untested = {}
+    for node in nodes:
+        if node.name in names and (obstacle := _find_obstacle(node)):
+            untested[node.name] = obstacle
+
+    # The test containers reach each other, so a single new node needs a partner from the rest of the cluster.
     ring = [node for node in nodes if node.name in names and node.name not in untested]
-    others = [node for node in nodes if node.name not in names and node.liveness == "alive"]
-    partners = sorted((node for node in others if not _find_obstacle(node)), key=lambda node: len(node.problems))
-    if len(ring) == 1 and not partners and (others or untested):
-        untested[ring.pop().name] = "no other node can run a container for it to reach"
+    other_nodes = [node for node in nodes if node.name not in names and node.liveness == "alive"]
+    partners = [node for node in other_nodes if not _find_obstacle(node)]
+    partners.sort(key=lambda node: len(node.problems))
+    if len(ring) == 1 and not partners and (other_nodes or untested):
+        lone_node = ring.pop()
+        untested[lone_node.name] = "no other node can run a container for it to reach"
+
     try:
         progress.update("testing the links between the nodes")
         _retry(partial(_check_links, client))
         if ring:
             progress.update("testing containers")
             if refusal := _check_containers(client, [*ring, *partners[:1]]):
-                untested |= {node.name: f"the cluster refused the test's containers: {refusal}" for node in ring}
+                for node in ring:
+                    untested[node.name] = f"the cluster refused the test's containers: {refusal}"
     except SwarmletError as error:
-        problems = [f"{node.name}: {problem}" for node in client.latest.call(LIST_NODES) for problem in node.problems]
+        problems = []
+        for node in client.latest.call(LIST_NODES):
+            problems += [f"{node.name}: {problem}" for problem in node.problems]
         advice = "the hosts are members, but not ready: correct this, and run the command again"
         raise ActionFailed("NotReady", "\n".join([str(error), *problems, advice])) from error
     return untested
@@ -75,9 +86,12 @@ def _retry(check: Callable[[], None]) -> None:
 
 
 def _check_links(client: ApiClient) -> None:
-    results = (result for result in client.call(EXAMINE_CLUSTER) if result.check == "links")
-    if failed := [result for result in results if result.severity not in ("ok", "note")]:
-        raise ActionFailed("BrokenLink", "\n".join(f"{result.message}: {result.fix}" for result in failed))
+    failures = []
+    for result in client.call(EXAMINE_CLUSTER):
+        if result.check == "links" and result.severity not in ("ok", "note"):
+            failures.append(f"{result.message}: {result.fix}")
+    if failures:
+        raise ActionFailed("BrokenLink", "\n".join(failures))
 
 
 def _check_containers(client: ApiClient, ring: Sequence[NodeView]) -> str:

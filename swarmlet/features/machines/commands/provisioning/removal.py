@@ -37,21 +37,28 @@ def remove_machine(name: str, logins: Logins, yes: bool) -> NodeView:
     """Remove a node that SSH or a pool set up, and return its former state. A dry run only checks the host."""
     client = ApiClient.from_environment(CONTEXT.get())
     node = client.latest.call(GET_NODE, name)
-    if not (destination := node.ssh):
-        if any(machine.node == node.id for pool in fetch_node_pools(client.latest) for machine in pool.machines):
-            return _remove_pool_machine(client, node, yes)
+    destination = node.ssh
+    if not destination:
+        for pool in fetch_node_pools(client.latest):
+            if any(machine.node == node.id for machine in pool.machines):
+                return _remove_pool_machine(client, node, yes)
         remedy = "record it with 'swarmlet machine add USER@HOST', or use 'swarmlet node rm'"
         raise ActionFailed("NoDestination", f"the SSH destination of {node.name} is not known: {remedy}")
-    left = f"The cluster loses {', '.join(node.retained_data)}, which stay on the host. " if node.retained_data else ""
-    confirm(f"{left}Drain {node.name}, uninstall swarmlet from {destination} and remove the node?", yes)
+
+    data_warning = ""
+    if node.retained_data:
+        data_warning = f"The cluster loses {', '.join(node.retained_data)}, which stay on the host. "
+    confirm(f"{data_warning}Drain {node.name}, uninstall swarmlet from {destination} and remove the node?", yes)
+
     client = _connect_to_another_voter(client, node)
     try:
         (host,) = logins.open([destination])
     except ActionFailed as error:
         remedy = f"if the host is gone for good, use 'swarmlet node rm {node.name}'"
         raise ActionFailed(error.kind, f"{error}; {remedy}") from error
-    found = steps.inspect_host(host).node_id
-    if found != node.id and (found or node.liveness == "alive"):  # an interrupted removal leaves no identity
+    host_node_id = steps.inspect_host(host).node_id
+    # An interrupted removal leaves no identity.
+    if host_node_id != node.id and (host_node_id or node.liveness == "alive"):
         raise HostFailed(destination, f"it is not {node.name}: correct that with 'swarmlet machine add USER@HOST'")
     if DRY_RUN.get():
         return node

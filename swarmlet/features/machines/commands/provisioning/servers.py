@@ -92,14 +92,17 @@ def _create_server(provider: Provider, name: str, offers: Sequence[MachineOffer]
 def _wait_for_boot(provider: Provider, names: Sequence[str], progress: ProgressPrinter) -> dict[str, str]:
     """Return the servers' addresses once SSH responds. Behind a jump host it never does, so a timeout is no error."""
     while True:
-        addresses = {name: server.address for name, server in _find_servers(provider, names).items() if server.address}
+        servers = _find_servers(provider, names)
+        addresses = {name: server.address for name, server in servers.items() if server.address}
         progress.measure(("addresses", *names), len(addresses))
-        if not (waiting := [name for name in names if name not in addresses]):
+        waiting = [name for name in names if name not in addresses]
+        if not waiting:
             break
         progress.update(f"{waiting[0]}: waiting for an address")
         if progress.stalled_s > BOOT_TIMEOUT_S:
             raise ActionFailed("NoAddress", f"{waiting[0]} has no address yet: check the provider, and run this again")
         time.sleep(LISTING_INTERVAL_S)
+
     for name, address in addresses.items():
         while not _has_ssh(address) and progress.stalled_s < BOOT_TIMEOUT_S:
             progress.update(f"{name}: waiting for SSH at {address}")

@@ -95,6 +95,7 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
         cluster = _select_new_cluster(declaration.hosts[0].ssh) if options.creates_cluster else _select_cluster()
         with heartbeat("inspecting the hosts"):
             facts, nodes = _inspect(connections, cluster, options)
+
         inputs = SetupInputs(
             members=[_describe_member(node) for node in nodes],
             network=declaration.network,
@@ -105,6 +106,7 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
         )
         with heartbeat("testing the connections between the hosts"):
             plans, reach = _plan(list(zip(declaration.hosts, facts, strict=True)), inputs, connections, cluster)
+
         current = cluster.client.call(GET_RELEASES).current if nodes else None
         with heartbeat("preparing the release"):
             release, publishes = _choose_release(cluster.client, current, plans, facts[0], options)
@@ -117,18 +119,26 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
         if DRY_RUN.get():
             print_result(plans, "dry run: nothing was changed")
             return
-        if changes := sum(bool(plan.steps) for plan in plans):
-            confirm(f"Change {format_count(changes, 'host')}?", options.yes, in_cluster=not options.creates_cluster)
+
+        changed_host_count = sum(bool(plan.steps) for plan in plans)
+        if changed_host_count:
+            question = f"Change {format_count(changed_host_count, 'host')}?"
+            confirm(question, options.yes, in_cluster=not options.creates_cluster)
         with heartbeat("setting up the hosts"):
             _Setup(cluster, release, publishes, options).run(hosts)
         with heartbeat("testing the hosts"):
             untested = check_readiness(cluster.client, {plan.name for plan in plans})
+
     for name, reason in untested.items():
         print(escape_unprintable(f"warning: {name} was not tested with a container: {reason}"), file=sys.stderr)
     summary = f"{format_count(len(plans) - len(untested), 'machine')} ready"
-    summary += f", {len(untested)} set up but not tested" if untested else ""
-    summary += "" if changes or publishes else "; nothing was changed"
-    print_result(plans, summary + (f"\ncontext {cluster.context} is in use" if options.creates_cluster else ""))
+    if untested:
+        summary += f", {len(untested)} set up but not tested"
+    if not changed_host_count and not publishes:
+        summary += "; nothing was changed"
+    if options.creates_cluster:
+        summary += f"\ncontext {cluster.context} is in use"
+    print_result(plans, summary)
 
 
 def _plan(
@@ -320,9 +330,13 @@ def _choose_release(
 
 
 def _describe_member(node: NodeView) -> Member:
-    addresses = tuple(ip for text in (node.address, *node.other_addresses) if (ip := parse_ip(text)))
-    is_alive = node.liveness == "alive" and addresses
-    peer = Peer(node.name, addresses, parse_port(node.address), is_new=False) if is_alive else None
+    addresses = []
+    for text in (node.address, *node.other_addresses):
+        if address := parse_ip(text):
+            addresses.append(address)
+    peer = None
+    if node.liveness == "alive" and addresses:
+        peer = Peer(node.name, tuple(addresses), parse_port(node.address), is_new=False)
     role = NodeRole(node.node_role or NodeRole.NODE)
     return Member(node.id, node.name, parse_ip(node.address), role, node.ssh, peer, node.is_outbound_only)
 
@@ -338,13 +352,17 @@ def _describe_plan(
             yield f"  to make it a voter, open or forward these ports, and run 'swarmlet node promote {plan.name}'"
         elif plan.address == str(facts.nat_address):
             yield f"  {plan.address} is on none of its interfaces: it advertises that address, as behind 1:1 NAT"
-        yield from (f"  {collision.message}" for collision in facts.collisions)
+        for collision in facts.collisions:
+            yield f"  {collision.message}"
         if select_host_overrides(options.settings) and facts.is_configured:
             yield "  it keeps its /etc/swarmlet/node.toml: --set applies only to new nodes"
-    if (values := parse_cluster_overrides(options.settings)) and Step.CREATE not in hosts[0].plan.steps:
-        yield f"the cluster exists and keeps its settings; to change them: {format_set_command(values)}"
-    if options.repository and Step.RESTORE not in hosts[0].plan.steps:
-        yield f"{hosts[0].plan.name} has a cluster already, so this run restores nothing"
+
+    first_plan = hosts[0].plan
+    cluster_overrides = parse_cluster_overrides(options.settings)
+    if cluster_overrides and Step.CREATE not in first_plan.steps:
+        yield f"the cluster exists and keeps its settings; to change them: {format_set_command(cluster_overrides)}"
+    if options.repository and Step.RESTORE not in first_plan.steps:
+        yield f"{first_plan.name} has a cluster already, so this run restores nothing"
     if release and any(Step.INSTALL in host.plan.steps for host in hosts):
         yield f"install: release {release.id}, and on supported systems Podman and other packages from the mirror"
     if any(Step.ALLOW_API in host.plan.steps for host in hosts):

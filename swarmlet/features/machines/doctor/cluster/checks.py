@@ -20,7 +20,7 @@ def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
     nodes = cluster.nodes
     alive = [node for node in nodes if node.is_alive]
     voters = [node for node in nodes if node.votes]
-    tried = sum(len(node.survey.links) for node in nodes)
+    tested_link_count = sum(len(node.survey.links) for node in nodes)
     return [
         *build_check_results(
             "quorum",
@@ -34,7 +34,9 @@ def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
         ),
         *build_check_results("clocks", _check_clocks(alive), f"none is more than {CLOCK_WARNING_S:g} s off"),
         *build_check_results("certificates", _check_certificates(cluster), "none expires soon"),
-        *build_check_results("links", _check_links(alive), f"TCP and UDP work in all {tried} tested directions"),
+        *build_check_results(
+            "links", _check_links(alive), f"TCP and UDP work in all {tested_link_count} tested directions"
+        ),
     ]
 
 
@@ -106,20 +108,24 @@ def _check_versions(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
 def _check_clocks(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     """Compare clocks with the voters' median, because the local clock may be wrong and workers are untrusted."""
     readings = [(node, node.survey.ahead_s) for node in alive if node.survey.ahead_s is not None]
-    if unknown := [node.name for node in alive if node.survey.ahead_s is None]:
-        yield CheckProblem("skipped", f"{_format_names(unknown)} did not report the time", "fix the links first")
+    silent_names = [node.name for node in alive if node.survey.ahead_s is None]
+    if silent_names:
+        yield CheckProblem("skipped", f"{_format_names(silent_names)} did not report the time", "fix the links first")
     if not readings:
         return
-    trusted = sorted([reading for reading in readings if reading[0].votes] or readings, key=lambda reading: reading[1])
-    reference, reference_s = trusted[len(trusted) // 2]
+
+    voter_readings = [(node, ahead_s) for node, ahead_s in readings if node.votes]
+    trusted_readings = sorted(voter_readings or readings, key=lambda reading: reading[1])
+    reference, reference_ahead_s = trusted_readings[len(trusted_readings) // 2]
+
     for node, ahead_s in readings:
-        off_s = abs(ahead_s - reference_s)
-        certain_s = off_s - node.survey.uncertainty_s - reference.survey.uncertainty_s
-        if certain_s > CLOCK_WARNING_S:
-            side = "ahead of" if ahead_s > reference_s else "behind"
+        offset_s = abs(ahead_s - reference_ahead_s)
+        certain_offset_s = offset_s - node.survey.uncertainty_s - reference.survey.uncertainty_s
+        if certain_offset_s > CLOCK_WARNING_S:
+            side = "ahead of" if ahead_s > reference_ahead_s else "behind"
             yield CheckProblem(
-                "failure" if certain_s > CLOCK_FAILURE_S else "warning",
-                f"the clock of {node.name} is {off_s:.0f} s {side} that of {reference.name}",
+                "failure" if certain_offset_s > CLOCK_FAILURE_S else "warning",
+                f"the clock of {node.name} is {offset_s:.0f} s {side} that of {reference.name}",
                 "enable NTP on both: timedatectl set-ntp true, or apt-get install chrony",
             )
 

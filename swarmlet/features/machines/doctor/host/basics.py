@@ -57,14 +57,26 @@ def measure_disk_space(path: Path) -> DiskFacts:
     """
     existing = nearest_existing_path(path)
     stats = os.statvfs(existing)
-    mounts = (line.split(b" ") for line in MOUNTS.read_bytes().split(b"\n") if line)
-    kinds = {mount[1].replace(rb"\040", b" "): mount[2] for mount in mounts}
-    kind = next(
-        (kinds[bytes(directory)] for directory in (existing, *existing.parents) if bytes(directory) in kinds), b""
-    )
-    inodes = stats.f_favail if stats.f_files else None
-    block_bytes = stats.f_frsize
-    return DiskFacts(str(path), stats.f_blocks * block_bytes, stats.f_bavail * block_bytes, inodes, os.fsdecode(kind))
+    file_system = _find_file_system_type(existing)
+    free_inodes = stats.f_favail if stats.f_files else None
+    total_bytes = stats.f_blocks * stats.f_frsize
+    free_bytes = stats.f_bavail * stats.f_frsize
+    return DiskFacts(str(path), total_bytes, free_bytes, free_inodes, file_system)
+
+
+def _find_file_system_type(path: Path) -> str:
+    """Return the type of the innermost mount that contains a path, or ""."""
+    type_by_mount_point = {}
+    for line in MOUNTS.read_bytes().split(b"\n"):
+        if line:
+            fields = line.split(b" ")
+            mount_point = fields[1].replace(rb"\040", b" ")  # the kernel escapes spaces
+            type_by_mount_point[mount_point] = fields[2]
+
+    for directory in (path, *path.parents):
+        if bytes(directory) in type_by_mount_point:
+            return os.fsdecode(type_by_mount_point[bytes(directory)])
+    return ""
 
 
 def _collect_facts(config: Config) -> BasicHostFacts:
@@ -81,13 +93,17 @@ def _collect_facts(config: Config) -> BasicHostFacts:
         mtu=_mtu(config),
         controllers=frozenset(kernel_controllers()) if config.runtime.kind == "podman" else None,
         missing_programs=tuple(missing),
-        clashes=tuple(
-            IpRangeOverlap(key, addresses, f"this host's route to {other}")
-            for key, addresses in ranges.items()
-            if (other := find_overlapping_network(addresses, ROUTES.read_text()))
-        ),
+        clashes=_find_route_overlaps(ranges),
         container_links=tuple(name for _, name in socket.if_nameindex() if name.startswith(CONTAINER_LINKS)),
     )
+
+
+def _find_route_overlaps(ranges: dict[str, str]) -> tuple[IpRangeOverlap, ...]:
+    overlaps = []
+    for key, addresses in ranges.items():
+        if routed_network := find_overlapping_network(addresses, ROUTES.read_text()):
+            overlaps.append(IpRangeOverlap(key, addresses, f"this host's route to {routed_network}"))
+    return tuple(overlaps)
 
 
 def _mtu(config: Config) -> int | None:

@@ -137,13 +137,12 @@ def check_ports(ports: Sequence[RequiredPort]) -> list[CheckResult]:
 
 def check_kernel(facts: KernelFacts) -> list[CheckResult]:
     """Report missing kernel features, disabled IP forwarding, a nearly full conntrack table and SELinux."""
-    problems = [
-        CheckProblem(
-            severity, f"without {name}, {harm} ({refusal})", f"modprobe -a {modules}, or boot a distribution's kernel"
-        )
-        for name, (severity, harm, modules) in FEATURES.items()
-        if (refusal := facts.features.get(name))
-    ]
+    problems = []
+    for name, (severity, harm, modules) in FEATURES.items():
+        if refusal := facts.features.get(name):
+            fix = f"modprobe -a {modules}, or boot a distribution's kernel"
+            problems.append(CheckProblem(severity, f"without {name}, {harm} ({refusal})", fix))
+
     if facts.is_forwarding_off:
         fix = "sysctl -w net.ipv4.ip_forward=1, and the same in /etc/sysctl.d"
         problems.append(CheckProblem("failure", "IP forwarding is off, so tasks reach nothing beyond this host", fix))

@@ -36,7 +36,11 @@ def run_host_checks(config: Config) -> list[CheckResult]:
         parts["firewall"] = lambda: checks.check_firewall(kernel.collect_firewall_facts(config))
     if config.runtime.kind == "podman":
         parts["podman"] = lambda: _podman(config)
-    return [result for check, part in parts.items() for result in _run_check(check, part)]
+
+    results: list[CheckResult] = []
+    for check, part in parts.items():
+        results += _run_check(check, part)
+    return results
 
 
 def _run_check(check: str, part: CheckFunction) -> list[CheckResult]:

@@ -8,6 +8,7 @@ import subprocess
 import time
 from ipaddress import ip_network
 from pathlib import Path
+from typing import Any
 
 from swarmlet.features.machines.doctor.host.basics import configured_ip_ranges, measure_disk_space, program_search_path
 from swarmlet.features.machines.doctor.host.facts import IpRangeOverlap, PodmanFacts
@@ -36,6 +37,7 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
     query_podman(url, lambda client: client.containers.list(all=True, sparse=True))
     listing_s = time.monotonic() - began
     networks = query_podman(url, lambda client: [network.attrs for network in client.networks.list()])
+
     host = info["host"]
     store = info["store"]
     version = info["version"]["Version"]
@@ -45,6 +47,7 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
     is_delegated = host["cgroupManager"] == "systemd" and {"memory", "pids"} <= {*(host["cgroupControllers"] or ())}
     # `init` and `join` install the profile, so a host that is not a node yet does not lack it.
     lacks_profile = config.file.exists() and needs_task_profile() and not TASK_PROFILE.exists()
+
     return PodmanFacts(
         version=version,
         is_tested_version=is_tested_version(version),
@@ -61,15 +64,22 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
         idle_timeout_s=parse_idle_timeout_s(command, settings.get("service_timeout", IDLE_TIMEOUT_S)),
         listing_s=listing_s,
         disk=measure_disk_space(Path(store["graphRoot"])),
-        clashes=tuple(
-            IpRangeOverlap(key, addresses, f"Podman's network {network['name']} ({subnet['subnet']})")
-            for network in networks
-            if not network.get("network_interface", "").startswith(TASK_BRIDGE_PREFIX)
-            for subnet in network.get("subnets") or ()
-            for key, addresses in configured_ip_ranges(config).items()
-            if ip_network(subnet["subnet"], strict=False).overlaps(ip_network(addresses))
-        ),
+        clashes=_find_network_overlaps(networks, config),
     )
+
+
+def _find_network_overlaps(networks: list[dict[str, Any]], config: Config) -> tuple[IpRangeOverlap, ...]:
+    """Return where Podman's networks, apart from those of tasks, overlap the configured IP ranges."""
+    overlaps = []
+    for network in networks:
+        if network.get("network_interface", "").startswith(TASK_BRIDGE_PREFIX):
+            continue
+        for subnet in network.get("subnets") or ():
+            for key, addresses in configured_ip_ranges(config).items():
+                if ip_network(subnet["subnet"], strict=False).overlaps(ip_network(addresses)):
+                    owner = f"Podman's network {network['name']} ({subnet['subnet']})"
+                    overlaps.append(IpRangeOverlap(key, addresses, owner))
+    return tuple(overlaps)
 
 
 def parse_idle_timeout_s(command: str, configured_s: int) -> int | None:
