@@ -9,6 +9,7 @@
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain
+from typing import NamedTuple
 
 from swarmlet.model.activity import ACTIVITY, Activity, ActivityKind, create_activity, is_temporary_copy
 from swarmlet.model.alerts import INCIDENTS
@@ -85,7 +86,8 @@ def _interleave(entries: list[Activity], group_of: Callable[[Activity], Hashable
 
 
 def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
-    for revision in (stored.value for stored in state.tables[STACK_REVISIONS].objects.values()):
+    for stored in state.tables[STACK_REVISIONS].objects.values():
+        revision = stored.value
         stack = revision.stack
         author = revision.author or "the cluster"
         outcome = revision.outcome
@@ -95,10 +97,16 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
             name += f" (commit {revision.commit[:8]})"
         if revision.rollback_to:
             name += f" (a rollback to revision {revision.rollback_to})"
-        text = f"{author} deployed {name}" + (f", changing {', '.join(revision.changed)}" if revision.changed else "")
+
+        text = f"{author} deployed {name}"
+        if revision.changed:
+            text += f", changing {', '.join(revision.changed)}"
         yield create_activity(event, revision.created_at, stack, text, ActivityKind.ROLLOUT, False)
+
         if revision.ended_at and outcome in OUTCOMES:
-            text = f"{name} by {author} {OUTCOMES[outcome]}" + (f": {revision.reason}" if revision.reason else "")
+            text = f"{name} by {author} {OUTCOMES[outcome]}"
+            if revision.reason:
+                text += f": {revision.reason}"
             kind = ActivityKind.ROLLOUT if outcome is RevisionOutcome.SUPERSEDED else ActivityKind.DEPLOY
             is_failure = outcome in (RevisionOutcome.FAILED, RevisionOutcome.ABORTED)
             yield create_activity(f"{event} {outcome}", revision.ended_at, stack, text, kind, is_failure)
@@ -120,13 +128,17 @@ def _derive_rollouts(state: ClusterState) -> Iterator[Activity]:
 
 def _derive_crashes(state: ClusterState, observed: ObservedState, now: float) -> Iterator[Activity]:
     """Yield recent crashes. A node's report counts only for its own tasks, and its text is not quoted."""
-    for task in (stored.value for stored in state.tasks.values() if not stored.value.run):
+    for stored in state.tasks.values():
+        task = stored.value
+        if task.run:
+            continue
         status = observed.status(task.node, task.id)
         crash = status.last_crash if status else None
         if crash and crash.by in CRASH_CAUSES and now - HOUR_S < crash.at <= now:
             text = f"a task of {task.service} {CRASH_CAUSES[crash.by]} on {_name_node(state, task.node)}"
-            text += f" (exit status {crash.exit_code})" if crash.exit_code else ""
-            event = f"{task.service} {crash.at // HOUR_S}"
+            if crash.exit_code:
+                text += f" (exit status {crash.exit_code})"
+            event = f"{task.service} {crash.at // HOUR_S}"  # one entry per service and hour
             yield create_activity(event, crash.at, stack_of(task.service), text, ActivityKind.CRASH, True)
 
 
@@ -146,35 +158,53 @@ def _derive_nodes(state: ClusterState) -> Iterator[Activity]:
 
 
 def _derive_volumes(state: ClusterState) -> Iterator[Activity]:
-    for operation in (stored.value for stored in state.volume_operations.values()):
+    for stored in state.volume_operations.values():
+        operation = stored.value
         if not operation.is_finished or operation.is_cancelled or operation.kind is OperationKind.SNAPSHOT:
             continue
         action = "deletion" if operation.kind is OperationKind.DELETE else operation.kind
         text = f"the {action} of {', '.join(ref.name for ref in operation.volumes)}"
         if operation.kind in (OperationKind.MOVE, OperationKind.FAILOVER):
             text += f" from {_name_node(state, operation.source)} to {_name_node(state, operation.target)}"
+
         is_failure = operation.step is OperationStep.FAILED
-        event = f"{text} {operation.step_since // HOUR_S}" if is_failure else operation.id
-        text += f" has failed: {operation.error}" if is_failure else " is complete"
+        if is_failure:
+            event = f"{text} {operation.step_since // HOUR_S}"  # repeated failures make one entry per hour
+            text += f" has failed: {operation.error}"
+        else:
+            event = operation.id
+            text += " is complete"
         yield create_activity(event, operation.step_since, operation.stack, text, ActivityKind.VOLUME, is_failure)
 
 
+class _BackupEvent(NamedTuple):
+    step: str
+    at: float
+    text: str
+    error: str
+
+
 def _derive_backups(state: ClusterState) -> Iterator[Activity]:
-    for record in (stored.value for stored in state.tables[VOLUME_BACKUPS].objects.values()):
+    for stored in state.tables[VOLUME_BACKUPS].objects.values():
+        record = stored.value
         name = record.volume_name
-        events = list[tuple[str, float, str, str]]()
+        events: list[_BackupEvent] = []
         if record.error:
-            events.append(("attempt", record.finished_at, f"a backup of {name} has failed", record.error))
-        for backup in record.backups[-1:]:
-            text = f"{name} was backed up to {backup.repository} ({format_size(backup.size_bytes)})"
-            events.append(("backup", backup.created_at, text, backup.warning))
-        if test := next((backup.test for backup in reversed(record.backups) if backup.test), None):
+            events.append(_BackupEvent("attempt", record.finished_at, f"a backup of {name} has failed", record.error))
+        if record.backups:
+            newest = record.backups[-1]
+            text = f"{name} was backed up to {newest.repository} ({format_size(newest.size_bytes)})"
+            events.append(_BackupEvent("backup", newest.created_at, text, newest.warning))
+        test = next((backup.test for backup in reversed(record.backups) if backup.test), None)
+        if test:
             text = f"backup {test.backup} of {name} has {'failed' if test.error else 'passed'} its test restore"
-            events.append(("test", test.finished_at, text, test.error))
-        for step, at, text, error in events:
-            event = f"{name} {step} {bool(error)} {at // HOUR_S}"
-            sentence = f"{text}: {error}" if error else text
-            yield create_activity(event, at, record.stack, sentence, ActivityKind.BACKUP, bool(error))
+            events.append(_BackupEvent("test", test.finished_at, text, test.error))
+
+        for event in events:
+            is_failure = bool(event.error)
+            event_key = f"{name} {event.step} {is_failure} {event.at // HOUR_S}"
+            sentence = f"{event.text}: {event.error}" if is_failure else event.text
+            yield create_activity(event_key, event.at, record.stack, sentence, ActivityKind.BACKUP, is_failure)
 
 
 def _derive_alerts(state: ClusterState) -> Iterator[Activity]:

@@ -14,12 +14,12 @@ routes = Routes()
 def list_activity(snapshot: ClusterSnapshot, call: Call[None, ActivityQuery]) -> list[ActivityView]:
     """List what has happened in the last 30 days, oldest first. Entries without a stack need a cluster-wide role."""
     query = call.query
-    views = [
-        ActivityView.from_sources(stored.value, revision=stored.created)
-        for stored in snapshot.state.tables[ACTIVITY].objects.values()
-        if stored.created > query.after
-        and stored.value.at >= (query.since or 0)
-        and query.stack in (None, stored.value.stack)
-        and call.principal.has_permission(Permission.READ, stored.value.stack or None)
-    ]
+    views = []
+    for stored in snapshot.state.tables[ACTIVITY].objects.values():
+        entry = stored.value
+        is_recent = stored.created > query.after and entry.at >= (query.since or 0)
+        if not is_recent or query.stack not in (None, entry.stack):
+            continue
+        if call.principal.has_permission(Permission.READ, entry.stack or None):
+            views.append(ActivityView.from_sources(entry, revision=stored.created))
     return sorted(views, key=lambda view: (view.at, view.revision, view.text))

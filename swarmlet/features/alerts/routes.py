@@ -36,15 +36,12 @@ routes = Routes()
 @routes.view(endpoints.LIST_ALERTS)
 def list_alerts(snapshot: ClusterSnapshot, call: Call[None, AlertsQuery]) -> list[IncidentView]:
     """List open incidents, newest first, and with `all` also resolved ones."""
-    principal = call.principal
-    everything = call.query.all
-    incidents = stored_incidents(snapshot.state)
-    return [
-        _view(snapshot, incident)
-        for incident in sorted(incidents, key=lambda incident: -incident.opened_at)
-        if (everything or incident.resolved_at is None)
-        and principal.has_permission(Permission.READ, incident.stack or None)
-    ]
+    views = []
+    for incident in sorted(stored_incidents(snapshot.state), key=lambda incident: -incident.opened_at):
+        is_requested = call.query.all or incident.resolved_at is None
+        if is_requested and call.principal.has_permission(Permission.READ, incident.stack or None):
+            views.append(_view(snapshot, incident))
+    return views
 
 
 def _view(snapshot: ClusterSnapshot, incident: Incident) -> IncidentView:
@@ -132,7 +129,8 @@ async def send_test(call: Call) -> WriteReply:
 def list_silences(snapshot: ClusterSnapshot, _call: Call) -> list[SilenceView]:
     """List the active alert silences."""
     views = (SilenceView.from_sources(stored.value) for stored in snapshot.state.tables[SILENCES].objects.values())
-    return sorted((view for view in views if view.expires_at > snapshot.now), key=lambda view: view.expires_at)
+    active_views = [view for view in views if view.expires_at > snapshot.now]
+    return sorted(active_views, key=lambda view: view.expires_at)
 
 
 @routes.handle(endpoints.ADD_SILENCE)

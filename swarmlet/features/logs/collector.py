@@ -55,12 +55,21 @@ class LogCollector:
         reader = self._current.get(known.task_id)
         if reader and reader.container != container and (container or not known.needs_inspection):
             self._current.pop(known.task_id).end()
-        if container is not None and container not in self._readers:
-            new = task and Cursor(Source(stack_of(task.service), task.service, task.id, task.slot), task.created_at)
+        if container is None:
+            return
+
+        # A new reader continues at the archive's cursor, or else starts at the task's creation.
+        if container not in self._readers:
+            first_cursor = None
+            if task:
+                source = Source(stack_of(task.service), task.service, task.id, task.slot)
+                first_cursor = Cursor(source, task.created_at)
             has_log = task is None or task.template.options.logging.driver != "none"
-            if has_log and (cursor := self._archive.cursors.get(container, new)):
+            if has_log and (cursor := self._archive.cursors.get(container, first_cursor)):
                 self._current[known.task_id] = self._add_reader(container, cursor)
-        if container is not None and (reader := self._readers.get(container)) and reader.update(known):
+
+        reader = self._readers.get(container)
+        if reader and reader.update(known):
             self._refresh(reader)
             self._request_flush(False)
 

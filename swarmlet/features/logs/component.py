@@ -166,7 +166,10 @@ class LogsComponent(AgentComponent):
 
     def _decrypt_headers(self) -> dict[str, str]:
         text = self._cluster.vault.load_envelope(self._cluster.state, self._find_secret()).decrypt()
-        headers = [_HEADER.fullmatch(line) for line in text.decode(errors="replace").strip().splitlines()]
-        if not all(headers):
-            raise KeysRefused(f"the secret {self._secret} must hold lines such as 'Authorization: Bearer TOKEN'")
-        return {header[1]: header[2] for header in headers if header}
+        headers = {}
+        for line in text.decode(errors="replace").strip().splitlines():
+            header = _HEADER.fullmatch(line)
+            if header is None:
+                raise KeysRefused(f"the secret {self._secret} must hold lines such as 'Authorization: Bearer TOKEN'")
+            headers[header[1]] = header[2]
+        return headers

@@ -38,14 +38,20 @@ log = structlog.get_logger()
 def list_revisions(state: ClusterState, task: Task) -> list[tuple[float, int]]:
     """Return the start and number of each stack revision that has a task's version of its service."""
     name = task.service.partition(".")[2]
-    history = [stored.value for _, stored in sorted(state.stack_revisions.get(stack_of(task.service), {}).items())]
+    stored_revisions = state.stack_revisions.get(stack_of(task.service), {})
+    history = [stored.value for _, stored in sorted(stored_revisions.items())]
     is_deployed = any(revision.changed.get(name) == task.revision for revision in history)
+
     revisions = []
-    belongs = True
+    has_task_version = True
     for revision in history:
-        if given := revision.changed.get(name):  # a service also changes without a deploy, as when a secret is rotated
-            belongs = given == task.revision if is_deployed else revision.created_at <= task.created_at
-        if belongs and name in revision.services:
+        service_revision = revision.changed.get(name)
+        if service_revision and is_deployed:
+            has_task_version = service_revision == task.revision
+        elif service_revision:
+            # A service also changes without a deploy, as when a secret is rotated.
+            has_task_version = revision.created_at <= task.created_at
+        if has_task_version and name in revision.services:
             revisions.append((revision.created_at, revision.number))
     return revisions
 
@@ -258,6 +264,9 @@ class LogReader:
     async def _read_environment(self, task: Task) -> None:
         """Get the variables from the container, since the template's are encrypted."""
         diagnostics = await self._runtime.read_diagnostics(self.container)
-        actual = dict(assignment.partition("=")[::2] for assignment in diagnostics.environment)
-        if actual or not task.template.environment:
-            self._environment = {name: actual.get(name, "") for name in task.template.environment}
+        variables = {}
+        for assignment in diagnostics.environment:
+            name, _, value = assignment.partition("=")
+            variables[name] = value
+        if variables or not task.template.environment:
+            self._environment = {name: variables.get(name, "") for name in task.template.environment}

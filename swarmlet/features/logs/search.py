@@ -66,45 +66,63 @@ def is_selected(source: Source, query: LogSearchQuery) -> bool:
 
 def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadline: float) -> Findings:
     """Search a stack's blocks until a monotonic time. Raises `ValueError` for an invalid pattern."""
-    found = Findings()
-    gaps = list[Block]()
+    findings = Findings()
+    gaps: list[Block] = []
     finder = LineFinder(query.grep) if query.grep else None
     condition = _BLOCKS.format(">", "ASC", "ASC") if query.from_start else _BLOCKS.format("<", "DESC", "DESC")
-    (since, until) = found.trim(query)
-    position = (-inf if query.from_start else inf, 0)
+
+    # Blocks are read in pages, each after the last block of the page before. Trimming narrows the period.
+    since, until = findings.trim(query)
+    page_at = -inf if query.from_start else inf
+    page_id = 0
     try:
         while True:
-            times = (max(since, position[0]), inf) if query.from_start else (since, position[0])
-            if not (blocks := archive.select(condition, (stack, *times, until, *position), PAGE_BYTES)):
+            times = (max(since, page_at), inf) if query.from_start else (since, page_at)
+            blocks = archive.select(condition, (stack, *times, until, page_at, page_id), PAGE_BYTES)
+            if not blocks:
                 break
-            position = (blocks[-1].last_at, blocks[-1].id)
-            before = len(found.matches)
+            page_at = blocks[-1].last_at
+            page_id = blocks[-1].id
+
+            trimmed_count = len(findings.matches)
             for block in blocks:
                 source = block.source
                 if time.monotonic() > deadline:
                     raise ArchiveFailed("the search took too long and is incomplete: choose a shorter period")
                 if source.service and not (is_selected(source, query) and query.revision in (None, source.revision)):
                     continue
-                if (lines := block.decompress()) is None:
+                lines = block.decompress()
+                if lines is None:
                     gaps.append(block)
                     continue
+
                 numbered = list(finder.find(lines.text) if finder else enumerate(lines.text.split(b"\n")))
-                found.matches += [
+                findings.matches += [
                     Match(lines.times[number], source, lines.streams[number], text.decode())
                     for number, text in (numbered if query.from_start else reversed(numbered))
                     if since <= lines.times[number] <= until
                 ]
-                if len(lines.text) > PAGE_BYTES and len(found.matches) > before:  # it may be highly compressed
-                    (since, until) = found.trim(query)
-                    before = len(found.matches)
-            if len(found.matches) > before:
-                since, until = found.trim(query)
+                # A block may be highly compressed, so a large one is trimmed at once.
+                if len(lines.text) > PAGE_BYTES and len(findings.matches) > trimmed_count:
+                    since, until = findings.trim(query)
+                    trimmed_count = len(findings.matches)
+            if len(findings.matches) > trimmed_count:
+                since, until = findings.trim(query)
     except ArchiveFailed as error:
-        found.gaps.append(str(error))
-    since, until = found.trim(query)
-    sentences = [*dict.fromkeys(_describe(gap) for gap in gaps if gap.first_at <= until and gap.last_at >= since)]
-    found.gaps += sentences[:GAPS_MAX] + [f"there are {len(sentences)} gaps in all"] * (len(sentences) > GAPS_MAX)
-    return found
+        findings.gaps.append(str(error))
+
+    since, until = findings.trim(query)
+    findings.gaps += _summarize_gaps(gaps, since, until)
+    return findings
+
+
+def _summarize_gaps(gaps: list[Block], since: float, until: float) -> list[str]:
+    """Return a limited number of distinct sentences about the gaps that overlap a period."""
+    descriptions = [_describe(gap) for gap in gaps if gap.first_at <= until and gap.last_at >= since]
+    sentences = list(dict.fromkeys(descriptions))
+    if len(sentences) > GAPS_MAX:
+        return [*sentences[:GAPS_MAX], f"there are {len(sentences)} gaps in all"]
+    return sentences
 
 
 def _describe(gap: Block) -> str:

@@ -139,11 +139,18 @@ def encode_request(blocks: Iterable[Block], node: str) -> tuple[int, bytes]:
         else:
             gap = _record(block.last_at, block.describe_gap(), _attributes({"swarmlet.gap": "true"}))
             records = [gap | {"severityNumber": SEVERITY_WARN}]
-        names = {"service.name": source.service or source.stack, "service.namespace": source.stack, "host.name": node}
-        names |= {"service.instance.id": source.task, "service.version": str(source.revision)}
-        resource = {"resource": {"attributes": _attributes(names)}, "scopeLogs": [{"logRecords": records}]}
+
+        attributes = {
+            "service.name": source.service or source.stack,
+            "service.namespace": source.stack,
+            "host.name": node,
+            "service.instance.id": source.task,
+            "service.version": str(source.revision),
+        }
+        resource = {"resource": {"attributes": _attributes(attributes)}, "scopeLogs": [{"logRecords": records}]}
         resources.append(json.encode(resource))
-        if (size_bytes := size_bytes + len(resources[-1])) > REQUEST_BYTES:
+        size_bytes += len(resources[-1])
+        if size_bytes > REQUEST_BYTES:
             break
     return len(resources), gzip.compress(b'{"resourceLogs":[%s]}' % b",".join(resources), 1)
 

@@ -62,10 +62,17 @@ def _find_peak(values: list[float | None]) -> float | None:
 
 def _draw_sparkline(values: list[float | None]) -> str:
     """Draw the peak of each group of steps on a scale from zero. Gaps are blank."""
-    size = math.ceil(len(values) / CHART_WIDTH)
-    top = _find_peak(values) or 1
-    peaks = (_find_peak(values[start : start + size]) for start in range(0, len(values), size))
-    return "".join(" " if peak is None else BARS[round(peak / top * (len(BARS) - 1))] for peak in peaks)
+    group_size = math.ceil(len(values) / CHART_WIDTH)
+    scale_max = _find_peak(values) or 1
+    chart = ""
+    for start in range(0, len(values), group_size):
+        peak = _find_peak(values[start : start + group_size])
+        if peak is None:
+            chart += " "
+        else:
+            height = round(peak / scale_max * (len(BARS) - 1))
+            chart += BARS[height]
+    return chart
 
 
 def _format_value(name: str, value: float | None) -> str:

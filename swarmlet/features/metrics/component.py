@@ -74,6 +74,10 @@ class HistoryComponent(AgentComponent):
         pid = self._data_plane.supervisor.pid
         if reports.ingress_metrics_at is None or not pid:
             return None
-        services = filter(None, (self._cluster.state.services.get(task.service) for task in tasks))
-        routed = frozenset(service.value.id for service in services if service.value.spec.ingress)
-        return IngressReading(reports.ingress_metrics_at, pid, reports.ingress_metrics, routed)
+
+        routed_services = set()
+        for task in tasks:
+            service = self._cluster.state.services.get(task.service)
+            if service and service.value.spec.ingress:
+                routed_services.add(service.value.id)
+        return IngressReading(reports.ingress_metrics_at, pid, reports.ingress_metrics, frozenset(routed_services))

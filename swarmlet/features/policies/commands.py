@@ -298,14 +298,17 @@ def _format_violations(policy_report: PolicyReport) -> Iterator[str]:
     for finding in policy_report.findings:
         exception = f" (exception: {_format_exception_terms(finding.exception)})" if finding.exception else ""
         yield f"{finding.service}: {finding.rule}: {finding.message}{exception}"
-    if refused := dict.fromkeys(finding.service for finding in policy_report.findings if not finding.allowed):
-        yield f"these keep running, but an update or scale-up would be refused: {', '.join(refused)}"
+
+    refused_services = dict.fromkeys(finding.service for finding in policy_report.findings if not finding.allowed)
+    if refused_services:
+        yield f"these keep running, but an update or scale-up would be refused: {', '.join(refused_services)}"
     else:
         yield "no running service would be refused"
 
 
 def _format_policy(policy: PolicyView) -> Iterator[str]:
-    yield f"{'cluster' if policy.scope == CLUSTER_SCOPE else f'stack {policy.scope}'}: {policy.level}"
+    scope = "cluster" if policy.scope == CLUSTER_SCOPE else f"stack {policy.scope}"
+    yield f"{scope}: {policy.level}"
     for title, entries in (
         ("registries", policy.registries),
         ("required", policy.required),
@@ -316,16 +319,20 @@ def _format_policy(policy: PolicyView) -> Iterator[str]:
     if (scanning := policy.vulnerabilities) is not None:
         fixable = ", if fixable" if scanning.only_fixable else ""
         yield f"  vulnerabilities: {scanning.action} from severity {scanning.severity}{fixable}"
-    state = format_size(policy.state_bytes_max)
-    images = format_size(policy.image_bytes_max)
-    yield f"  limits per stack: {policy.tasks_max:,} tasks, {state} of state, {images} of images"
-    yield from (f"  signer {signer.name}: {signer.images or 'all images'}" for signer in policy.signers)
+
+    state_size = format_size(policy.state_bytes_max)
+    image_size = format_size(policy.image_bytes_max)
+    yield f"  limits per stack: {policy.tasks_max:,} tasks, {state_size} of state, {image_size} of images"
+
+    for signer in policy.signers:
+        yield f"  signer {signer.name}: {signer.images or 'all images'}"
     for exception in policy.exceptions:
         yield (
             f"  exception from {exception.rule} for {exception.service or 'all services'}: "
             f"{_format_exception_terms(exception)}"
         )
-    yield from (f"  note: {note}" for note in policy.notes)
+    for note in policy.notes:
+        yield f"  note: {note}"
 
 
 def _format_exception_terms(exception: PolicyException) -> str:

@@ -59,20 +59,27 @@ def login() -> None:
 
     name = _require_context_name()
     context = read_contexts().get_context(name).model_copy(update={"login": None})
-    if plain := [address for address in context.addresses if not SECURE_ADDRESS.fullmatch(address)]:
-        raise ActionFailed("NotEncrypted", f"{plain[0]} would get your token unencrypted: add a context with https://")
+    for address in context.addresses:
+        if not SECURE_ADDRESS.fullmatch(address):
+            raise ActionFailed(
+                "NotEncrypted", f"{address} would get your token unencrypted: add a context with https://"
+            )
     if context.token is not None:
         raise ActionFailed("HasToken", f"the context {name!r} has a token: to log in, create a context without one")
-    client = ApiClient.from_context(name, context).call(GET_OIDC_CLIENT)
-    print(f"logging in at {client.issuer} for the client {client.client_id}", file=sys.stderr)
-    issued = asyncio.run(log_in(OutboundRules.for_cli(os.environ), client, _print_device_code))
-    trial = context.model_copy(update={"token": issued.id_token})
-    me = ApiClient.from_context(name, trial).call(WHOAMI)
-    context.login = SavedLogin.from_tokens(client, issued.id_token, issued.refresh_token)
+
+    oidc_client = ApiClient.from_context(name, context).call(GET_OIDC_CLIENT)
+    print(f"logging in at {oidc_client.issuer} for the client {oidc_client.client_id}", file=sys.stderr)
+    tokens = asyncio.run(log_in(OutboundRules.for_cli(os.environ), oidc_client, _print_device_code))
+
+    # The login is saved only after the cluster has accepted its token.
+    trial_context = context.model_copy(update={"token": tokens.id_token})
+    identity = ApiClient.from_context(name, trial_context).call(WHOAMI)
+    context.login = SavedLogin.from_tokens(oidc_client, tokens.id_token, tokens.refresh_token)
     with edit_contexts() as saved:
         saved.contexts[name] = context
-    roles = "; ".join(str(AccessGrant(**grant.model_dump())) for grant in me.grants)
-    print_result(me, f"logged in to {name} as {me.name}: {roles}")
+
+    roles = "; ".join(str(AccessGrant(**grant.model_dump())) for grant in identity.grants)
+    print_result(identity, f"logged in to {name} as {identity.name}: {roles}")
 
 
 @app.command()

@@ -68,7 +68,8 @@ def _build_audit_query(options: AuditLogQuery) -> AuditQuery:
 
 def _node_names(agent: AgentContext, only: str | None) -> dict[NodeId, str]:
     names = {node: stored.value.name for node, stored in agent.consensus.replica.state.nodes.items()}
-    return {node: name for node, name in (names | {agent.node_id: agent.name}).items() if only in (None, node, name)}
+    names[agent.node_id] = agent.name
+    return {node: name for node, name in names.items() if only in (None, node, name)}
 
 
 def _view(gathered: MergedAuditRecords, names: Mapping[NodeId, str]) -> AuditView:

@@ -138,13 +138,16 @@ def check_quorum_lost(facts: AlertContext) -> Iterator[AlertCondition]:
     reachable = set(filter(facts.is_alive, facts.voters))
     if facts.own != min(reachable, default=None):
         return
-    full = {voter for voter in reachable if facts.problems(voter).disk_failed}
+
+    unwritable = {voter for voter in reachable if facts.problems(voter).disk_failed}
     summary = f"{facts.node_name(facts.own)} has no leader: tasks keep running, but nothing is changed or replaced"
     if unreachable := format_name_list(map(facts.node_name, facts.voters - reachable)):
         summary += f"; it cannot reach {unreachable}, and may be partitioned itself"
-    if full:
-        summary += f"; the disk is not writable on {format_name_list(map(facts.node_name, full))}"
-    hold_s = NO_QUORUM_S if len(reachable - full) < majority(len(facts.voters)) else LONG_HOLD_S
+    if unwritable:
+        summary += f"; the disk is not writable on {format_name_list(map(facts.node_name, unwritable))}"
+
+    can_form_quorum = len(reachable - unwritable) >= majority(len(facts.voters))
+    hold_s = LONG_HOLD_S if can_form_quorum else NO_QUORUM_S
     yield AlertCondition(AlertKey(AlertRule.QUORUM_LOST, CLUSTER), summary, "swarmlet status", hold_s, is_critical=True)
 
 

@@ -67,13 +67,16 @@ def _next_attempt(incident: Incident, receiver: AlertReceiver, holds: bool) -> t
     if last is None:
         should_notify = incident.severity is AlertSeverity.CRITICAL or not receiver.only_critical
         return (AlertDelivery(), 0.0) if holds and should_notify else None
+
     if last.is_sent:
         should_notify = incident.resolved_at is not None and receiver.send_resolved and not last.is_resolution
         return (AlertDelivery(is_resolution=True), 0.0) if should_notify else None
+
     if last.attempts >= ATTEMPTS_MAX:
         return None
-    again = AlertDelivery(is_resolution=last.is_resolution, attempts=last.attempts + 1)
-    return again, RETRY.delay_s(last.attempts) if last.problem else IN_DOUBT_S
+    retry = AlertDelivery(is_resolution=last.is_resolution, attempts=last.attempts + 1)
+    delay_s = RETRY.delay_s(last.attempts) if last.problem else IN_DOUBT_S
+    return retry, delay_s
 
 
 def find_unsent_results(state: ClusterState, wall: float) -> dict[str, Activity]:
@@ -120,14 +123,14 @@ def describe_delivery(delivery: AlertDelivery) -> str:
 def delivery_problems(state: ClusterState, incidents: Collection[Incident]) -> Iterator[str]:
     """Yield a message for each receiver that has missed an open incident."""
     for name in state.tables[RECEIVERS].objects:
-        tried = (
-            incident.deliveries[name]
-            for incident in incidents
-            if name in incident.deliveries and not incident.resolved_at
-        )
-        if missed := [
-            delivery for delivery in tried if not delivery.is_sent and (delivery.problem or delivery.attempts > 1)
-        ]:
+        missed = []
+        for incident in incidents:
+            delivery = incident.deliveries.get(name)
+            if delivery is None or delivery.is_sent or incident.resolved_at:
+                continue
+            if delivery.problem or delivery.attempts > 1:
+                missed.append(delivery)
+        if missed:
             yield (
                 f"alerts are not delivered to {name} ({describe_delivery(missed[-1])}): run `swarmlet alert "
                 f"receiver test {name}`"

@@ -16,18 +16,23 @@ def check_image_copies(facts: AlertContext) -> Iterator[AlertCondition]:
     conditions: dict[AlertKey, AlertCondition] = {}
     for name, image in find_irreplaceable_images(facts.state):
         copies = count_copies(facts.state, image)
-        if copies.problem:
-            is_lost = not copies.available
-            rule = AlertRule.IMAGE_UNAVAILABLE if is_lost else AlertRule.IMAGE_UNDER_REPLICATED
-            key = AlertKey(rule, image.repository)
-            subject = "mounted files" if is_bundle_repository(image.repository) else "image"
-            conditions[key] = AlertCondition(
-                key,
-                f"{subject} {name}: {copies.problem}",
-                f"swarmlet image inspect {name}",
-                LONG_HOLD_S if is_lost else REPLICATION_HOLD_S,
-                is_lost,
-                owning_stack(image.repository) or "",
-                tuple(facts.node_alert_key(AlertRule.NODE_LOST, node) for node in copies.holders if is_lost),
-            )
+        if not copies.problem:
+            continue
+
+        is_lost = not copies.available
+        rule = AlertRule.IMAGE_UNAVAILABLE if is_lost else AlertRule.IMAGE_UNDER_REPLICATED
+        key = AlertKey(rule, image.repository)
+        subject = "mounted files" if is_bundle_repository(image.repository) else "image"
+        causes = []
+        if is_lost:
+            causes = [facts.node_alert_key(AlertRule.NODE_LOST, node) for node in copies.holders]
+        conditions[key] = AlertCondition(
+            key,
+            f"{subject} {name}: {copies.problem}",
+            f"swarmlet image inspect {name}",
+            hold_s=LONG_HOLD_S if is_lost else REPLICATION_HOLD_S,
+            is_critical=is_lost,
+            stack=owning_stack(image.repository) or "",
+            explained_by=tuple(causes),
+        )
     yield from conditions.values()

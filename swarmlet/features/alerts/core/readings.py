@@ -64,12 +64,13 @@ def tasks_near_memory_limit(
 
     Tasks in `before` were already near it, and stay listed until they fall below a lower threshold.
     """
-    percents = ((task, min(100, 100 * used.get(task, 0) // limit)) for task, limit in limits.items())
-    return {
-        task: percent
-        for task, percent in percents
-        if percent >= (MEMORY_RECOVERY_PERCENT if task in before else MEMORY_PERCENT)
-    }
+    percents = {}
+    for task, limit in limits.items():
+        percent = min(100, 100 * used.get(task, 0) // limit)
+        threshold = MEMORY_RECOVERY_PERCENT if task in before else MEMORY_PERCENT
+        if percent >= threshold:
+            percents[task] = percent
+    return percents
 
 
 def estimate_clock_skew_s(voters_ahead_s: Collection[float], voters: int) -> int:

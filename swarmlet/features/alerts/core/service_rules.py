@@ -51,12 +51,12 @@ class ServiceAlertRules:
         stored = facts.state.rollouts.get(service.id)
         self._rollout = stored.value if stored and stored.value.revision == service.revision else None
         self._is_rolling = self._rollout is None or self._rollout.state is RolloutState.RUNNING
-        tasks = (
-            entry.value for entry in facts.state.tasks_of(service.id) if entry.value.desired is DesiredTaskState.RUN
-        )
-        self._tasks = [
-            (task, facts.observed.status(task.node, task.id)) for task in tasks if not facts.state.is_down(task.node)
-        ]
+
+        self._tasks: list[tuple[Task, TaskStatus | None]] = []
+        for stored_task in facts.state.tasks_of(service.id):
+            task = stored_task.value
+            if task.desired is DesiredTaskState.RUN and not facts.state.is_down(task.node):
+                self._tasks.append((task, facts.observed.status(task.node, task.id)))
 
     def check_job_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the job's last finished run failed, with one incident per revision."""
@@ -91,18 +91,19 @@ class ServiceAlertRules:
 
     def check_crash_loop(self) -> Iterator[AlertCondition]:
         """Yield a condition if any of the service's tasks is in a crash loop."""
-        looping = [
-            task
-            for task, status in self._tasks
-            if status and status.crash_looping and not self._is_handled_by_rollout(task)
-        ]
-        if looping:
-            pages = self._service.spec.template.restart.on_crash_loop is CrashLoopAction.PAGE
-            nodes = format_name_list(self._facts.node_name(task.node) for task in looping)
-            summary = f"{len(looping)} of {len(self._tasks)} tasks are in a crash loop, on {nodes}"
-            causes = () if pages else self._causes(looping)
-            is_down = len(looping) == len(self._tasks)
-            yield self._condition(AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, causes, is_critical=pages or is_down)
+        looping_tasks = []
+        for task, status in self._tasks:
+            if status and status.crash_looping and not self._is_handled_by_rollout(task):
+                looping_tasks.append(task)
+        if not looping_tasks:
+            return
+
+        should_page = self._service.spec.template.restart.on_crash_loop is CrashLoopAction.PAGE
+        nodes = format_name_list(self._facts.node_name(task.node) for task in looping_tasks)
+        summary = f"{len(looping_tasks)} of {len(self._tasks)} tasks are in a crash loop, on {nodes}"
+        causes = () if should_page else self._causes(looping_tasks)
+        is_down = len(looping_tasks) == len(self._tasks)
+        yield self._condition(AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, causes, is_critical=should_page or is_down)
 
     def check_degraded(self) -> Iterator[AlertCondition]:
         """Yield conditions if fewer tasks are ready than desired."""

@@ -59,19 +59,25 @@ def doctor(
         fix = "run `swarmlet doctor host` on a node, or on a host that is to become one"
         message = "this host has no node configuration"
         results.append(CheckResultView(scope="host", check="host", severity="skipped", message=message, fix=fix))
-    own = _load_config(config, settings or []) if config or only is not DoctorScope.CLUSTER else None
-    if own and only is not DoctorScope.CLUSTER:
+
+    node_config = None
+    if config or only is not DoctorScope.CLUSTER:
+        node_config = _load_config(config, settings or [])
+    if node_config and only is not DoctorScope.CLUSTER:
         from swarmlet.features.machines.doctor.host.examination import run_host_checks
 
-        results += [CheckResultView.from_sources(result, scope="host") for result in run_host_checks(own)]
+        results += [CheckResultView.from_sources(result, scope="host") for result in run_host_checks(node_config)]
+
     if only is not DoctorScope.HOST:
-        socket = own.api.unix if own and config and not CONTEXT.get() else None
+        socket = node_config.api.unix if node_config and config and not CONTEXT.get() else None
         try:
-            results += (ApiClient((f"unix://{socket}",), None) if socket else connect()).call(EXAMINE_CLUSTER)
+            client = ApiClient((f"unix://{socket}",), None) if socket else connect()
+            results += client.call(EXAMINE_CLUSTER)
         except SwarmletError as error:
             if only:
                 raise
             results.append(_skipped_cluster_result(error))
+
     if not print_if_machine_readable(results):
         print("\n".join(_format_results(results)))  # `print_result` would escape the colours
     if any(result.severity == "failure" for result in results):
@@ -116,6 +122,7 @@ def _format_results(results: Sequence[CheckResultView]) -> Iterator[str]:
             yield f"  {shown}  {escape_unprintable(result.check):{width}}  {escape_unprintable(result.message)}"
             if result.fix:
                 yield f"  {'':7}  {'':{width}}  fix: {escape_unprintable(result.fix)}"
+
     grades = Counter(result.severity for result in results)
     skipped = f", {grades['skipped']} skipped" if grades["skipped"] else ""
     yield f"{format_count(grades['failure'], 'failure')}, {format_count(grades['warning'], 'warning')}{skipped}"

@@ -47,19 +47,30 @@ def _render_config(settings: Sequence[str], cluster: str, join: Sequence[Address
     document: dict[str, Any] = {"name": _host_name(), "address": _wildcard()}
     document |= {"cluster": cluster or None, "join": join or None}
     apply_overrides(document, settings)
-    sections = {name: document.pop(name) for name, value in list(document.items()) if isinstance(value, dict)}
-    return (
-        HEADER
-        + _render_keys(document)
-        + "".join(f"\n[{name}]\n{_render_keys(keys)}" for name, keys in sections.items())
-    )
+
+    # TOML needs the top-level keys before the first section.
+    top_level_keys = {}
+    sections = {}
+    for name, value in document.items():
+        if isinstance(value, dict):
+            sections[name] = value
+        else:
+            top_level_keys[name] = value
+
+    text = HEADER + _render_keys(top_level_keys)
+    for name, keys in sections.items():
+        text += f"\n[{name}]\n{_render_keys(keys)}"
+    return text
 
 
 def _render_keys(keys: dict[str, Any]) -> str:
-    named = {
-        key if re.fullmatch(r"[\w-]+", key, re.ASCII) else format_toml_value(key): value for key, value in keys.items()
-    }
-    return "".join(f"{key} = {format_toml_value(value)}\n" for key, value in named.items() if value is not None)
+    lines = []
+    for key, value in keys.items():
+        is_bare_key = re.fullmatch(r"[\w-]+", key, re.ASCII)
+        toml_key = key if is_bare_key else format_toml_value(key)
+        if value is not None:
+            lines.append(f"{toml_key} = {format_toml_value(value)}\n")
+    return "".join(lines)
 
 
 def _host_name() -> str:

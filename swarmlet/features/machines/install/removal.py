@@ -163,16 +163,27 @@ def _find_processes(command_line: re.Pattern[bytes]) -> set[int]:
 def _remove_containers(purge: bool) -> None:
     if not _has_program("podman"):
         return
-    own = ("--quiet", "--filter=name=^swarmlet-")
-    if containers := _run("podman", "ps", "--all", *own, f"--filter=label={NODE_LABEL}").split():
+
+    name_filter = ("--quiet", "--filter=name=^swarmlet-")
+    containers = _run("podman", "ps", "--all", *name_filter, f"--filter=label={NODE_LABEL}").split()
+    if containers:
+        volume_options = ["--volumes"] if purge else []
         # Each container first gets its stop signal and grace period.
-        _run("podman", "rm", "--force", "--ignore", *(["--volumes"] if purge else []), *containers)
-    if pods := _run("podman", "pod", "ps", *own, f"--filter=label={POD_NODE_LABEL}").split():
+        _run("podman", "rm", "--force", "--ignore", *volume_options, *containers)
+
+    pods = _run("podman", "pod", "ps", *name_filter, f"--filter=label={POD_NODE_LABEL}").split()
+    if pods:
         _run("podman", "pod", "rm", "--force", "--ignore", *pods)
-    if networks := re.findall(r"(?m)^swarmlet-[\d.]+$", _run("podman", "network", "ls", "--format={{.Name}}")):
-        _run("podman", "network", "rm", *networks)
-    if purge and (volumes := _run("podman", "volume", "ls", "--quiet", f"--filter=label={DISPOSABLE_LABEL}").split()):
-        _run("podman", "volume", "rm", *volumes)
+
+    network_names = _run("podman", "network", "ls", "--format={{.Name}}")
+    task_networks = re.findall(r"(?m)^swarmlet-[\d.]+$", network_names)
+    if task_networks:
+        _run("podman", "network", "rm", *task_networks)
+
+    if purge:
+        volumes = _run("podman", "volume", "ls", "--quiet", f"--filter=label={DISPOSABLE_LABEL}").split()
+        if volumes:
+            _run("podman", "volume", "rm", *volumes)
 
 
 def _remove_network_state() -> None:

@@ -85,10 +85,14 @@ class CommandProvider:
         deadline = self._start_deadline()
         with without_effect():
             listed = self._list_servers(server.cluster_id, deadline)
-        if found := next((candidate for candidate in listed if candidate.id == server.id), None):
-            check_tags(found, server)
-            if not self._call("delete_server", {"server": msgspec.structs.asdict(found)}, "deleted", bool, deadline):
-                raise ProviderFailed(f"the command did not delete server {server.id}")
+        listed_server = next((candidate for candidate in listed if candidate.id == server.id), None)
+        if listed_server is None:
+            return
+
+        check_tags(listed_server, server)
+        arguments = {"server": msgspec.structs.asdict(listed_server)}
+        if not self._call("delete_server", arguments, "deleted", bool, deadline):
+            raise ProviderFailed(f"the command did not delete server {server.id}")
 
     def _start_deadline(self) -> Deadline:
         return Deadline(self._settings.timeout_s)

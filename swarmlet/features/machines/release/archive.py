@@ -117,11 +117,12 @@ def _read_manifest(archive: tarfile.TarFile) -> bytes:
 def _read_code(package: Path) -> dict[str, bytes]:
     """Return the package's files by archive name, without bytecode, editors' files and the dashboard's source."""
     paths = {path.relative_to(package).as_posix(): path for path in package.rglob("*")}
-    return {
-        f"swarmlet/{name}": path.read_bytes()
-        for name, path in sorted(paths.items())
-        if not re.search(r"(^|/)(\.|__pycache__)|~$|^features/dashboard/frontend/", name) and path.is_file()
-    }
+    code = {}
+    for name, path in sorted(paths.items()):
+        is_excluded = re.search(r"(^|/)(\.|__pycache__)|~$|^features/dashboard/frontend/", name)
+        if not is_excluded and path.is_file():
+            code[f"swarmlet/{name}"] = path.read_bytes()
+    return code
 
 
 def _read_constant(source: bytes, name: str) -> str:
@@ -135,7 +136,8 @@ def _collect_dependencies(targets: Iterable[Target], lock: bytes) -> dict[str, b
     contents: dict[str, bytes | Path] = {}
     for target in targets:
         wheels = download_wheels(target, lock)
-        contents |= {f"wheels/{wheel.name}": wheel for wheel in wheels}
+        for wheel in wheels:
+            contents[f"wheels/{wheel.name}"] = wheel
         listing = "".join(f"{wheel.name}\n" for wheel in wheels)
         contents[f"targets/python{target.python}-{target.architecture}"] = listing.encode()
     return contents

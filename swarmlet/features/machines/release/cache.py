@@ -66,11 +66,13 @@ def _run_pip(target: Target, lock: bytes, directory: Path) -> None:
         *("--implementation=cp", f"--python-version={target.python}", f"--abi=cp{target.python.replace('.', '')}"),
         *(f"--platform={tag}_{ARCHITECTURES[target.architecture]}" for tag in MANYLINUX_TAGS),
     ]
+
     try:
         subprocess.run(argv, cwd=directory.parent, capture_output=True, text=True, timeout=PIP_TIMEOUT_S, check=True)
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
         lines = error.stderr.strip().splitlines() if isinstance(error.stderr, str) else []
-        cause = next((line for line in lines if line.startswith("ERROR")), lines[-1] if lines else "no response")
+        last_line = lines[-1] if lines else "no response"
+        cause = next((line for line in lines if line.startswith("ERROR")), last_line)
         message = f"pip cannot download the wheels for Python {target.python} on {target.architecture} ({cause})"
         raise ActionFailed("DownloadFailed", f"{message}: check that this machine reaches PyPI") from error
 

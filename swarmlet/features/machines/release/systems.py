@@ -67,12 +67,14 @@ def _select_python(os_release: str, python: str | None) -> str:
     for system in SYSTEMS:
         if (system.id, system.version) == (fields.get("ID"), fields.get("VERSION_ID")):
             return system.python
+
     if python is None:
         name = quote_for_message(fields.get("PRETTY_NAME", "unknown"))
         raise UnsupportedSystem(
             f"the operating system {name} is not supported: use one of {', '.join(map(str, SYSTEMS))}, "
             "or install Podman and Python yourself and pass --allow-unsupported-os"
         )
-    if python not in (versions := sorted(system.python for system in SYSTEMS)):
+    versions = sorted(system.python for system in SYSTEMS)
+    if python not in versions:
         raise UnsupportedSystem(f"/usr/bin/python3 is {python or 'missing'}: install one of {', '.join(versions)}")
     return python

@@ -46,6 +46,7 @@ async def _facts(agent: AgentContext) -> ExaminedCluster:
     members = sorted({agent.node_id, *snapshot.state.nodes, *snapshot.voters}, key=snapshot.node_name)
     alive = [node for node in members if snapshot.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)]
     positions, surveys = await asyncio.gather(agent.log_positions.fetch(), agent.get(ClusterProber).probe_nodes(alive))
+
     logs = {voter.id: voter for voter in voters_view(snapshot, raft.membership, raft.term, positions).items}
     return ExaminedCluster(
         nodes=tuple(_node(snapshot, node, logs.get(node), surveys.get(node)) for node in members),
@@ -58,21 +59,21 @@ async def _facts(agent: AgentContext) -> ExaminedCluster:
 def _node(
     snapshot: ClusterSnapshot, node: NodeId, log: VoterView | None, survey: NodeProbeResult | None
 ) -> ExaminedNode:
-    seen = snapshot.observed.nodes.get(node)
+    observed = snapshot.observed.nodes.get(node)
     certificate = snapshot.state.tables[NODE_CERTIFICATES].objects.get(node)
     return ExaminedNode(
         id=node,
         name=snapshot.node_name(node),
-        host=seen.address.host if seen else "",
-        port=seen.address.port if seen else 0,
-        is_outbound_only=seen is not None and seen.connectivity.is_outbound_only,
+        host=observed.address.host if observed else "",
+        port=observed.address.port if observed else 0,
+        is_outbound_only=observed is not None and observed.connectivity.is_outbound_only,
         is_alive=survey is not None,
         votes=log is not None and log.votes,
-        version=seen.facts.version if seen and seen.facts else "",
-        level=seen.level if seen else 0,
+        version=observed.facts.version if observed and observed.facts else "",
+        level=observed.level if observed else 0,
         health=log.health if log else "unknown",
         lag=log.lag if log else None,
         certificate_left_s=certificate.value.expires_at - snapshot.now if certificate else None,
-        problems=seen.node_problems.messages if seen else (),
+        problems=observed.node_problems.messages if observed else (),
         survey=survey or NodeProbeResult(),
     )

@@ -48,20 +48,22 @@ async def start_upgrade(call: Call[UpgradeRequest]) -> UpgradeView:
     def build(state: ClusterState) -> Transaction:
         if state.upgrade and state.upgrade.value.is_active:
             raise web.HTTPConflict(text="an upgrade is in progress: see 'swarmlet cluster upgrade --status'")
-        if (release := get_releases(state).uploaded) is None or release.digest != request.digest:
+        release = get_releases(state).uploaded
+        if release is None or release.digest != request.digest:
             raise web.HTTPConflict(text=f"{request.digest[:12]} is not the latest upload: upload it first")
         current = get_releases(state).current
         pool_targets = current.targets if current and state.node_pools else ()
         if refusals := find_refusals(release, state.active_feature_level, survey, pool_targets):
             raise web.HTTPConflict(text=f"nothing was changed: {'; '.join(refusals)}")
+
         limits = request.model_dump(exclude={"digest"})
         reason = f"upgrade to {release.id} (sha256:{release.digest})"
         upgrade = Upgrade(id=secrets.token_hex(8), release=release, step_started_at=survey.now, **limits)
-        return (
-            build_write(upgrade, state.upgrade, reason)
-            .merge(build_release_change(state, reason, survey.now, target=release))
-            .with_preconditions(*([state.feature_level.unchanged_precondition] if state.feature_level else []))
-        )
+        upgrade_write = build_write(upgrade, state.upgrade, reason)
+        release_change = build_release_change(state, reason, survey.now, target=release)
+        # The release was checked against the current feature level.
+        preconditions = [state.feature_level.unchanged_precondition] if state.feature_level else []
+        return upgrade_write.merge(release_change).with_preconditions(*preconditions)
 
     await call.commit(build)
     return _build_view(call)

@@ -22,13 +22,17 @@ def find_collisions(facts: HostFacts, config: Config) -> Iterator[Collision]:
     tasks = config.proxy.task_addresses
     if config.runtime.kind != "podman" or not services:
         return
+
     for key, addresses in (("proxy.service_addresses", services), ("proxy.task_addresses", tasks)):
         if addresses and (route := find_overlapping_network(addresses, facts.routes)):
             problem = describe_range_overlap(IpRangeOverlap(key, addresses, f"its route to {route}"))
             yield Collision(f"{problem.message}: {problem.fix} with --set")
-    if tasks and (input_problem := detect_firewall_problem(facts.ruleset, facts.port + 2, tasks)):
+
+    if not tasks:
+        return
+    if input_problem := detect_firewall_problem(facts.ruleset, facts.port + 2, tasks):
         yield Collision(input_problem)
-    if tasks and (chain := find_blocking_chain(facts.ruleset, "forward", tasks)):
+    if chain := find_blocking_chain(facts.ruleset, "forward", tasks):
         fix = describe_forwarding_fix(facts.ruleset, tasks)
         if chain.table in IPTABLES:  # Podman 4 adds its own exceptions to that table
             yield Collision(f"with Podman 5, {FORWARDING_BLOCKED}: {fix}", is_fatal=False)
@@ -39,8 +43,10 @@ def find_collisions(facts: HostFacts, config: Config) -> Iterator[Collision]:
 def _check_ports(facts: HostFacts, config: Config) -> Iterator[Collision]:
     sockets = re.findall(r'(?m)^(tcp|udp) +(?:\S+ +){3}\S+:(\d+) +\S+(?: +users:\(\("([^"]*)")?', facts.sockets)
     holders = {(protocol, int(port)): program or "another program" for protocol, port, program in sockets}
-    own = [("tcp", config.api.listen.port), *((protocol, facts.port + offset) for protocol, offset in OWN_PORTS)]
-    for protocol, port in own:
+
+    required_ports = [("tcp", config.api.listen.port)]
+    required_ports += [(protocol, facts.port + offset) for protocol, offset in OWN_PORTS]
+    for protocol, port in required_ports:
         if holder := holders.get((protocol, port)):
             yield Collision(f"{holder} uses {protocol.upper()} port {port}, which swarmlet needs: stop it, or move it")
     for port in config.ingress.ports:

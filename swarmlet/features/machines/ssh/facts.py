@@ -102,34 +102,34 @@ class HostFacts(NamedTuple):
 
 def parse_facts(output: str, *, needs_password: bool) -> HostFacts:
     """Parse the output of `INSPECT`, ignoring anything that the login shell printed."""
-    found: dict[str, str] = defaultdict(str)
+    reported: dict[str, str] = defaultdict(str)
     for line in output.splitlines():
         if line.startswith("fact:"):
             key, _, value = line.removeprefix("fact:").partition("=")
-            found[key] = f"{found[key]}\n{value}".strip()
+            reported[key] = f"{reported[key]}\n{value}".strip()
     return HostFacts(
-        os_release=found["os"],
-        machine=found["machine"],
-        hostname=found["hostname"],
-        instance=found["instance"],
-        addresses=tuple(filter(None, map(parse_ip, found["addresses"].split()))),
-        routed_address=parse_ip(found["routed"]),
-        python=".".join(found["python"].removeprefix("Python ").split(".")[:2]),
-        has_systemd=bool(found["systemd"]),
-        has_podman=bool(found["podman"]),
-        release_id=found["release"],
-        is_configured=bool(found["configured_name"]),
-        configured_address=parse_ip(found["advertised"] or found["configured_address"]),
-        port=parse_port(found["configured_address"]),
-        node_id=found["node_id"],
-        node_name=found["node_name"] or found["configured_name"],
-        has_certificate=bool(found["certificate"]),
-        has_run=bool(found["has_run"]),
-        is_running=bool(found["running"]),
-        needs_sudo_rule=needs_password and not found["sudo_rule"],
-        sockets=found["sockets"],
-        routes=found["routes"],
-        ruleset=found["ruleset"],
+        os_release=reported["os"],
+        machine=reported["machine"],
+        hostname=reported["hostname"],
+        instance=reported["instance"],
+        addresses=tuple(filter(None, map(parse_ip, reported["addresses"].split()))),
+        routed_address=parse_ip(reported["routed"]),
+        python=".".join(reported["python"].removeprefix("Python ").split(".")[:2]),
+        has_systemd=bool(reported["systemd"]),
+        has_podman=bool(reported["podman"]),
+        release_id=reported["release"],
+        is_configured=bool(reported["configured_name"]),
+        configured_address=parse_ip(reported["advertised"] or reported["configured_address"]),
+        port=parse_port(reported["configured_address"]),
+        node_id=reported["node_id"],
+        node_name=reported["node_name"] or reported["configured_name"],
+        has_certificate=bool(reported["certificate"]),
+        has_run=bool(reported["has_run"]),
+        is_running=bool(reported["running"]),
+        needs_sudo_rule=needs_password and not reported["sudo_rule"],
+        sockets=reported["sockets"],
+        routes=reported["routes"],
+        ruleset=reported["ruleset"],
     )
 
 

@@ -214,9 +214,11 @@ def _check_families(peer: Peer, others: Sequence[Peer]) -> None:
     versions = {address.version for address in peer.addresses}
     for other in others:
         if versions.isdisjoint(address.version for address in other.addresses):
-            own = peer.addresses[0]
+            address = peer.addresses[0]
             foreign = other.addresses[0]
-            problem = f"it has only IPv{own.version} ({own}), and {other.name} only IPv{foreign.version} ({foreign})"
+            problem = (
+                f"it has only IPv{address.version} ({address}), and {other.name} only IPv{foreign.version} ({foreign})"
+            )
             raise Unsuitable(f"{problem}: give one of them an address of the other kind")
 
 
@@ -241,21 +243,26 @@ def _choose_name(host: DeclaredHost, facts: HostFacts) -> str:
 
 def _find_fixed_address(facts: HostFacts, member: Member | None, inputs: SetupInputs, name: str) -> IpAddress | None:
     """Return the address that is configured, selected by the user or needed behind NAT. None means the routed one."""
-    allowed = [address for address in facts.addresses if inputs.network is None or address in inputs.network]
-    if current := (member and member.address) or facts.configured_address:
+    current = (member and member.address) or facts.configured_address
+    if current:
         if inputs.network is not None and current not in inputs.network:
             raise Unsuitable(f"it is set up with the address {current}: change that in /etc/swarmlet/node.toml")
         return current
-    known = ", ".join(map(str, facts.addresses)) or "none"
+
     if facts.nat_address and not inputs.network and not inputs.reach.contradicts(name, facts.nat_address):
         return facts.nat_address
+
+    allowed = [address for address in facts.addresses if inputs.network is None or address in inputs.network]
     if facts.routed_address in allowed:
         return facts.routed_address if inputs.network else None
+
+    # Without a usable route, the choice must be unambiguous. IPv4 is preferred.
+    address_list = ", ".join(map(str, facts.addresses)) or "none"
     if not allowed and inputs.network:
-        raise Unsuitable(f"none of its addresses ({known}) is in {inputs.network}: attach it to that network")
+        raise Unsuitable(f"none of its addresses ({address_list}) is in {inputs.network}: attach it to that network")
     preferred = [address for address in allowed if address.version == 4] or allowed
     if len(preferred) != 1:
-        raise Unsuitable(f"the address for the other nodes is unclear ({known}): select it with --network")
+        raise Unsuitable(f"the address for the other nodes is unclear ({address_list}): select it with --network")
     return preferred[0]
 
 

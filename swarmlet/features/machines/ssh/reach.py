@@ -92,18 +92,21 @@ class Reach:
         for (source, target, address, port), has_arrived in results.items():
             if target.is_new or source != CLUSTER:
                 path = self._paths[target.name][source].setdefault(address, _Path(address, set(), set()))
-                (path.open if has_arrived else path.closed).add(port)
+                if has_arrived:
+                    path.open.add(port)
+                else:
+                    path.closed.add(port)
 
     def is_outbound_only(self, name: str) -> bool:
         """Return whether the cluster cannot connect to a host at all, or, if it is the founder, no other host can."""
-        sources = [
-            source for source in self._paths[name] if name == self._founder or source in (CLUSTER, self._founder)
-        ]
+        sources = list(self._paths[name])
+        if name != self._founder:
+            sources = [source for source in sources if source in (CLUSTER, self._founder)]
         return bool(sources) and not any(self._select_path(source, name).open for source in sources)
 
     def contradicts(self, name: str, address: IpAddress) -> bool:
         """Return whether an address of a host was tested, and nothing arrived there."""
-        paths = [paths[address] for paths in self._paths[name].values() if address in paths]
+        paths = [by_address[address] for by_address in self._paths[name].values() if address in by_address]
         return bool(paths) and not any(path.open for path in paths)
 
     def describe_silence(self, name: str) -> str:
@@ -114,8 +117,11 @@ class Reach:
 
     def find_reachable_host(self) -> str:
         """Return the name of a host that the founder reaches on all ports, or ""."""
-        tested = (name for name in self._targets if self._founder in self._paths[name])
-        return next((name for name in tested if not self._select_path(self._founder, name).closed), "")
+        for name in self._targets:
+            is_tested = self._founder in self._paths[name]
+            if is_tested and not self._select_path(self._founder, name).closed:
+                return name
+        return ""
 
     def find_problem(self, name: str) -> str:
         """Describe a connection from or to a new host that is needed and does not work, or return ""."""

@@ -94,8 +94,12 @@ def add_sudo_rule(host: HostConnection, rule: str) -> None:
 
 def list_node_options(plan: HostPlan, facts: HostFacts, settings: Sequence[str]) -> list[str]:
     """Return the options that configure a new node. A host that has a configuration keeps it, and gets none."""
-    own = [f'name="{plan.name}"', *([f'address="{plan.address}"'] if plan.is_address_fixed else [])]
-    return [] if facts.is_configured else [f"--set={setting}" for setting in (*own, *settings)]
+    if facts.is_configured:
+        return []
+    plan_settings = [f'name="{plan.name}"']
+    if plan.is_address_fixed:
+        plan_settings.append(f'address="{plan.address}"')
+    return [f"--set={setting}" for setting in (*plan_settings, *settings)]
 
 
 def create_cluster(host: HostConnection, options: Sequence[str]) -> None:

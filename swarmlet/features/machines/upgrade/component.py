@@ -57,13 +57,15 @@ class UpgradesComponent(AgentComponent):
         if upgrade.state is not UpgradeState.SUCCEEDED:
             hint = "" if upgrade.is_active else "; upgrade again, or dismiss this: 'swarmlet cluster upgrade --abort'"
             return [upgrade.problem + hint] if upgrade.problem else []
+
         # A host that downloaded its release before the upgrade ended may join after it.
         newcomers = self._cluster.state.nodes.keys() - upgrade.orders.keys()
-        return [
-            f"{node.name} runs {node.facts.release}, not {upgrade.release.id}: run 'swarmlet cluster upgrade'"
-            for node in self._cluster.membership.observed().nodes.values()
-            if node.id in newcomers and node.facts and node.facts.release not in ("", upgrade.release.id)
-        ]
+        problems = []
+        for node in self._cluster.membership.observed().nodes.values():
+            if node.id in newcomers and node.facts and node.facts.release not in ("", upgrade.release.id):
+                mismatch = f"{node.name} runs {node.facts.release}, not {upgrade.release.id}"
+                problems.append(f"{mismatch}: run 'swarmlet cluster upgrade'")
+        return problems
 
     async def _relay_orders(self) -> None:
         while True:

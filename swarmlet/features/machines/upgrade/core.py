@@ -155,9 +155,11 @@ def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
         # Its order stays in the record, so it reverts when it returns.
         failure = f"{upgrade.failure}; {member.name} has not confirmed its rollback"[:TEXT_CHARS_MAX]
         return _update(upgrade, upgrade.activity, node=None, failure=failure)
+
     pending = [node for node, order in upgrade.orders.items() if node in members and order is not UpgradeOrder.REVERT]
     if not pending:
         return _update(upgrade, "", state=UpgradeState.ROLLED_BACK, node=None)
+
     # A node that is failing or restarting goes first.
     node = min(pending, key=lambda node: (members[node].report.phase in SETTLED, survey.rank(node)))
     needs_restart = members[node].report.phase is not Phase.REVERTED
@@ -171,11 +173,17 @@ def _prepare_restart(upgrade: Upgrade, survey: Survey, node: NodeId, pending: Co
     """Return the decision that must precede a node's restart, or None if it may restart now."""
     name = survey.members[node].name
     voters = survey.voters
-    others = [voter for voter in survey.members.keys() & voters - {node} if survey.members[voter].report.is_in_sync]
-    if node in voters and len(others) < min(majority(len(voters)), len(voters) - 1):
+    other_voters = survey.members.keys() & (voters - {node})
+    ready_voters = [voter for voter in other_voters if survey.members[voter].report.is_in_sync]
+
+    # With one or two voters, the others never form a majority, so all of them are enough.
+    required_count = min(majority(len(voters)), len(voters) - 1)
+    if node in voters and len(ready_voters) < required_count:
         return _update(upgrade, f"{name}: waiting for other voters, since its restart would lose the quorum")
-    if node == survey.leader and others:
-        successor = min(others, key=lambda voter: (voter in pending, voter))
+
+    if node == survey.leader and ready_voters:
+        # A voter that needs no further restart is preferred.
+        successor = min(ready_voters, key=lambda voter: (voter in pending, voter))
         return Decision(_update(upgrade, f"{name}: transferring leadership").upgrade, successor)
     return None
 

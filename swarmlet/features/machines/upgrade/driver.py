@@ -43,7 +43,8 @@ class UpgradeDriver:
 
         consensus = self._consensus
         nodes = [stored.value for stored in consensus.replica.state.nodes.values()]
-        members = dict(zip((node.id for node in nodes), await asyncio.gather(*map(poll, nodes)), strict=True))
+        replies = await asyncio.gather(*map(poll, nodes))
+        members = {node.id: member for node, member in zip(nodes, replies, strict=True)}
         return Survey(members, consensus.raft.membership.voters, consensus.leader_id, self._now())
 
     def build_duty(self) -> LeaderDuty:

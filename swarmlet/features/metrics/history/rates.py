@@ -50,17 +50,20 @@ class Reading(Struct, frozen=True):
 def attribute_usage(used: Mapping[TaskId, ContainerUsage], services: Mapping[TaskId, str]) -> dict[Source, float]:
     """Attribute the usage of tasks to their services. A pod's traffic counts once, for its first service by name."""
     values: dict[Source, float] = {}
-    namespaces = set()
-    for service, task in sorted((service, task) for task, service in services.items() if task in used):
+    counted_namespaces = set()
+    measured_tasks = [(service, task) for task, service in services.items() if task in used]
+    for service, task in sorted(measured_tasks):
         usage = used[task]
         measured = {Metric.CPU_CORES: usage.cpu_s, Metric.MEMORY_BYTES: usage.memory_bytes}
         if usage.io and usage.io.disk:
             measured.update(zip(DISK_IO, usage.io.disk, strict=True))
-        if usage.io and usage.io.network and usage.io.network_namespace not in namespaces:
-            namespaces.add(usage.io.network_namespace)
+        if usage.io and usage.io.network and usage.io.network_namespace not in counted_namespaces:
+            counted_namespaces.add(usage.io.network_namespace)
             measured.update(zip(NETWORK_IO, usage.io.network, strict=True))
+
         run = f"{task}/{usage.io.pid}" if usage.io else task
-        values |= {Source(service, metric, run): value for metric, value in measured.items()}
+        for metric, value in measured.items():
+            values[Source(service, metric, run)] = value
     return values
 
 
@@ -83,7 +86,7 @@ def _compute_requests(before: IngressReading, after: IngressReading) -> dict[str
     if after.pid != before.pid or elapsed_s <= 0:
         return {}
     points = defaultdict[str, Point](Point)
-    reset = set[str]()
+    reset_subjects: set[str] = set()
 
     def count(subject: str, requests: int, errors: int) -> None:
         points[subject].add(Metric.REQUESTS_PER_S, requests / elapsed_s)
@@ -91,17 +94,19 @@ def _compute_requests(before: IngressReading, after: IngressReading) -> dict[str
 
     for subject in (HOST, *after.services):
         count(subject, 0, 0)
+
     earlier = {route[:3]: route for route in merge_route_metrics([before.routes])}
     for route in merge_route_metrics([after.routes]):
         by_status = list(route.by_status)
         by_time = list(route.by_time)
-        if old := earlier.get(route[:3]):
-            by_status = list(map(sub, by_status, old.by_status))
-            by_time = list(map(sub, by_time, old.by_time))
+        if previous := earlier.get(route[:3]):
+            by_status = list(map(sub, by_status, previous.by_status))
+            by_time = list(map(sub, by_time, previous.by_time))
         subjects = {HOST, route.service}
         if min(*by_status, *by_time) < 0:
-            reset |= subjects  # not necessarily to zero: one of several worker processes may have exited
+            # The counters were reset, not necessarily to zero: one of several worker processes may have exited.
+            reset_subjects |= subjects
         for subject in subjects:
             count(subject, sum(by_status), by_status[-1])
             points[subject].merge(Point(latency=by_time))
-    return {subject: point for subject, point in points.items() if subject not in reset}
+    return {subject: point for subject, point in points.items() if subject not in reset_subjects}

@@ -21,31 +21,35 @@ def wait_until_drained(
     Without a timeout, this waits until the drain's deadline, and beyond that as long as there is progress.
     """
     grace_s = 0.0
-    left = ""
+    remaining = ""
     for view in poll_until_timeout(lambda: client.latest.call(GET_NODE, node), timeout_s, progress):
-        if view.drain is None:
+        drain = view.drain
+        if drain is None:
             raise ActionFailed("DrainEnded", f"{node}: the drain was cancelled because the node was uncordoned")
-        staying = [f"volume {name} stays on {node}: {why}" for name, why in view.drain.staying_volumes.items()]
-        if not (view.drain.left or view.drain.moving_volumes or view.drain.moving_blobs):
-            for line in staying:
-                print(f"warning: {escape_unprintable(line)}", file=sys.stderr)
+
+        volume_notes = [f"volume {name} stays on {node}: {reason}" for name, reason in drain.staying_volumes.items()]
+        if not (drain.left or drain.moving_volumes or drain.moving_blobs):
+            for note in volume_notes:
+                print(f"warning: {escape_unprintable(note)}", file=sys.stderr)
             return
-        left = _format_remaining_tasks(view.drain)
-        if view.drain.is_blocked:
+
+        remaining = _format_remaining_tasks(drain)
+        if drain.is_blocked:
+            cause = "; ".join(["the data is there", *volume_notes])
             raise ActionFailed(
                 "DataOnNode",
-                f"{node} is not drained: {', '.join(view.drain.pinned_by_data)} cannot move, "
-                f"because the data is there{''.join(f'; {line}' for line in staying)}. "
+                f"{node} is not drained: {', '.join(drain.pinned_by_data)} cannot move, because {cause}. "
                 f"'swarmlet node drain {node} --deadline 0' stops the tasks until 'swarmlet node uncordon {node}'",
             )
-        progress.update(f"remaining: {left}")
-        grace_s = max(grace_s, view.drain.stop_grace_s)
-        is_due = timeout_s is None and progress.elapsed_s > (deadline_s or 0) and not view.drain.moving_volumes
+
+        progress.update(f"remaining: {remaining}")
+        grace_s = max(grace_s, drain.stop_grace_s)
+        is_due = timeout_s is None and progress.elapsed_s > (deadline_s or 0) and not drain.moving_volumes
         if is_due:
             progress.measure("the deadline has passed")
-        if is_due and is_move_stalled(client, view.drain.left, progress, grace_s):
-            break
-    raise ActionFailed("NotDrained", f"{node} is not drained after {progress.elapsed_s:.0f} s, remaining: {left}")
+            if is_move_stalled(client, drain.left, progress, grace_s):
+                break
+    raise ActionFailed("NotDrained", f"{node} is not drained after {progress.elapsed_s:.0f} s, remaining: {remaining}")
 
 
 def _format_remaining_tasks(drain: schema.DrainView) -> str:

@@ -68,9 +68,11 @@ async def change_node(call: Call[NodeChange]) -> WriteReply:
     name = call.path["node"]
     request = call.body
     taints = [Taint(key=taint.key, value=taint.value, effect=TaintEffect(taint.effect)) for taint in request.taints]
-    untaint = [
-        TaintSelector(taint.key, TaintEffect(taint.effect) if taint.effect else None) for taint in request.untaint
-    ]
+    untaint = []
+    for selector in request.untaint:
+        effect = TaintEffect(selector.effect) if selector.effect else None
+        untaint.append(TaintSelector(selector.key, effect))
+
     return await call.commit(
         lambda state: nodes.build_node_update(
             state,

@@ -218,6 +218,7 @@ def remove(
 
     with Logins(password_file) as logins:
         removed = remove_machine(node, logins, yes)
+
     moves = "".join(f", move volume {name} (or stop if no other node can take it)" for name in removed.data)
     step = "uninstall swarmlet" if removed.ssh else "delete its server"
     plan = f"dry run: drain {removed.name}{moves}, {step} and remove the node"
@@ -232,11 +233,17 @@ def _check_settings(settings: list[str] | None, *, may_seed: bool = False) -> li
     from swarmlet.node.config.cluster_keys import format_set_command, parse_cluster_overrides
     from swarmlet.node.config.loader import key_parts
 
-    if any(key_parts(setting.partition("=")[0]) in (["name"], ["address"]) for setting in settings):
-        raise ActionFailed("BadOption", "--set cannot give a name or an address: use NAME=HOST and --network")
-    if (values := parse_cluster_overrides(settings)) and not may_seed:
-        remedy = f"leave that out, and change it for all nodes with: {format_set_command(values)}"
-        raise ActionFailed("BadOption", f"--set gives {', '.join(values)}, which the cluster stores: {remedy}")
+    for setting in settings:
+        key = setting.partition("=")[0]
+        if key_parts(key) in (["name"], ["address"]):
+            raise ActionFailed("BadOption", "--set cannot give a name or an address: use NAME=HOST and --network")
+
+    cluster_overrides = parse_cluster_overrides(settings)
+    if cluster_overrides and not may_seed:
+        remedy = f"leave that out, and change it for all nodes with: {format_set_command(cluster_overrides)}"
+        raise ActionFailed(
+            "BadOption", f"--set gives {', '.join(cluster_overrides)}, which the cluster stores: {remedy}"
+        )
     return settings
 
 

@@ -27,11 +27,17 @@ SSH_CONFIG_TIMEOUT_S = 30.0
 def examine_host(host: HostConnection, settings: Sequence[str], voter: str = "") -> HostFacts:
     """Collect a host's facts, with its public address and with what a node with these settings would collide with."""
     facts = steps.inspect_host(host, voter)
-    public = (address for address in _resolve(host.destination) if not is_private_address(str(address)))
-    facts = facts._replace(nat_address=next((address for address in public if address not in facts.addresses), None))
+    nat_address = None
+    for address in _resolve(host.destination):
+        if not is_private_address(str(address)) and address not in facts.addresses:
+            nat_address = address
+            break
+    facts = facts._replace(nat_address=nat_address)
+
     if facts.is_configured or facts.is_running or facts.has_run:  # its own data plane may hold the ports and routes
         return facts
-    config = Config.parse(ConfigFile(Path("/etc/swarmlet/node.toml"), 'name = "new"\naddress = "::"', tuple(settings)))
+    config_file = ConfigFile(Path("/etc/swarmlet/node.toml"), 'name = "new"\naddress = "::"', tuple(settings))
+    config = Config.parse(config_file)
     return facts._replace(collisions=tuple(find_collisions(facts, config)))
 
 

@@ -94,12 +94,13 @@ def _remove_pool_machine(client: ApiClient, node: NodeView, yes: bool) -> NodeVi
 
 def _connect_to_another_voter(client: ApiClient, node: NodeView) -> ApiClient:
     """Return a client that keeps working when the node is gone."""
-    others = (other for other in client.latest.call(LIST_NODES) if other.id != node.id)
-    if not any((other.node_role, other.liveness) == ("voter", "alive") for other in others):
+    other_nodes = [other for other in client.latest.call(LIST_NODES) if other.id != node.id]
+    if not any(other.node_role == "voter" and other.liveness == "alive" for other in other_nodes):
         remedy = (
             "promote another with 'swarmlet node promote', or end the cluster with 'swarmlet uninstall' on the host"
         )
         raise ActionFailed("LastVoter", f"{node.name} is the last live voter: {remedy}")
+
     for address in client.addresses:
         with suppress(NoAgentError):
             if client.at(address.text).call(GET_STATUS).node_id != node.id:
@@ -132,7 +133,8 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
 
 def _list_losses(client: ApiClient, node: NodeView) -> Iterator[str]:
     drained = client.latest.call(GET_NODE, node.id)
-    yield from (f"it holds volume {name}" for name in drained.data)
+    for name in drained.data:
+        yield f"it holds volume {name}"
     if drained.last_blob_copies:
         yield "it holds the only copy of a pushed image"
     for volume in client.latest.call(LIST_VOLUMES):

@@ -39,14 +39,19 @@ def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool
     """
     users = {}
     for host in hosts:
-        if (match := HOST_PATTERN.fullmatch(host)) is None or match["name"] in users:
+        match = HOST_PATTERN.fullmatch(host)
+        if match is None or match["name"] in users:
             raise InvalidArgument(host, "a distinct name for a new server, such as prod-1 or admin@prod-1")
         users[match["name"]] = match["user"] or "root"
+
     declared = read_file(ProviderFile, file)
     progress = ProgressPrinter()
     sys.meta_path.append(PackedWheelFinder(find_cache() / "libraries"))
     provider = create_provider(declared.provider, declared.settings, declared.read_credentials(file))
-    if missing := sorted(users.keys() - _find_servers(provider, list(users)).keys()):
+
+    existing_servers = _find_servers(provider, list(users))
+    missing = sorted(users.keys() - existing_servers.keys())
+    if missing:
         offers = _select_offers(provider, size)
         plan = f"{', '.join(missing)} at {declared.provider}, as {offers[0].size}"
         if DRY_RUN.get():
@@ -57,6 +62,7 @@ def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool
             progress.update(f"{name}: creating the server")
             with heartbeat(progress.status):
                 _create_server(provider, name, offers)
+
     with heartbeat("the servers are booting"):
         addresses = _wait_for_boot(provider, list(users), progress)
     return [f"{name}={user}@{addresses[name]}" for name, user in users.items()]
@@ -74,11 +80,13 @@ def _find_servers(provider: Provider, names: Sequence[str]) -> dict[str, Server]
 def _select_offers(provider: Provider, size: str | None) -> list[MachineOffer]:
     """Return the locations of a size, by default the cheapest."""
     offers = sorted(provider.list_offers(), key=lambda offer: (offer.hourly_cost or 0.0, offer.memory_bytes))
-    if chosen := [offer for offer in offers if offer.size == (size or offers[0].size)]:
-        return chosen
-    raise InvalidArgument(
-        size or "", f"a size that the file allows: {', '.join(sorted({offer.size for offer in offers}))}"
-    )
+    if offers:
+        chosen_size = size or offers[0].size
+        matching_offers = [offer for offer in offers if offer.size == chosen_size]
+        if matching_offers:
+            return matching_offers
+    sizes = sorted({offer.size for offer in offers})
+    raise InvalidArgument(size or "", f"a size that the file allows: {', '.join(sizes)}")
 
 
 def _create_server(provider: Provider, name: str, offers: Sequence[MachineOffer]) -> None:

@@ -149,9 +149,13 @@ def _plan(
 ) -> tuple[list[HostPlan], Reach]:
     """Plan twice: to refuse unsuitable hosts and find the addresses to test, and then with the results."""
     drafts = plan_hosts(hosts, inputs)
-    peers = list_peers([(draft, facts) for draft, (_, facts) in zip(drafts, hosts, strict=True)], inputs.members)
+    drafts_with_facts = [(draft, facts) for draft, (_, facts) in zip(drafts, hosts, strict=True)]
+    peers = list_peers(drafts_with_facts, inputs.members)
     logins = {draft.name: connection for draft, connection in zip(drafts, connections, strict=True)}
-    reach = Reach(probe_hosts(cluster.client, peers, logins), founder="" if inputs.members else drafts[0].name)
+
+    probe_results = probe_hosts(cluster.client, peers, logins)
+    founder = "" if inputs.members else drafts[0].name
+    reach = Reach(probe_results, founder=founder)
     return plan_hosts(hosts, inputs._replace(reach=reach)), reach
 
 
@@ -283,8 +287,8 @@ def _select_new_cluster(destination: str) -> _Cluster:
     """Return the context that an earlier run saved for a founder, or else a new one."""
     address = format_api_address(destination)
     contexts = read_contexts().contexts
-    known = (name for name, context in contexts.items() if address in context.addresses)
-    name = CONTEXT.get() or next(known, DEFAULT_CONTEXT)
+    saved_names = (name for name, context in contexts.items() if address in context.addresses)
+    name = CONTEXT.get() or next(saved_names, DEFAULT_CONTEXT)
     if name in contexts and address in contexts[name].addresses:
         return _Cluster(ApiClient.from_context(name, contexts[name]), name, contexts[name].addresses)
     if name == LOCAL or name in contexts:
@@ -323,10 +327,13 @@ def _choose_release(
     targets = {plan.target for plan in plans if is_first_release or Step.INSTALL in plan.steps}
     if not targets:
         return None, False
+
     release = select_release(client, current, targets, options.release_file)
     if current is not None:
-        return release, set(release.targets) > set(current.targets)
-    return release, is_first_release and (Step.INSTALL in plans[0].steps or first.release_id == release.id)
+        adds_targets = set(release.targets) > set(current.targets)
+        return release, adds_targets
+    will_founder_run_it = Step.INSTALL in plans[0].steps or first.release_id == release.id
+    return release, is_first_release and will_founder_run_it
 
 
 def _describe_member(node: NodeView) -> Member:

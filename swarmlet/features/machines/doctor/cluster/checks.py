@@ -151,31 +151,37 @@ def _check_certificates(cluster: ExaminedCluster) -> Iterator[CheckProblem]:
 def _check_links(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     """Yield one problem per unreachable port, listing all nodes that cannot reach it."""
     nodes = {member.id: member for member in alive}
-    passes = {}
-    if outbound_only := [node.name for node in alive if node.is_outbound_only]:
+    outbound_only = [node.name for node in alive if node.is_outbound_only]
+    if outbound_only:
         message = f"{_format_names(outbound_only)} can be reached only over connections from there, and so never votes"
         yield CheckProblem("note", message, f"if that is not intended, allow {describe_peer_ports()} to it")
+
+    # The keys are source, target, protocol and the offset from the agent's port.
+    link_results = {}
     for node in alive:
         if node.survey.problem:
             message = f"{node.name} has not tested its links: {node.survey.problem}"
             yield CheckProblem("skipped", message, f"run `swarmlet status` on {node.name}")
         for other in node.survey.links.keys() & nodes.keys():
             trial = node.survey.links[other]
-            passes[node.id, other, "TCP", 0] = trial.reaches_agent
-            passes[node.id, other, "TCP", 1] = trial.reaches_data_plane
-            passes[other, node.id, "UDP", 0] = trial.hears
-    closed = defaultdict(list)
-    for (source, target, protocol, offset), has_passed in passes.items():
+            link_results[node.id, other, "TCP", 0] = trial.reaches_agent
+            link_results[node.id, other, "TCP", 1] = trial.reaches_data_plane
+            link_results[other, node.id, "UDP", 0] = trial.hears
+
+    sources_by_closed_port = defaultdict(list)
+    for (source, target, protocol, offset), has_passed in link_results.items():
         if not has_passed:
-            is_one_way = passes.get((target, source, protocol, offset), False)
-            closed[nodes[target].name, nodes[target].host, protocol, nodes[target].port, offset, is_one_way].append(
-                nodes[source].name
-            )
-    for (name, host, protocol, agent_port, offset, is_one_way), sources in sorted(closed.items()):
+            target_node = nodes[target]
+            is_one_way = link_results.get((target, source, protocol, offset), False)
+            closed_port = (target_node.name, target_node.host, protocol, target_node.port, offset, is_one_way)
+            sources_by_closed_port[closed_port].append(nodes[source].name)
+
+    for (name, host, protocol, agent_port, offset, is_one_way), sources in sorted(sources_by_closed_port.items()):
         port = agent_port + offset
         message = f"{_format_names(sources)} can't reach {name} at {protocol} port {port}"
+        if is_one_way:
+            message += ", though the other direction works"
         fix = f"allow {protocol} port {port} of {name} ({host}) in the host and network firewalls"
-        message += ", though the other direction works" if is_one_way else ""
         yield CheckProblem("failure", message, fix)
 
 

@@ -108,10 +108,13 @@ def _find_route_overlaps(ranges: dict[str, str]) -> tuple[IpRangeOverlap, ...]:
 
 def _mtu(config: Config) -> int | None:
     """Return the MTU of the route to the first peer, or None. No packet is sent."""
-    own = config.address
-    peers = [own] if is_loopback(own.host) else [peer for peer in config.join if peer.host != own.host]
-    if (peer := next((peer for peer in (*peers, *ROUTE_PROBE_ADDRESSES) if find_route(own, peer)), None)) is None:
+    local = config.address
+    peers = [local] if is_loopback(local.host) else [peer for peer in config.join if peer.host != local.host]
+    candidates = (*peers, *ROUTE_PROBE_ADDRESSES)
+    peer = next((candidate for candidate in candidates if find_route(local, candidate)), None)
+    if peer is None:
         return None
+
     family = socket.AF_INET6 if ":" in peer.host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

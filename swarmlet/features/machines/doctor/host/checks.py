@@ -121,16 +121,17 @@ def check_clock(is_synchronised: bool) -> list[CheckResult]:
 
 def check_ports(ports: Sequence[RequiredPort]) -> list[CheckResult]:
     """Report unavailable ports. Ingress ports are only warnings, since they are bound on demand."""
-    problems = (
-        CheckProblem(
-            "warning" if port.key.startswith("ingress.") else "failure",
-            f"port {port.port}/{port.protocol}, for {port.purpose}, {port.obstacle}",
-            f"make the port available, or choose another one with {port.key}"
-            + (f" ('{SET_COMMAND}')" if port.key.startswith("ingress.") else ""),
-        )
-        for port in ports
-        if port.obstacle
-    )
+    problems = []
+    for port in ports:
+        if not port.obstacle:
+            continue
+        message = f"port {port.port}/{port.protocol}, for {port.purpose}, {port.obstacle}"
+        fix = f"make the port available, or choose another one with {port.key}"
+        if port.key.startswith("ingress."):
+            problems.append(CheckProblem("warning", message, f"{fix} ('{SET_COMMAND}')"))
+        else:
+            problems.append(CheckProblem("failure", message, fix))
+
     numbers = ", ".join(map(str, sorted({port.port for port in ports})))
     return build_check_results("ports", problems, f"no other program uses {numbers}")
 

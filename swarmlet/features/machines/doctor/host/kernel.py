@@ -55,13 +55,14 @@ def collect_kernel_facts() -> KernelFacts:
     for program in (IP, NFT):  # without these programs, every feature would appear to be missing
         if refusal := _try_in_namespace(program, ""):
             raise OSError(refusal)
-    count = NET / "netfilter/nf_conntrack_count"
-    limit = NET / "netfilter/nf_conntrack_max"
-    entries_max = int(limit.read_text()) if limit.exists() else 0
+
+    count_file = NET / "netfilter/nf_conntrack_count"
+    limit_file = NET / "netfilter/nf_conntrack_max"
+    entries_max = int(limit_file.read_text()) if limit_file.exists() else 0
     return KernelFacts(
         {name: _try_in_namespace(*trial) for name, trial in FEATURE_PROBES.items()},
         is_forwarding_off=bool(_task_subnets()) and not int((NET / "ipv4/ip_forward").read_text()),
-        conntrack_used=int(count.read_text()) / entries_max if entries_max else 0.0,
+        conntrack_used=int(count_file.read_text()) / entries_max if entries_max else 0.0,
         enforces_selinux=SELINUX_MODE.exists() and SELINUX_MODE.read_text() == "1",
     )
 
@@ -74,10 +75,14 @@ def collect_firewall_facts(config: Config) -> FirewallFacts:
     ruleset = Nftables().list_ruleset()
     port = config.address.port + 2
     subnet = next(iter(_task_subnets()), config.proxy.task_addresses or PODMAN_DEFAULT_RANGE)
-    drops_forwarded = bool(_task_subnets()) and is_forwarding_blocked(ruleset, subnet)
-    fix = describe_forwarding_fix(ruleset, config.proxy.task_addresses or subnet) if drops_forwarded else ""
+    task_range = config.proxy.task_addresses or subnet
+
+    forwarding_fix = ""
+    if _task_subnets() and is_forwarding_blocked(ruleset, subnet):
+        forwarding_fix = describe_forwarding_fix(ruleset, task_range)
     ipv6_fix = find_ipv6_forwarding_fix(ruleset, subnet) if _task_subnets() else ""
-    return FirewallFacts(find_input_fix(ruleset, port, config.proxy.task_addresses or subnet), fix, ipv6_fix)
+    input_fix = find_input_fix(ruleset, port, task_range)
+    return FirewallFacts(input_fix, forwarding_fix, ipv6_fix)
 
 
 def is_clock_synchronised() -> bool:

@@ -53,8 +53,17 @@ def check_known_escapes(facts: PodmanFacts) -> list[CheckResult]:
 
 
 def _is_affected(version: str, fixed: tuple[str, ...]) -> bool:
-    installed, *fixes = (tuple(map(int, re.findall(r"\d+", text)[:3])) for text in (version, *fixed))
-    return installed < fixes[0] or any(installed[:2] == fix[:2] and installed < fix for fix in fixes)
+    """Return whether a version is older than the first fixed one, or than the fix in its own minor series."""
+    installed = _parse_version_numbers(version)
+    fixes = [_parse_version_numbers(text) for text in fixed]
+    if installed < fixes[0]:
+        return True
+    return any(installed[:2] == fix[:2] and installed < fix for fix in fixes)
+
+
+def _parse_version_numbers(text: str) -> tuple[int, ...]:
+    numbers = re.findall(r"\d+", text)
+    return tuple(map(int, numbers[:3]))
 
 
 def _check_version(facts: PodmanFacts) -> Iterator[CheckProblem]:

@@ -48,10 +48,9 @@ def _bind_problem(config: Config, required: RequiredPort) -> str:
         holders = _listening_processes(required)
         if not holders:
             return "" if is_agent_running(config) else "is in use"
-        return next(
-            (f"is in use by {name}" for name, command_line in holders.items() if OWN_PROCESS not in command_line),
-            "",
-        )
+        for name, command_line in holders.items():
+            if OWN_PROCESS not in command_line:
+                return f"is in use by {name}"
     return ""
 
 

@@ -113,19 +113,19 @@ def rebalance(
 
 
 def _wait_tasks_moved(client: ApiClient, tasks: list[str], timeout_s: float | None, progress: ProgressPrinter) -> None:
-    for listed in poll_until_timeout(partial(client.latest.call, LIST_TASKS), timeout_s, progress):
-        running = {task.id for task in listed}
-        left = [task for task in tasks if task in running]
-        if not left:
+    for current_tasks in poll_until_timeout(partial(client.latest.call, LIST_TASKS), timeout_s, progress):
+        current_ids = {task.id for task in current_tasks}
+        unmoved_ids = [task_id for task_id in tasks if task_id in current_ids]
+        if not unmoved_ids:
             return
-        progress.measure("moved", -len(left))
-        services = {task.service for task in listed if task.id in left}
+        progress.measure("moved", -len(unmoved_ids))
+        services = {task.service for task in current_tasks if task.id in unmoved_ids}
         if timeout_s is None and is_move_stalled(client, services, progress):
             break
     raise ActionFailed(
         "NotMoved",
         (
-            f"not moved after {progress.elapsed_s:.0f} s: {', '.join(left)}; they keep running on their current nodes, "
-            "and 'swarmlet service ls' shows what they are waiting for"
+            f"not moved after {progress.elapsed_s:.0f} s: {', '.join(unmoved_ids)}; "
+            "they keep running on their current nodes, and 'swarmlet service ls' shows what they are waiting for"
         ),
     )
