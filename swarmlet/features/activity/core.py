@@ -80,9 +80,11 @@ def _interleave(entries: list[Activity], group_of: Callable[[Activity], Hashable
     counts = Counter[Hashable]()
     ranks = {}
     for entry in entries:
-        counts[group_of(entry)] += 1
-        ranks[entry.id] = counts[group_of(entry)]
-    return sorted((entry for entry in entries if ranks[entry.id] <= count_max), key=lambda entry: ranks[entry.id])
+        group = group_of(entry)
+        counts[group] += 1
+        ranks[entry.id] = counts[group]
+    within_limit = [entry for entry in entries if ranks[entry.id] <= count_max]
+    return sorted(within_limit, key=lambda entry: ranks[entry.id])
 
 
 def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
@@ -208,13 +210,16 @@ def _derive_backups(state: ClusterState) -> Iterator[Activity]:
 
 
 def _derive_alerts(state: ClusterState) -> Iterator[Activity]:
-    for incident in (stored.value for stored in state.tables[INCIDENTS].objects.values()):
+    for stored in state.tables[INCIDENTS].objects.values():
+        incident = stored.value
         event = f"{incident.id} {incident.opened_at}"
         text = f"{incident.rule} is firing: {incident.summary}"
         yield create_activity(event, incident.opened_at, incident.stack, text, ActivityKind.ALERT, True)
-        if at := incident.resolved_at:
-            text = f"{incident.rule} of {incident.subject} is resolved after {format_duration(at - incident.opened_at)}"
-            yield create_activity(f"{event} resolved", at, incident.stack, text, ActivityKind.ALERT, False)
+
+        if resolved_at := incident.resolved_at:
+            duration = format_duration(resolved_at - incident.opened_at)
+            text = f"{incident.rule} of {incident.subject} is resolved after {duration}"
+            yield create_activity(f"{event} resolved", resolved_at, incident.stack, text, ActivityKind.ALERT, False)
 
 
 def _name_node(state: ClusterState, node: NodeId) -> str:

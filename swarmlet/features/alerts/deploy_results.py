@@ -50,10 +50,11 @@ class DeployResultSender:
 
     def problems(self) -> list[str]:
         """Return a message for each receiver that this leader fails to reach."""
+        if not self._consensus.is_leader:
+            return []
         return [
             f"deploy results are not delivered to {name} ({error}): run `swarmlet alert receiver test {name}`"
             for name, (_, error) in self._failures.items()
-            if self._consensus.is_leader
         ]
 
     async def _deliver(self, receiver: AlertReceiver, result: Activity) -> None:

@@ -45,11 +45,14 @@ def list_alerts(snapshot: ClusterSnapshot, call: Call[None, AlertsQuery]) -> lis
 
 
 def _view(snapshot: ClusterSnapshot, incident: Incident) -> IncidentView:
-    state = "silenced" if find_silence(snapshot.state, incident, snapshot.now) else "firing"
+    if incident.resolved_at:
+        state = "resolved"
+    elif find_silence(snapshot.state, incident, snapshot.now):
+        state = "silenced"
+    else:
+        state = "firing"
     deliveries = {name: describe_delivery(delivery) for name, delivery in incident.deliveries.items()}
-    return IncidentView.from_sources(
-        incident, state="resolved" if incident.resolved_at else state, deliveries=deliveries
-    )
+    return IncidentView.from_sources(incident, state=state, deliveries=deliveries)
 
 
 @routes.view(endpoints.LIST_RECEIVERS)
@@ -148,13 +151,11 @@ async def add_silence(call: Call[SilenceRequest]) -> SilenceView:
     )
 
     def make(state: ClusterState) -> Transaction:
-        stored = state.tables[SILENCES].objects
-        ended = [
-            silence_entry.build_delete() for silence_entry in stored.values() if silence_entry.value.expires_at <= now
-        ]
-        _check_capacity(SILENCES, len(stored) - len(ended), SILENCES_MAX)
+        silences = state.tables[SILENCES].objects
+        deletions = [stored.build_delete() for stored in silences.values() if stored.value.expires_at <= now]
+        _check_capacity(SILENCES, len(silences) - len(deletions), SILENCES_MAX)
         reason = f"silence {request.rule or 'all alerts'} of {request.subject or 'everything'}"
-        return reduce(Transaction.merge, ended, transaction.build_write(silence, None, reason))
+        return reduce(Transaction.merge, deletions, transaction.build_write(silence, None, reason))
 
     await call.commit(make)
     return SilenceView.from_sources(silence)

@@ -129,12 +129,17 @@ class LogArchive:
 
     def write(self, blocks: Iterable[Block], cursors: Mapping[str, Cursor], now: float) -> None:
         """Make room, add blocks and replace the cursors of all containers."""
-        rows = [(*astuple(new.source), *new[1:4], len(new.body) + ROW_BYTES, new.body) for new in blocks]
+        rows = []
+        for block in blocks:
+            size_bytes = len(block.body) + ROW_BYTES
+            rows.append((*astuple(block.source), block.first_at, block.last_at, block.gap, size_bytes, block.body))
+
         if abs(now - self._expired_at) >= EXPIRY_S:
             self._expire(now)
         for _ in range(EVICTIONS_MAX):  # in small transactions, which a full disk may still accept
             if not self._evict():
                 break
+
         with self._transaction() as database:
             database.executemany("INSERT INTO blocks VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
             database.execute("REPLACE INTO positions VALUES ('cursors', ?)", [msgpack.encode(cursors)])
@@ -183,20 +188,22 @@ class LogArchive:
 
     def _evict(self) -> bool:
         with self._transaction() as database:
-            (used,) = database.execute(
-                "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
-            ).fetchone()
+            size_query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+            (used_bytes,) = database.execute(size_query).fetchone()
             disk = shutil.disk_usage(self.path)
-            available = used + disk.free - compute_reserve_bytes(disk.total)
-            if used <= min(self.size_bytes_max, max(available, CAPACITY_BYTES_MIN)):
+            available_bytes = used_bytes + disk.free - compute_reserve_bytes(disk.total)
+            capacity_bytes = min(self.size_bytes_max, max(available_bytes, CAPACITY_BYTES_MIN))
+            if used_bytes <= capacity_bytes:
                 return False
+
+            # The largest stack loses its oldest blocks.
             (stack,) = database.execute("SELECT stack FROM blocks GROUP BY stack ORDER BY sum(size) DESC").fetchone()
-            wanted = min(used // 32, 8 << 20)
+            bytes_to_free = min(used_bytes // 32, 8 << 20)
             until = 0.0
             oldest = database.execute("SELECT last_at, size FROM blocks WHERE stack = ? ORDER BY last_at", [stack])
-            while wanted > 0 and (row := oldest.fetchone()):
-                until = row[0]
-                wanted = wanted - row[1]
+            while bytes_to_free > 0 and (row := oldest.fetchone()):
+                until, size_bytes = row
+                bytes_to_free -= size_bytes
             oldest.close()
             _delete_until(database, stack, until, EVICTED)
         return True

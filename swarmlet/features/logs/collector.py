@@ -88,6 +88,8 @@ class LogCollector:
         now = time.time()
         for reader in readers:
             reader.woken.set()
+
+        # First the readers reach the present, then their lines are written.
         await self._wait(lambda: all(reader.read_to >= now for reader in readers), CATCH_UP_S)
         await self._wait(lambda: not any(reader.has_lines_before(now) for reader in readers), CATCH_UP_S)
         return [reader.saved.source for reader in readers if reader.read_to < now or reader.has_lines_before(now)]
@@ -108,7 +110,8 @@ class LogCollector:
             with suppress(SwarmletError, TimeoutError):
                 async with asyncio.timeout(LAST_LINES_S):
                     existing = {container.id for container in await self._runtime.list()}
-                for container in inherited.keys() & self._archive.cursors.keys() - existing - self._readers.keys():
+                unattended = self._archive.cursors.keys() - existing - self._readers.keys()
+                for container in inherited.keys() & unattended:
                     self._add_reader(ContainerId(container), inherited[container]).end()
                 return
             await asyncio.sleep(FLUSH_S)

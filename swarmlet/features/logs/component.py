@@ -130,8 +130,12 @@ class LogsComponent(AgentComponent):
 
     @override
     def problems(self) -> list[str]:
-        failure = self.shipper.failure and f"task logs can't be delivered to logs.sink: {self.shipper.failure}"
-        return [problem for problem in (self.collector.problem, failure) if problem]
+        problems = []
+        if self.collector.problem:
+            problems.append(self.collector.problem)
+        if self.shipper.failure:
+            problems.append(f"task logs can't be delivered to logs.sink: {self.shipper.failure}")
+        return problems
 
     @override
     def counters(self) -> CounterGroups:
@@ -143,9 +147,9 @@ class LogsComponent(AgentComponent):
         deadline = time.monotonic() + SEARCH_S
         behind = await self.collector.catch_up(lambda source: source.stack == stack and is_selected(source, query))
         async with self._searches:
-            found = await asyncio.to_thread(search_archive, self._archive, stack, query, deadline)
+            findings = await asyncio.to_thread(search_archive, self._archive, stack, query, deadline)
         gaps = [f"the newest lines of task {task.task} of {task.service} are not archived yet" for task in behind]
-        return replace(found, gaps=gaps + found.gaps)
+        return replace(findings, gaps=gaps + findings.gaps)
 
     async def _get_headers(self) -> dict[str, str]:
         if not self._secret:

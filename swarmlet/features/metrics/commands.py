@@ -51,9 +51,11 @@ def format_history(history: MetricsHistoryView) -> Iterator[str]:
         now = _format_value(name, values[-1])
         peak = _format_value(name, _find_peak(values))
         yield f"{title:16}  {now:>12}  {peak:>12}  {_draw_sparkline(values)}".rstrip()
+
     for deploy in history.deploys[-DEPLOYS_SHOWN:]:
         yield f"deployed: {deploy.service} revision {deploy.revision} at {format_time(deploy.at)}"
-    yield from (f"incomplete: {missing.node}: {missing.reason}" for missing in history.missing)
+    for missing in history.missing:
+        yield f"incomplete: {missing.node}: {missing.reason}"
 
 
 def _find_peak(values: list[float | None]) -> float | None:

@@ -50,7 +50,8 @@ class HistoryComponent(AgentComponent):
         services: dict[TaskId, str] = {task.id: task.service for task in tasks}
         with log_and_suppress_errors("usage_not_measured"):
             async with asyncio.timeout(SAMPLE_DELAY_S_MAX):
-                values |= attribute_usage(await self._runtime.usage(with_io=True) if tasks else {}, services)
+                usages = await self._runtime.usage(with_io=True) if tasks else {}
+                values |= attribute_usage(usages, services)
         return Reading(time.monotonic(), values, self._read_ingress(tasks))
 
     def _read_volumes(self, tasks: list[Task]) -> dict[Source, float]:

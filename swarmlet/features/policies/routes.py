@@ -62,7 +62,10 @@ def check_policies(snapshot: ClusterSnapshot, call: Call) -> PolicyReport:
 async def configure_policy(call: Call[PolicySettings]) -> PolicyReport:
     """Update a security policy's settings. The scope is a stack name or `_cluster`."""
     request = call.body
-    settings = {name: value for name, value in request if name != "reset" and (request.reset or value is not None)}
+    settings = {}
+    for name, value in request:
+        if name != "reset" and (request.reset or value is not None):
+            settings[name] = value
     return await _change(call, lambda state, scope: commands.configure_policy(state, scope, **settings))
 
 
@@ -152,8 +155,7 @@ async def _change(call: Call, command: Callable[[ClusterState, str], Transaction
 
 
 def _report(snapshot: ClusterSnapshot, includes_stack: Callable[[str], bool]) -> PolicyReport:
-    findings = PolicyChecker(
-        snapshot.state, AdmissionContext.from_observed_state(snapshot.observed, DYNAMIC_PORT_RANGE)
-    ).audit_running_services(includes_stack)
+    context = AdmissionContext.from_observed_state(snapshot.observed, DYNAMIC_PORT_RANGE)
+    findings = PolicyChecker(snapshot.state, context).audit_running_services(includes_stack)
     views = [PolicyFindingView.from_sources(finding, allowed=finding.is_allowed(snapshot.now)) for finding in findings]
     return PolicyReport(revision=snapshot.state.revision, findings=views)

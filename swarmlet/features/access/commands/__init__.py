@@ -105,7 +105,8 @@ def whoami() -> None:
     """Show your identity and roles."""
     view = connect().call(WHOAMI)
     roles = "; ".join(str(AccessGrant(**grant.model_dump())) for grant in view.grants)
-    print_result(view, f"{view.name}: {roles}" + (f", until {format_time(view.expires_at)}" if view.expires_at else ""))
+    expiry = f", until {format_time(view.expires_at)}" if view.expires_at else ""
+    print_result(view, f"{view.name}: {roles}{expiry}")
 
 
 @app.command("ls")

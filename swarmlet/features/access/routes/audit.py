@@ -34,16 +34,20 @@ async def read_audit(call: Call[None, AuditLogQuery]) -> AuditView | web.StreamR
     options = call.query
     agent = call.agent
     audit_query = _build_audit_query(options)
-    only = options.node
-    if not (names := _node_names(agent, only)):
-        raise NotFound(f"node {only!r} not found: see 'swarmlet node ls'")
+    names = _node_names(agent, options.node)
+    if not names:
+        raise NotFound(f"node {options.node!r} not found: see 'swarmlet node ls'")
     if not options.follow:
         return _view(await agent.get(AuditAggregator).gather(names, audit_query), names)
+
     cursors: dict[NodeId, int] = {}
     if options.since is None:
-        cursors = (await agent.get(AuditAggregator).gather(names, AuditQuery(limit=0))).cursors
+        # An empty query yields the current end of each node's log.
+        log_ends = await agent.get(AuditAggregator).gather(names, AuditQuery(limit=0))
+        cursors = log_ends.cursors
+
     async with stream_response(call.request, {"Content-Type": JSON_LINES, "Cache-Control": "no-store"}) as response:
-        while names := _node_names(agent, only):
+        while names := _node_names(agent, options.node):
             limit = min(FOLLOWED_MAX // len(names) + 1, PAGE_MAX)
             gathered = await agent.get(AuditAggregator).gather(names, replace(audit_query, limit=limit), cursors)
             cursors |= gathered.cursors

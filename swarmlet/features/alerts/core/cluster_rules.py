@@ -176,8 +176,9 @@ def check_clock_skew(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each node whose clock differs from the majority of voters."""
     for node in facts.state.nodes:
         if ahead_s := facts.problems(node).readings.clock_ahead_s:
-            where = f"{format_duration(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} most voters' clocks"
-            summary = f"the clock of {facts.node_name(node)} is {where}"
+            side = "ahead of" if ahead_s > 0 else "behind"
+            offset = format_duration(abs(ahead_s))
+            summary = f"the clock of {facts.node_name(node)} is {offset} {side} most voters' clocks"
             yield AlertCondition(
                 facts.node_alert_key(AlertRule.CLOCK_SKEW, node), summary, "swarmlet doctor", SHORT_HOLD_S
             )
@@ -223,14 +224,16 @@ def check_backups(facts: AlertContext) -> Iterator[AlertCondition]:
 
 def check_upgrade(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition while the latest upgrade has failed and is not dismissed."""
-    if (stored := facts.state.upgrade) is not None and stored.value.problem:
+    stored = facts.state.upgrade
+    if stored is not None and stored.value.problem:
         key = AlertKey(AlertRule.UPGRADE_FAILED, CLUSTER, stored.value.id)
         yield AlertCondition(key, stored.value.problem, "swarmlet cluster upgrade --status")
 
 
 def check_log_sink(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield one condition while any node cannot ship its logs."""
-    if failing := [node for node in sorted(facts.state.nodes) if facts.problems(node).log_sink]:
+    failing = [node for node in sorted(facts.state.nodes) if facts.problems(node).log_sink]
+    if failing:
         names = format_name_list(map(facts.node_name, failing))
         summary = f"logs can't be shipped from {names}: {facts.problems(failing[0]).log_sink}"
         key = AlertKey(AlertRule.LOG_SINK_FAILING, CLUSTER)

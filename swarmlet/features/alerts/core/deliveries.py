@@ -54,8 +54,12 @@ class NotificationSchedule:
             holds = incident.resolved_at is None and AlertKey.from_incident(incident) in holding
             for name, receiver in state.tables[RECEIVERS].objects.items():
                 upcoming = _next_attempt(incident, receiver.value, holds)
-                if upcoming is not None and (upcoming[0].is_resolution or not is_silenced):
-                    waits_s[DeliveryAttempt(incident.id, name, upcoming[0])] = upcoming[1]
+                if upcoming is None:
+                    continue
+                delivery, delay_s = upcoming
+                if delivery.is_resolution or not is_silenced:
+                    waits_s[DeliveryAttempt(incident.id, name, delivery)] = delay_s
+
         waited_s = self._waiting.update_durations(waits_s, now)
         due = (attempt for attempt, wait_s in waits_s.items() if waited_s[attempt] >= wait_s)
         return sorted(due, key=lambda attempt: attempt.delivery.attempts)
@@ -100,9 +104,10 @@ def find_unsent_results(state: ClusterState, wall: float) -> dict[str, Activity]
 
 def find_silence(state: ClusterState, incident: Incident, wall: float) -> str:
     """Return the id of a silence that covers the incident, or an empty string."""
-    return next(
-        (id_ for id_, silence in state.tables[SILENCES].objects.items() if silence.value.suppresses(incident, wall)), ""
-    )
+    for silence_id, stored in state.tables[SILENCES].objects.items():
+        if stored.value.suppresses(incident, wall):
+            return silence_id
+    return ""
 
 
 def stored_incidents(state: ClusterState) -> list[Incident]:

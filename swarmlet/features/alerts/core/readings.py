@@ -7,7 +7,6 @@ The slowest third gives the rate, so one large file is not a trend. Short window
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Collection, Container, Mapping
-from itertools import pairwise
 from math import ceil, inf
 from statistics import median_high, median_low
 
@@ -48,13 +47,18 @@ class DiskFullForecast:
         return None
 
     def _bytes_per_s(self, third_s: float) -> float:
-        marks = [self._samples[-1]]
+        """Return the slowest fall in any of the last three periods of `third_s`, or 0 without enough samples."""
+        rates = []
+        later_at, later_bytes = self._samples[-1]
         for _ in range(3):
-            index = bisect_right(self._samples, marks[-1][0] - third_s, key=lambda sample: sample[0])
+            index = bisect_right(self._samples, later_at - third_s, key=lambda sample: sample[0])
             if not index:
                 return 0.0
-            marks.append(self._samples[index - 1])
-        return min((earlier[1] - later[1]) / (later[0] - earlier[0]) for later, earlier in pairwise(marks))
+            earlier_at, earlier_bytes = self._samples[index - 1]
+            rates.append((earlier_bytes - later_bytes) / (later_at - earlier_at))
+            later_at = earlier_at
+            later_bytes = earlier_bytes
+        return min(rates)
 
 
 def tasks_near_memory_limit(

@@ -74,17 +74,21 @@ class ServiceAlertRules:
 
     def check_rollout_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the rollout failed, until the service is deployed again or resumed."""
-        if (rollout := self._rollout) is None:
+        rollout = self._rollout
+        if rollout is None:
             return
-        before = self._facts.state.history.get(self._service.id, {}).get(rollout.number - 1)
+
+        history = self._facts.state.history.get(self._service.id, {})
+        previous = history.get(rollout.number - 1)
         if rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
             number = rollout.number
             outcome = "is paused:"
-        elif rollout.rollback and before is not None and before.value.outcome is RevisionOutcome.FAILED:
-            number = before.value.number
+        elif rollout.rollback and previous is not None and previous.value.outcome is RevisionOutcome.FAILED:
+            number = previous.value.number
             outcome = "goes"
         else:
             return
+
         summary = f"revision {number} has failed and {outcome} {rollout.reason}"
         is_down = rollout.state is RolloutState.PAUSED and not self._ready_count()
         yield self._condition(AlertRule.ROLLOUT_FAILED, summary, is_critical=is_down, dedup_key=str(number))
@@ -156,9 +160,11 @@ class ServiceAlertRules:
                 return
 
     def _ready_count(self) -> int:
-        return len(
-            {slot_key(task, self._service.spec.mode) for task, status in self._tasks if self._serves(task, status)}
-        )
+        ready_slots = set()
+        for task, status in self._tasks:
+            if self._serves(task, status):
+                ready_slots.add(slot_key(task, self._service.spec.mode))
+        return len(ready_slots)
 
     def _serves(self, task: Task, status: TaskStatus | None) -> bool:
         """Return whether a task is ready or has exited successfully."""

@@ -22,9 +22,10 @@ def evaluate_volume_rules(facts: AlertContext) -> Iterator[AlertCondition]:
         return
     inputs = ReconcileInput(facts.state, facts.observed, facts.now, voters=facts.voters)
     usage = VolumeUsage(facts.state)
-    for volume in (
-        stored.value for stored in facts.state.volumes.values() if not facts.state.is_copy(stored.value.stack)
-    ):
+    for stored in facts.state.volumes.values():
+        volume = stored.value
+        if facts.state.is_copy(volume.stack):
+            continue
         for fault in find_faults(inputs, volume, usage=usage):
             # An unused volume may have been left on a node that was switched off.
             if fault.kind is not FaultKind.NODE_LOST or usage.services_of(volume):

@@ -42,13 +42,17 @@ class ReleaseDownloads:
 
     async def serve(self, stream: JoinStream, request: bytes, greeting: bytes, source: str) -> None:
         """Respond to a download request. Raises `OSError`."""
-        if (match := REQUEST.fullmatch(request.decode("latin-1"))) is None:
+        match = REQUEST.fullmatch(request.decode("latin-1"))
+        if match is None:
             raise ConnectionError("its request for a release is malformed")
         token_id, digest, offset, proof = match.groups()
-        if (refusal := self._find_refusal(token_id, digest, greeting, proof)) or self._slots.locked():
+
+        refusal = self._find_refusal(token_id, digest, greeting, proof)
+        if refusal or self._slots.locked():
             self.counters["refused" if refusal else "busy"] += 1
             stream.send((refusal or "busy").encode())
             return
+
         async with self._slots, asyncio.timeout(DOWNLOAD_TIMEOUT_S):
             stream.send(b"ok")
             try:
@@ -61,19 +65,22 @@ class ReleaseDownloads:
                             await stream.receive(0)
             except SwarmletError as error:
                 raise ConnectionError(f"the release cannot be read: {error}") from error
+
         self.counters["completed"] += 1
         self._audit.record(f"join-token:{token_id}", "release.download", digest, "done", source=source)
 
     def _find_refusal(self, token_id: str, digest: str, greeting: bytes, proof: str) -> str:
         state = self._distributor.calls.state
         token = state.tables[JOIN_TOKENS].objects.get(token_id)
-        if token is None or not hmac.compare_digest(
-            proof, hmac.new(token.value.secret_hash.encode(), greeting, "sha256").hexdigest()
-        ):
+        if token is None:
             return "the token is unknown"
+        expected_proof = hmac.new(token.value.secret_hash.encode(), greeting, "sha256").hexdigest()
+        if not hmac.compare_digest(proof, expected_proof):
+            return "the token is unknown"
+
         now = self._distributor.calls.clocks.now()
         if reason := token_rejection_reason(token.value, state, TrustedNodes.from_state(state), now):
             return f"the token is {reason}"
-        return (
-            "" if is_linked(state, RELEASE_REPOSITORY, f"sha256:{digest}") else "the cluster no longer has the release"
-        )
+        if not is_linked(state, RELEASE_REPOSITORY, f"sha256:{digest}"):
+            return "the cluster no longer has the release"
+        return ""

@@ -46,7 +46,8 @@ StartOption = Annotated[
 
 def merge_settings(settings: list[str] | None, **given: str) -> list[str]:
     """Return `KEY=VALUE` config overrides for the non-empty options in `given`, followed by those of `--set`."""
-    return [*(f"{key}={json.dumps(value)}" for key, value in given.items() if value), *(settings or ())]
+    overrides = [f"{key}={json.dumps(value)}" for key, value in given.items() if value]
+    return overrides + (settings or [])
 
 
 def finish_installation(config: "Config", start: bool, done: str, **fields: str) -> None:
@@ -97,8 +98,9 @@ def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
         try:
             if ApiClient(f"unix://{config.api.unix}").call(GET_STATUS).leader:
                 return
-            peers = "".join(f" at {peer}" for peer in config.join[:1])
-            problem = f"has found no leader{peers}: allow {describe_peer_ports(config.address.port)} between the hosts"
+            location = f" at {config.join[0]}" if config.join else ""
+            ports = describe_peer_ports(config.address.port)
+            problem = f"has found no leader{location}: allow {ports} between the hosts"
         except SwarmletError:
             problem = "does not respond"
             if progress.stalled_s > STALL_TIMEOUT_S / 2:  # on a busy host, CPU time is the only sign of progress

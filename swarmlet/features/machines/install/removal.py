@@ -123,6 +123,7 @@ def _remove_units() -> None:
     units = [path.name for path in layout.SYSTEM_UNITS.glob("swarmlet*") if path.is_file() and "@." not in path.name]
     if has_systemd and units:
         _run("systemctl", "stop", *units)
+
     drop_in = layout.SYSTEM_UNITS / SCOPE_DROP_IN
     _delete([*layout.SYSTEM_UNITS.glob("*.wants/swarmlet*"), *layout.SYSTEM_UNITS.glob("swarmlet*"), drop_in])
     with suppress(OSError):  # it has other drop-ins
@@ -213,18 +214,24 @@ def _remove_host_files() -> None:
 def _list_mounts(directory: Path) -> list[str]:
     """Return the mount points below a directory, innermost first."""
     mounts = json.loads(_run("findmnt", "--list", "--json", "--output=TARGET"))["filesystems"]
-    below = directory.resolve()
-    return sorted((mount["target"] for mount in mounts if below in Path(mount["target"]).parents), reverse=True)
+    mount_points = []
+    resolved = directory.resolve()
+    for mount in mounts:
+        if resolved in Path(mount["target"]).parents:
+            mount_points.append(mount["target"])
+    return sorted(mount_points, reverse=True)
 
 
 def _delete_data(directory: Path) -> None:
     """Empty a directory, and remove it unless it is the operator's mount point or symbolic link."""
     if mounts := _list_mounts(directory):
         raise ActionFailed("UninstallFailed", f"{mounts[0]} is mounted: unmount it, and uninstall again")
+
     pool = directory / POOL_NAME
     if pool.is_dir() and is_btrfs(pool):  # read-only snapshots cannot be deleted file by file
         subvolumes = ("-mindepth", "1", "-depth", "-type", "d", "-inum", SUBVOLUME_INODE)
         _run("find", str(pool), *subvolumes, "-exec", "btrfs", "subvolume", "delete", "{}", "+")
+
     _run("find", f"{directory}/", "-mindepth", "1", "-delete")
     if not directory.is_symlink() and str(directory.resolve()) not in _list_mounts(directory.parent):
         directory.rmdir()

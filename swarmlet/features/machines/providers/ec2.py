@@ -135,10 +135,14 @@ class Ec2Provider:
             subnets = self._describe_subnets()
         if offer.location not in subnets:
             raise ProviderRefused(f"none of the subnets is in {offer.location}: save the pool again")
-        tags = [{"Key": key, "Value": value} for key, value in {**build_tags(request), "Name": request.name}.items()]
+
+        tag_values = {**build_tags(request), "Name": request.name}
+        tags = [{"Key": key, "Value": value} for key, value in tag_values.items()]
         identity = f"{request.cluster_id}/{request.machine_id}/{offer.size}/{offer.location}"
-        volume = {"VolumeSize": -(-settings.disk // 2**30), "VolumeType": "gp3", "Encrypted": True}
+        disk_gib = -(-settings.disk // 2**30)  # rounded up
+        volume = {"VolumeSize": disk_gib, "VolumeType": "gp3", "Encrypted": True}
         interface = {"DeviceIndex": 0, "SubnetId": subnets[offer.location], "Groups": settings.security_groups}
+
         with _classify_errors():
             response = self._client.run_instances(
                 ClientToken=hashlib.sha256(identity.encode()).hexdigest(),

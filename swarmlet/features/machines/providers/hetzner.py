@@ -137,12 +137,14 @@ class HetznerProvider:
             return _parse_server(self._request("POST", "/servers", json=body)["server"])
         except _NameTaken:
             pass
+
         try:
             servers = self.list_servers(request.cluster_id)
         except ProviderFailed:
             servers = []
-        if existing := next((server for server in servers if server.machine_id == request.machine_id), None):
-            return existing
+        for server in servers:
+            if server.machine_id == request.machine_id:
+                return server
         # Not a refusal: an earlier request may have created it, and the listing may lag.
         raise ProviderFailed(f"a server named {request.name} already exists")
 

@@ -62,6 +62,7 @@ def _communicate(process: subprocess.Popen[bytes], stdin: bytes, deadline: Deadl
     stdout = bytearray()
     stderr = bytearray()
     os.set_blocking(process.stdin.fileno(), False)
+
     with selectors.DefaultSelector() as selector:
         selector.register(process.stdin, selectors.EVENT_WRITE)
         selector.register(process.stdout, selectors.EVENT_READ, stdout)
@@ -72,10 +73,12 @@ def _communicate(process: subprocess.Popen[bytes], stdin: bytes, deadline: Deadl
             events = selector.select(0 if has_exited else min(POLL_S, deadline.check()))
             if has_exited and not events:
                 return stdout.decode(errors="replace"), stderr.decode(errors="replace")
+
             for key, _ in events:
-                if key.data is None:
+                if key.data is None:  # the program's input
                     try:
-                        stdin = stdin[os.write(key.fd, stdin[:CHUNK_BYTES]) :]
+                        written_bytes = os.write(key.fd, stdin[:CHUNK_BYTES])
+                        stdin = stdin[written_bytes:]
                     except BrokenPipeError:
                         stdin = b""
                     if not stdin:

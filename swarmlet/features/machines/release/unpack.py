@@ -28,6 +28,8 @@ def create_environment(archive: Path, listing: str, staging: Path, final: Path) 
         final: The release's directory, beside the other releases.
     """
     packages = staging / SITE_PACKAGES
+
+    # An installed release with the same wheels donates its dependencies as hard links.
     listings = sorted(final.parent.glob(f"*/{LISTING}"), key=lambda path: path.stat().st_mtime, reverse=True)
     donor = next((path.parent / SITE_PACKAGES for path in listings if path.read_text() == listing), None)
     if donor is None:
@@ -40,10 +42,12 @@ def create_environment(archive: Path, listing: str, staging: Path, final: Path) 
     else:
         own_code = {str(donor): ["swarmlet"]}
         shutil.copytree(donor, packages, copy_function=os.link, ignore=lambda parent, _: own_code.get(parent, []))
+
     for source in (archive / "swarmlet").rglob("*"):
         if source.is_file():
             name = source.relative_to(archive)
             _add_file(source, packages / name, donor / name if donor else None)
+
     # A dependency may ship files that are not meant to compile, so the result is ignored.
     compileall.compile_dir(packages, ddir=final / SITE_PACKAGES, quiet=2)
     _write_programs(staging, final)

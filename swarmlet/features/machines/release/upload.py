@@ -36,6 +36,7 @@ def download_release(client: ApiClient, release: StoredRelease) -> Release:
             file.writelines(Repository(client, RELEASE_REPOSITORY).read_blob(blob))
 
     path = cached("archives", f"swarmlet-{release.digest}.tar", write)
-    if (found := read_release(path)).digest != release.digest:
+    archive = read_release(path)
+    if archive.digest != release.digest:
         raise ActionFailed("BadDigest", f"{path} is damaged: delete it, and try again")
-    return found
+    return archive

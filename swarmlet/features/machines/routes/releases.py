@@ -32,15 +32,19 @@ async def record_release(call: Call[ReleaseRequest]) -> ReleasesView:
     request = call.body
     await agent.consensus.read_barrier()
     release, manifest = await validate_upload(agent.get(ImageServices).distributor, request.digest)
-    fields = dict.fromkeys(("uploaded", "current") if request.make_current else ("uploaded",), release)
+    fields = {"uploaded": release}
+    if request.make_current:
+        fields["current"] = release
 
     def build(state: ClusterState) -> Transaction:
         current = get_releases(state).current
-        if request.make_current and current is not None and current.id != release.id:
-            raise web.HTTPConflict(text=f"the cluster's release is {current.id}: only an upgrade changes it")
-        if request.make_current and current is not None and (lost := set(current.targets) - set(release.targets)):
-            python, architecture = min(lost)
-            raise web.HTTPConflict(text=f"the archive lacks Python {python} on {architecture}: add that target")
+        if request.make_current and current is not None:
+            if current.id != release.id:
+                raise web.HTTPConflict(text=f"the cluster's release is {current.id}: only an upgrade changes it")
+            lost_targets = set(current.targets) - set(release.targets)
+            if lost_targets:
+                python, architecture = min(lost_targets)
+                raise web.HTTPConflict(text=f"the archive lacks Python {python} on {architecture}: add that target")
         return build_release_change(state, f"release {release.id} uploaded", call.now(), **fields)
 
     await call.commit(partial(build_manifest_record, manifest=manifest))

@@ -30,10 +30,10 @@ async def plan_upgrade(call: Call) -> UpgradePlanView:
     """Query every node for its release and for obstacles to an upgrade."""
     await call.agent.consensus.read_barrier()
     survey = await call.agent.get(UpgradeDriver).survey()
-    nodes = [
-        UpgradeNodeView.from_sources(member.report, name=member.name, is_voter=node in survey.voters)
-        for node, member in sorted(survey.members.items(), key=lambda item: survey.rank(item[0]))
-    ]
+    nodes = []
+    for node in sorted(survey.members, key=survey.rank):
+        member = survey.members[node]
+        nodes.append(UpgradeNodeView.from_sources(member.report, name=member.name, is_voter=node in survey.voters))
     return UpgradePlanView(nodes=nodes)
 
 
@@ -74,7 +74,8 @@ async def abort_upgrade(call: Call) -> UpgradeView:
     """Roll back the running upgrade, or dismiss one that was rolled back."""
 
     def build(state: ClusterState) -> Transaction:
-        if (stored := state.upgrade) and stored.value.state is UpgradeState.RUNNING:
+        stored = state.upgrade
+        if stored and stored.value.state is UpgradeState.RUNNING:
             return build_write(begin_rollback(stored.value, "it was aborted", call.now()), stored, "upgrade aborted")
         if stored and stored.value.state is UpgradeState.ROLLED_BACK:
             return stored.build_delete("failed upgrade dismissed")

@@ -128,6 +128,7 @@ class HostConnection:
             argv = ["sh", "-c", SUDO_WITH_PASSWORD, "swarmlet", *argv]
         elif self.user_id != 0:
             argv = ["sudo", "-n", "--", *argv]
+
         with self._start(argv, timeout_s) as (process, errors, advanced):
             assert process.stdin is not None
             with suppress(BrokenPipeError), process.stdin:  # the exit status tells why it stopped reading
@@ -136,16 +137,20 @@ class HostConnection:
                 while stdin is not None and (chunk := stdin.read(INPUT_CHUNK_BYTES)):
                     process.stdin.write(chunk)
                     advanced.set()
+
             lines = []
             for line in _read_lines(process):
                 advanced.set()
                 lines.append(line)
                 on_line(line)
-            if (status := process.wait()) == 0:
+            status = process.wait()
+            if status == 0:
                 return "\n".join(lines)
             problem = _summarize(_read_text(errors))
+
         if status == SSH_FAILED or status < 0:
-            problem = f"the connection was lost or timed out{problem and f' ({problem})'}: run the command again"
+            detail = f" ({problem})" if problem else ""
+            problem = f"the connection was lost or timed out{detail}: run the command again"
         raise HostFailed(self.destination, problem or f"a command failed with status {status}")
 
     @contextmanager

@@ -63,8 +63,10 @@ def validate_document(kind: type[ModelT], document: object, origin: str = "") ->
         return kind.model_validate(document)
     except ValidationError as error:
         fault = error.errors()[0]
-        place = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in fault["loc"]).lstrip(".")
-        cause = EXPLANATIONS.get(
-            fault["type"], fault["msg"].removeprefix("Value error, ").replace("Input should be", "expected")
-        )
+        place = ""
+        for part in fault["loc"]:
+            place += f"[{part}]" if isinstance(part, int) else f".{part}"
+        place = place.lstrip(".")
+        default_cause = fault["msg"].removeprefix("Value error, ").replace("Input should be", "expected")
+        cause = EXPLANATIONS.get(fault["type"], default_cause)
         raise ActionFailed("BadMachines", f"{origin}{place or 'top level'}: {cause}") from None

@@ -57,11 +57,12 @@ def start_listening(host: HostConnection, port: int) -> None:
 
 def send_probes(host: HostConnection, tokens: Mapping[Probe, str]) -> list[str]:
     """Send probes. Return the tokens of those that a member accepted, and `TOKEN refused` for those that it refused."""
-    lines = (
-        f"{port.protocol if target.is_new else 'member'} {address} {target.port + port.offset} {token}\n"
-        for (_, target, address, port), token in tokens.items()
-    )
-    return host.run(SEND, stdin=io.BytesIO("".join(lines).encode()), timeout_s=TIMEOUT_S).splitlines()
+    script_input = ""
+    for probe, token in tokens.items():
+        kind = probe.port.protocol if probe.target.is_new else "member"
+        port_number = probe.target.port + probe.port.offset
+        script_input += f"{kind} {probe.address} {port_number} {token}\n"
+    return host.run(SEND, stdin=io.BytesIO(script_input.encode()), timeout_s=TIMEOUT_S).splitlines()
 
 
 def stop_listening(host: HostConnection) -> None:

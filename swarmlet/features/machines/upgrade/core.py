@@ -34,8 +34,10 @@ class Member(Struct, frozen=True):
 
     def find_obstacle(self, targets: Collection[tuple[str, str]]) -> str:
         """Return why the node cannot be upgraded to a release with these targets, or an empty string."""
-        if (target := self.report.target) is not None and target not in targets:
-            return f"the release is not built for Python {target[0]} on {target[1]}"
+        target = self.report.target
+        if target is not None and target not in targets:
+            python, architecture = target
+            return f"the release is not built for Python {python} on {architecture}"
         return self.report.obstacle
 
 

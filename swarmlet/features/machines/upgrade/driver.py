@@ -66,18 +66,24 @@ class UpgradeDriver:
         term.require_current()
         if consensus.raft.membership.is_joint:
             return StepResult()
+
         decision = decide(stored.value, survey)
-        if (after := decision.upgrade) != stored.value:
-            reason = f"upgrade to {after.release.id}: {after.activity or after.state}"
-            transaction = build_write(after, stored, reason)
-            if not after.is_active:
+        upgrade = decision.upgrade
+        if upgrade != stored.value:
+            reason = f"upgrade to {upgrade.release.id}: {upgrade.activity or upgrade.state}"
+            transaction = build_write(upgrade, stored, reason)
+            if not upgrade.is_active:
                 state = consensus.replica.state
-                has_succeeded = after.state is UpgradeState.SUCCEEDED
-                moved = {"current": after.release, "previous": get_releases(state).current} if has_succeeded else {}
-                transaction = transaction.merge(build_release_change(state, reason, survey.now, target=None, **moved))
+                has_succeeded = upgrade.state is UpgradeState.SUCCEEDED
+                releases = (
+                    {"current": upgrade.release, "previous": get_releases(state).current} if has_succeeded else {}
+                )
+                release_change = build_release_change(state, reason, survey.now, target=None, **releases)
+                transaction = transaction.merge(release_change)
             if not await term.commit(transaction):
                 return StepResult()
-            log.info("upgrade_step", reason=reason, failure=after.failure)
+            log.info("upgrade_step", reason=reason, failure=upgrade.failure)
+
         if decision.successor is not None:
             consensus.transfer_leadership(decision.successor)
         return StepResult()

@@ -54,24 +54,29 @@ class NodeUpgrader:
         if self._find_order() in (None, self._finished) or not await self._is_in_sync():
             return
         stored = self._consensus.replica.state.upgrade
-        found = self._find_order()
-        if stored is None or found is None:
+        current_order = self._find_order()
+        if stored is None or current_order is None:
             return
         upgrade = stored.value
-        order = found[1]
+        _, order = current_order
+
         status = await _read_status(upgrade.id)
         digest = upgrade.release.digest
-        done = {UpgradeOrder.STAGE: Phase.STAGED, UpgradeOrder.KEEP: Phase.KEPT}.get(order)
-        if status.phase in (done, Phase.REVERTED) or (status.phase is Phase.UNTOUCHED and done is not Phase.STAGED):
-            self._finished = found
+        final_phase = {UpgradeOrder.STAGE: Phase.STAGED, UpgradeOrder.KEEP: Phase.KEPT}.get(order)
+        has_nothing_to_do = status.phase is Phase.UNTOUCHED and order is not UpgradeOrder.STAGE
+        if status.phase in (final_phase, Phase.REVERTED) or has_nothing_to_do:
+            self._finished = current_order
             return
+
         must_fetch = order is UpgradeOrder.STAGE and upgrade.id not in self._archives
         self._fetch_problem = "downloading the release" if must_fetch else ""  # a failed download may have left it set
         if must_fetch:
             async with asyncio.timeout(FETCH_TIMEOUT_S):
-                self._archives = {upgrade.id: str((await fetch_release(self._distributor, digest)).path)}
+                release = await fetch_release(self._distributor, digest)
+                self._archives = {upgrade.id: str(release.path)}
             self._fetch_problem = ""
             return  # the order may have changed meanwhile
+
         request = GuardRequest(
             upgrade.id,
             order,

@@ -48,17 +48,21 @@ class HistoryDatabase:
             while _measure_used_bytes(database) > self._size_bytes_max:
                 if not database.execute("DELETE FROM steps WHERE id = (SELECT min(id) FROM steps)").rowcount:
                     raise ValueError("points without a step")
+
             for step_s in RETENTION_S:
                 start = at - at % step_s
                 step = _open_step(database, step_s, start, at)
                 rows = database.execute("SELECT subject, point, checksum FROM points WHERE step = ?", (step,))
-                points = defaultdict(Point, {row[0]: _decode(start, *row) for row in rows})
+                points = defaultdict[str, Point](Point)
+                for subject, encoded, checksum in rows:
+                    points[subject] = _decode(start, subject, encoded, checksum)
+
                 for subject, point in sample.items():
                     points[subject].merge(point, (at - start) // SAMPLE_S)
-                database.executemany(
-                    "REPLACE INTO points VALUES (?, ?, ?, ?)",
-                    [(step, subject, *_encode(start, subject, points[subject])) for subject in sorted(sample)],
-                )
+                new_rows = []
+                for subject in sorted(sample):
+                    new_rows.append((step, subject, *_encode(start, subject, points[subject])))
+                database.executemany("REPLACE INTO points VALUES (?, ?, ?, ?)", new_rows)
 
     def read(self, subject: str, steps: range) -> dict[int, Point]:
         """Return the points of `HOST`, a service or a whole stack, by start time. Raises `HistoryUnavailable`."""

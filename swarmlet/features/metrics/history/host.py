@@ -39,19 +39,28 @@ def read_host(data_dir: Path) -> dict[Source, float]:
     """Return the host's metrics, omitting unreadable ones. It blocks."""
     values: dict[Source, float] = {}
     unreadable = suppress(OSError, ValueError, LookupError)
+
     with unreadable:
-        user, nice, system, _idle, _iowait, irq, softirq = map(int, (PROC / "stat").read_text().split(None, 8)[1:8])
+        cpu_ticks = (PROC / "stat").read_text().split(None, 8)[1:8]
+        user, nice, system, _idle, _iowait, irq, softirq = map(int, cpu_ticks)
         values[Source(HOST, Metric.CPU_CORES)] = (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK")
+
     with unreadable:
         kib = dict(re.findall(r"(Mem\w+): +(\d+)", (PROC / "meminfo").read_text()))
         values[Source(HOST, Metric.MEMORY_BYTES)] = max(0, int(kib["MemTotal"]) - int(kib["MemAvailable"])) * 1024
+
     with unreadable:
         values[Source(HOST, Metric.DISK_USED_BYTES)] = shutil.disk_usage(data_dir).used
+
     with unreadable:
-        for major, minor, name, *counts in map(str.split, (PROC / "diskstats").read_text().splitlines()):
+        for line in (PROC / "diskstats").read_text().splitlines():
+            major, minor, name, *counts = line.split()
             if is_physical_disk(f"{major}:{minor}"):
-                for metric, sectors in zip(DISK_IO, (counts[2], counts[6]), strict=True):
+                sectors_read = counts[2]
+                sectors_written = counts[6]
+                for metric, sectors in zip(DISK_IO, (sectors_read, sectors_written), strict=True):
                     values[Source(HOST, metric, name)] = int(sectors) * SECTOR_BYTES
+
     with unreadable:
         for name, totals in read_interfaces(PROC / "self").items():
             # Bridges, bonds and tunnels would count packets twice. A system container's uplink has no device.

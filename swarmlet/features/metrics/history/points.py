@@ -85,5 +85,6 @@ class Point(Struct, array_like=True, gc=False):
 def select_steps(range_s: int, now: float) -> range:
     """Return the start times of the finest steps that cover a range, up to the last sample completed at `now`."""
     step_s = next(step_s for step_s, retention_s in RETENTION_S.items() if range_s <= retention_s)
-    last = int(now - SAMPLE_S) // step_s * step_s
-    return range(last - (range_s - 1) // step_s * step_s, last + 1, step_s)
+    last_start = int(now - SAMPLE_S) // step_s * step_s
+    earlier_step_count = (range_s - 1) // step_s
+    return range(last_start - earlier_step_count * step_s, last_start + 1, step_s)

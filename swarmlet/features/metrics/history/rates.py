@@ -73,8 +73,12 @@ def compute_sample(before: Reading, after: Reading) -> dict[str, Point]:
     for source, value in after.values.items():
         if source.metric in GAUGES:
             sample[source.subject].add(source.metric, value)
-        elif (earlier := before.values.get(source)) is not None and value >= earlier:
+            continue
+        # The others are counters. One that is new or was reset gives no rate.
+        earlier = before.values.get(source)
+        if earlier is not None and value >= earlier:
             sample[source.subject].add(source.metric, (value - earlier) / (after.at - before.at))
+
     if before.ingress and after.ingress:
         for subject, point in _compute_requests(before.ingress, after.ingress).items():
             sample[subject].merge(point)

@@ -71,21 +71,25 @@ async def _follow(agent: AgentContext, principal: Principal, last: int, response
                 )
                 await response.write(_frame(last_event))
                 return
-            last = changes[-1].revision if changes else last
-            shown = [candidate for candidate in changes if _may_see(principal, candidate)]
-            for change, following in pairwise((*shown, None)):
+
+            if changes:
+                last = changes[-1].revision
+            visible_changes = [candidate for candidate in changes if _may_see(principal, candidate)]
+            for change, following in pairwise((*visible_changes, None)):
                 assert change is not None, "only the end has nothing"
                 kind = "put" if change.value is not None else "delete"
                 reason = decrypt_reason(agent.consensus.replica.state, change.reason)
                 event = EventView.from_sources(change, kind=kind, message=reason, at=agent.clocks.now())
                 is_last = following is None or following.revision != change.revision
                 await response.write(_frame(event, event_id=change.revision if is_last else None))
+
             now_observed = agent.membership.observed()
             for event in diff_observed_state(
                 observed, now_observed, agent.consensus.replica.state, last, agent.clocks.now(), principal.can_read
             ):
                 await response.write(_frame(event))
             observed = now_observed
+
             # Send keep-alives even when busy: all changes may be in stacks that this client cannot see.
             if time.monotonic() >= alive_at or not await wait_for_event(woken, alive_at - time.monotonic()):
                 await response.write(b": alive\n\n")
@@ -159,16 +163,14 @@ def diff_observed_state(
             yield EventView(
                 revision=revision, kind="node", key=node_id, message=f"{node.name} is {node.liveness}", at=now
             )
+
         for task, status in node.tasks.items():
             assigned = state.tasks.get(task)
             if not sees(status.service) or (assigned is not None and assigned.value.node != node_id):
                 continue
-            old = previous_node.tasks.get(task) if previous_node else None
-            if old is None or (old.phase, old.health, old.message) != (
-                status.phase,
-                status.health,
-                status.message,
-            ):
+            previous = previous_node.tasks.get(task) if previous_node else None
+            summary = (status.phase, status.health, status.message)
+            if previous is None or (previous.phase, previous.health, previous.message) != summary:
                 health = "" if status.health is Health.UNKNOWN else status.health
                 parts = (f"{status.service} on {node.name}:", status.phase, health, status.message)
                 message = " ".join(part for part in parts if part)

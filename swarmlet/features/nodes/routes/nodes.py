@@ -174,8 +174,12 @@ async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]
         transaction = change(state)
         now = call.now()
         after = state.after(transaction)
-        voters = (stored.value for id_, stored in state.identities.items() if state.role_of(id_) is NodeRole.VOTER)
-        former_voters[:] = [voter.name for voter in voters if after.role_of(voter.node) is not NodeRole.VOTER]
+
+        former_voters.clear()
+        for node, stored in state.identities.items():
+            identity = stored.value
+            if state.role_of(node) is NodeRole.VOTER and after.role_of(identity.node) is not NodeRole.VOTER:
+                former_voters.append(identity.name)
         ended_tokens[:] = sorted(list_valid_tokens(state, now) - list_valid_tokens(after, now))
         return transaction
 
@@ -230,6 +234,7 @@ def node_views(snapshot: ClusterSnapshot) -> list[NodeView]:
     for task in snapshot.state.tasks.values():
         if task.value.may_start:
             tasks[task.value.node] += 1
+
     ids = {*filter(snapshot.is_member, snapshot.observed.nodes), *snapshot.state.nodes}
     ids.update(filter(snapshot.state.role_of, snapshot.state.identities))  # includes nodes that joined but never ran
     last_copies = count_last_copies(snapshot.state)

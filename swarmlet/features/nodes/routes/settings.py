@@ -60,7 +60,11 @@ async def change_settings(call: Call[SettingsChange]) -> WriteReply:
 def _describe_keys() -> dict[str, str]:
     """Return the description of each cluster key. This reads and parses source code."""
     by_section = {section: field_descriptions(section) for section in set(CLUSTER_KEYS.values())}
-    return {key: by_section[section][key.rpartition(".")[2]] for key, section in CLUSTER_KEYS.items()}
+    descriptions = {}
+    for key, section in CLUSTER_KEYS.items():
+        field_name = key.rpartition(".")[2]
+        descriptions[key] = by_section[section][field_name]
+    return descriptions
 
 
 def _parse_values(texts: Mapping[str, str | None]) -> dict[str, Any]:

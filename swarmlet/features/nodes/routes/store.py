@@ -32,14 +32,15 @@ def list_objects(_snapshot: ClusterSnapshot, call: Call[None, PageQuery]) -> Key
     kind = call.path["kind"]
     if kind + "/" not in KINDS:
         raise NotFound(f"unknown object kind '{kind}'; there is {', '.join(sorted(KINDS)).replace('/', '')}")
+
     agent = call.agent
     namespace = kind + "/"
     page = call.query
     limit = min(max(page.limit, 1), PAGE_MAX)
-    after = page.after
-    entries = agent.consensus.store.scan(
-        namespace + page.prefix, after=None if after is None else namespace + after, limit=limit + 1
-    )
+    after_key = None if page.after is None else namespace + page.after
+    # The extra entry shows whether there is another page.
+    entries = agent.consensus.store.scan(namespace + page.prefix, after=after_key, limit=limit + 1)
+
     items = [
         KeyView.from_sources(
             entry,

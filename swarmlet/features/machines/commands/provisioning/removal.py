@@ -113,7 +113,10 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
     """Move all tasks and data off a node. If some data cannot move, end the drain and raise `ActionFailed`."""
     client.call(DRAIN_NODE, node.id)
     drain = client.latest.call(GET_NODE, node.id).drain
-    losses = [f"volume {name} cannot move ({why})" for name, why in drain.staying_volumes.items()] if drain else []
+    losses = []
+    if drain:
+        for name, reason in drain.staying_volumes.items():
+            losses.append(f"volume {name} cannot move ({reason})")
     if not losses:
         try:
             wait_until_drained(client, node.name, None, None, progress)
@@ -122,6 +125,7 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
                 raise
             losses = ["some of its tasks have data that cannot move"]
         losses += _list_losses(client, node)
+
     if losses:
         if node.drain is None:
             client.call(CHANGE_NODE, node.id, body=NodeChange(cordoned=False))
@@ -148,6 +152,7 @@ def _demote(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> Non
     if node.node_role == "voter":
         for warning in client.call(SET_NODE_ROLE, node.id, body=RoleChange(role="node")).warnings:
             progress.update(warning)
+
     for voters in poll_until_timeout(partial(client.call, GET_VOTERS), None, progress, STALL_TIMEOUT_S):
         measure_voters(voters, progress)
         is_needed = any(member.id == node.id and member.votes for member in voters.items)
@@ -162,4 +167,6 @@ def _forget_address(destination: str) -> None:
     if name is not None and name in read_contexts().contexts:
         with edit_contexts() as saved:
             context = saved.get_context(name)
-            context.addresses = tuple(other for other in context.addresses if other != address) or context.addresses
+            other_addresses = tuple(other for other in context.addresses if other != address)
+            if other_addresses:
+                context.addresses = other_addresses

@@ -69,12 +69,15 @@ def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool
 
 
 def _find_servers(provider: Provider, names: Sequence[str]) -> dict[str, Server]:
-    found: dict[str, Server] = {}
+    servers: dict[str, Server] = {}
     for server in provider.list_servers(STATIC_TAG):
-        if server.machine_id in names and (first := found.setdefault(server.machine_id, server)).id != server.id:
+        if server.machine_id not in names:
+            continue
+        first = servers.setdefault(server.machine_id, server)
+        if first.id != server.id:
             message = f"servers {first.id} and {server.id} are both tagged {server.machine_id}: delete the unused one"
             raise ActionFailed("DuplicateServer", message)
-    return found
+    return servers
 
 
 def _select_offers(provider: Provider, size: str | None) -> list[MachineOffer]:

@@ -198,7 +198,9 @@ class _Setup:
         report = partial(self._report, plan)
         node_options = steps.list_node_options(plan, facts, select_host_overrides(self._options.settings))
         for step in plan.steps:
-            match step if step in only else None:
+            if step not in only:
+                continue
+            match step:
                 case Step.INSTALL:
                     assert self._release is not None
                     report("uploading the release")
@@ -308,14 +310,16 @@ def _inspect(
     examine = partial(examine_host, settings=options.settings)
     if not options.creates_cluster:
         nodes = cluster.client.latest.call(LIST_NODES)
-        voters = (node.address for node in nodes if node.role == "leader")
-        return run_on_all(partial(examine, voter=next(voters, "")), connections), nodes
+        leader_address = next((node.address for node in nodes if node.role == "leader"), "")
+        return run_on_all(partial(examine, voter=leader_address), connections), nodes
+
     facts = run_on_all(examine, connections)
     if len(cluster.saved_addresses) > 1 and not facts[0].has_certificate:
         remedy = "use 'swarmlet machine add', or name a new cluster with --context"
         raise HostFailed(connections[0].destination, f"context {cluster.context!r} has other nodes: {remedy}")
     if len(cluster.saved_addresses) > 1 or (cluster.saved_addresses and facts[0].is_running):
-        return facts, next(poll_until_timeout(partial(cluster.client.latest.call, LIST_NODES), None, ProgressPrinter()))
+        listings = poll_until_timeout(partial(cluster.client.latest.call, LIST_NODES), None, ProgressPrinter())
+        return facts, next(listings)
     return facts, ()
 
 

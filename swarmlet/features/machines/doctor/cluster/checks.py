@@ -99,9 +99,9 @@ def _check_versions(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
         if node.version:
             names[node.level, node.version].append(node.name)
     if len(names) > 1:
-        groups = (
-            f"{version} (level {level}) on {_format_names(names[level, version])}" for level, version in sorted(names)
-        )
+        groups = []
+        for level, version in sorted(names):
+            groups.append(f"{version} (level {level}) on {_format_names(names[level, version])}")
         yield CheckProblem("warning", f"releases differ: {'; '.join(groups)}", "upgrade the older nodes, one at a time")
 
 

@@ -39,16 +39,15 @@ def check_podman(facts: PodmanFacts) -> list[CheckResult]:
 def check_known_escapes(facts: PodmanFacts) -> list[CheckResult]:
     """Name the known container escapes of these versions. They are notes, since distributions backport fixes."""
     versions = {"Podman": facts.version, "runc": facts.runc_version if facts.oci_runtime == "runc" else ""}
-    problems = (
-        CheckProblem(
-            "note",
-            f"with {program} {versions[program]}, {harm} ({advisory})",
-            f"before you run untrusted stacks, install {program} {' or '.join(fixed)} or later, "
-            "or check that your distribution has backported the fix",
-        )
-        for program, advisory, harm, fixed in KNOWN_ESCAPES
-        if versions[program] and _is_affected(versions[program], fixed)
-    )
+    problems = []
+    for program, advisory, harm, fixed in KNOWN_ESCAPES:
+        version = versions[program]
+        if version and _is_affected(version, fixed):
+            fix = (
+                f"before you run untrusted stacks, install {program} {' or '.join(fixed)} or later, "
+                "or check that your distribution has backported the fix"
+            )
+            problems.append(CheckProblem("note", f"with {program} {version}, {harm} ({advisory})", fix))
     return build_check_results("escapes", problems, "none that swarmlet knows of affects these versions")
 
 
