@@ -104,6 +104,7 @@ def find_unsent_results(state: ClusterState, wall: float) -> dict[str, Activity]
 
 def find_silence(state: ClusterState, incident: Incident, wall: float) -> str:
     """Return the id of a silence that covers the incident, or an empty string."""
+    silence_id: str
     for silence_id, stored in state.tables[SILENCES].objects.items():
         if stored.value.suppresses(incident, wall):
             return silence_id
