@@ -52,10 +52,11 @@ class DeployResultSender:
         """Return a message for each receiver that this leader fails to reach."""
         if not self._consensus.is_leader:
             return []
-        return [
-            f"deploy results are not delivered to {name} ({error}): run `swarmlet alert receiver test {name}`"
-            for name, (_, error) in self._failures.items()
-        ]
+        messages = []
+        for name, (_, error) in self._failures.items():
+            remedy = f"run `swarmlet alert receiver test {name}`"
+            messages.append(f"deploy results are not delivered to {name} ({error}): {remedy}")
+        return messages
 
     async def _deliver(self, receiver: AlertReceiver, result: Activity) -> None:
         name = receiver.name

@@ -111,9 +111,10 @@ class AlertEvaluator:
 
     def _facts(self) -> AlertContext:
         consensus = self._consensus
-        silent = {
-            node for node, progress in consensus.raft.replication_progress().items() if not progress.recently_active
-        }
+        silent = set()
+        for follower, progress in consensus.raft.replication_progress().items():
+            if not progress.recently_active:
+                silent.add(follower)
         return AlertContext(
             self._state(),
             self._membership.observed(),

@@ -58,10 +58,10 @@ def _view(snapshot: ClusterSnapshot, incident: Incident) -> IncidentView:
 @routes.view(endpoints.LIST_RECEIVERS)
 def list_receivers(snapshot: ClusterSnapshot, _call: Call) -> list[ReceiverView]:
     """List the alert receivers."""
-    return [
-        ReceiverView.from_sources(stored.value)
-        for _, stored in sorted(snapshot.state.tables[RECEIVERS].objects.items())
-    ]
+    views = []
+    for _, stored in sorted(snapshot.state.tables[RECEIVERS].objects.items()):
+        views.append(ReceiverView.from_sources(stored.value))
+    return views
 
 
 @routes.handle(endpoints.SET_RECEIVER)

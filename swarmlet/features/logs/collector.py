@@ -92,7 +92,12 @@ class LogCollector:
         # First the readers reach the present, then their lines are written.
         await self._wait(lambda: all(reader.read_to >= now for reader in readers), CATCH_UP_S)
         await self._wait(lambda: not any(reader.has_lines_before(now) for reader in readers), CATCH_UP_S)
-        return [reader.saved.source for reader in readers if reader.read_to < now or reader.has_lines_before(now)]
+
+        lagging_sources = []
+        for reader in readers:
+            if reader.read_to < now or reader.has_lines_before(now):
+                lagging_sources.append(reader.saved.source)
+        return lagging_sources
 
     async def run(self) -> None:
         """Write batches and delete expired lines, until cancelled."""

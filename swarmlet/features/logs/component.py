@@ -94,7 +94,10 @@ class LogsComponent(AgentComponent):
         # A removed node is a gap only if it was a member during the period that the reply covers.
         period_start, _ = findings.trim(query)
         since = max(period_start, cluster.clocks.now() - RETENTION_S)
-        removed = [stored.value.name for stored in cluster.state.identities.values() if stored.value.removed_at > since]
+        removed = []
+        for identity in cluster.state.identities.values():
+            if identity.value.removed_at > since:
+                removed.append(identity.value.name)
         gaps = [f"{name} did not respond, so its lines are missing" for name in sorted(unreached)]
         gaps += [f"{name} was removed from the cluster, with any lines that it had" for name in sorted(removed)]
 

@@ -118,7 +118,10 @@ def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadl
 
 def _summarize_gaps(gaps: list[Block], since: float, until: float) -> list[str]:
     """Return a limited number of distinct sentences about the gaps that overlap a period."""
-    descriptions = [_describe(gap) for gap in gaps if gap.first_at <= until and gap.last_at >= since]
+    descriptions = []
+    for gap in gaps:
+        if gap.first_at <= until and gap.last_at >= since:
+            descriptions.append(_describe(gap))
     sentences = list(dict.fromkeys(descriptions))
     if len(sentences) > GAPS_MAX:
         return [*sentences[:GAPS_MAX], f"there are {len(sentences)} gaps in all"]

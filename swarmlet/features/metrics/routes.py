@@ -51,10 +51,16 @@ async def get_metrics_history(snapshot: ClusterSnapshot, call: Call[None, Histor
         kind = "service" if options.service else "stack"
         raise NotFound(f"there is no {kind} {subject!r}: see 'swarmlet {kind} ls'")
 
-    nodes = {node for node in _list_members(snapshot) if options.node in (None, node, snapshot.node_name(node))}
+    nodes = set()
+    for node in _list_members(snapshot):
+        if options.node in (None, node, snapshot.node_name(node)):
+            nodes.add(node)
     if options.node is not None and not nodes:
         raise NotFound(f"there is no node {options.node!r}: see 'swarmlet node ls'")
-    down = {node: "it is down" for node in nodes if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT)}
+    down = {}
+    for node in nodes:
+        if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT):
+            down[node] = "it is down"
 
     query = HistoryRequest(subject, options.range_s, snapshot.now)
     merged = await call.agent.get(MetricsHistory).query(nodes - down.keys(), query)
@@ -128,7 +134,11 @@ def _list_deploys(snapshot: ClusterSnapshot, subject: str, since: float) -> list
             if stored.value.started_at >= since:
                 deploys.append((stored.value.started_at, service, number))
     deploys.sort()
-    return [DeployMark(at=at, service=service, revision=number) for at, service, number in deploys[-DEPLOYS_MAX:]]
+
+    marks = []
+    for started_at, service, number in deploys[-DEPLOYS_MAX:]:
+        marks.append(DeployMark(at=started_at, service=service, revision=number))
+    return marks
 
 
 @routes.handle(endpoints.SCRAPE_METRICS)

@@ -42,9 +42,11 @@ def list_policies(snapshot: ClusterSnapshot, call: Call) -> list[PolicyView]:
     state = snapshot.state
     stacks = state.tables[POLICIES].objects.keys() - {CLUSTER_SCOPE}
     scopes = (CLUSTER_SCOPE, *filter(call.principal.can_read, sorted(stacks)))
-    return [
-        PolicyView.from_sources(effective_policy(state, scope), notes=[*_notes(snapshot, scope)]) for scope in scopes
-    ]
+    views = []
+    for scope in scopes:
+        policy = effective_policy(state, scope)
+        views.append(PolicyView.from_sources(policy, notes=list(_notes(snapshot, scope))))
+    return views
 
 
 def _notes(snapshot: ClusterSnapshot, scope: str) -> Iterator[str]:

@@ -63,10 +63,11 @@ def list_credentials(snapshot: ClusterSnapshot, _call: Call) -> list[CredentialV
     """List API tokens and client certificates, without their digests."""
     credentials = sorted(snapshot.state.tables[CREDENTIALS].objects.items())
     outdated = outdated_credentials(snapshot.state)
-    return [
-        CredentialView.from_sources(stored.value, stored.value.grant, is_outdated=name in outdated)
-        for name, stored in credentials
-    ]
+    views = []
+    for name, stored in credentials:
+        credential = stored.value
+        views.append(CredentialView.from_sources(credential, credential.grant, is_outdated=name in outdated))
+    return views
 
 
 @routes.handle(endpoints.ISSUE_TOKEN)

@@ -120,7 +120,11 @@ def remove_sudo_rules(directory: Path) -> None:
 
 def _remove_units() -> None:
     has_systemd = BOOTED_WITH_SYSTEMD.is_dir()
-    units = [path.name for path in layout.SYSTEM_UNITS.glob("swarmlet*") if path.is_file() and "@." not in path.name]
+    units = []
+    for path in layout.SYSTEM_UNITS.glob("swarmlet*"):
+        is_template = "@." in path.name
+        if path.is_file() and not is_template:
+            units.append(path.name)
     if has_systemd and units:
         _run("systemctl", "stop", *units)
 

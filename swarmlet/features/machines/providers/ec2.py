@@ -109,8 +109,8 @@ class Ec2Provider:
             name = size["InstanceType"]
             if architecture not in size["ProcessorInfo"]["SupportedArchitectures"]:
                 raise ProviderRefused(f"{name} can't run an {architecture} image: use a pool for each architecture")
-            offers += [
-                MachineOffer(
+            for zone in zones:
+                offer = MachineOffer(
                     size=name,
                     location=zone,
                     cpus=size["VCpuInfo"]["DefaultVCpus"],
@@ -118,8 +118,7 @@ class Ec2Provider:
                     architecture=ARCHITECTURES[architecture],
                     hourly_cost=self._settings.hourly_costs.get(name),
                 )
-                for zone in zones
-            ]
+                offers.append(offer)
         return offers
 
     def list_servers(self, cluster_id: str) -> list[Server]:

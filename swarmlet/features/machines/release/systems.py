@@ -63,7 +63,10 @@ def detect_target(os_release: str, machine: str, python: str | None = None) -> T
 
 
 def _select_python(os_release: str, python: str | None) -> str:
-    fields = {key: value.strip().strip("\"'") for key, value in re.findall(r"(?m)^(\w+)=(.*)$", os_release)}
+    fields = {}
+    for key, quoted_value in re.findall(r"(?m)^(\w+)=(.*)$", os_release):
+        fields[key] = quoted_value.strip().strip("\"'")
+
     for system in SYSTEMS:
         if (system.id, system.version) == (fields.get("ID"), fields.get("VERSION_ID")):
             return system.python

@@ -47,7 +47,8 @@ async def _facts(agent: AgentContext) -> ExaminedCluster:
     alive = [node for node in members if snapshot.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)]
     positions, surveys = await asyncio.gather(agent.log_positions.fetch(), agent.get(ClusterProber).probe_nodes(alive))
 
-    logs = {voter.id: voter for voter in voters_view(snapshot, raft.membership, raft.term, positions).items}
+    voters = voters_view(snapshot, raft.membership, raft.term, positions)
+    logs = {voter.id: voter for voter in voters.items}
     return ExaminedCluster(
         nodes=tuple(_node(snapshot, node, logs.get(node), surveys.get(node)) for node in members),
         leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,

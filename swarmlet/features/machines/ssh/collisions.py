@@ -42,7 +42,9 @@ def find_collisions(facts: HostFacts, config: Config) -> Iterator[Collision]:
 
 def _check_ports(facts: HostFacts, config: Config) -> Iterator[Collision]:
     sockets = re.findall(r'(?m)^(tcp|udp) +(?:\S+ +){3}\S+:(\d+) +\S+(?: +users:\(\("([^"]*)")?', facts.sockets)
-    holders = {(protocol, int(port)): program or "another program" for protocol, port, program in sockets}
+    holders = {}
+    for protocol, port_text, program in sockets:
+        holders[protocol, int(port_text)] = program or "another program"
 
     required_ports = [("tcp", config.api.listen.port)]
     required_ports += [(protocol, facts.port + offset) for protocol, offset in OWN_PORTS]

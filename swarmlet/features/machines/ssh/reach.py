@@ -106,7 +106,10 @@ class Reach:
 
     def contradicts(self, name: str, address: IpAddress) -> bool:
         """Return whether an address of a host was tested, and nothing arrived there."""
-        paths = [by_address[address] for by_address in self._paths[name].values() if address in by_address]
+        paths = []
+        for paths_by_address in self._paths[name].values():
+            if address in paths_by_address:
+                paths.append(paths_by_address[address])
         return bool(paths) and not any(path.open for path in paths)
 
     def describe_silence(self, name: str) -> str:
@@ -126,7 +129,10 @@ class Reach:
     def find_problem(self, name: str) -> str:
         """Describe a connection from or to a new host that is needed and does not work, or return ""."""
         pairs = [(source, name) for source in self._paths[name]]
-        pairs += [(name, target) for target in self._targets if name in self._paths[target]]
+        for target_name in self._targets:
+            if name in self._paths[target_name]:
+                pairs.append((name, target_name))
+
         for source, target_name in pairs:
             target = self._targets[target_name]
             path = self._select_path(source, target_name)

@@ -83,7 +83,10 @@ def find_refusals(
     `pool_targets` are the Python versions and architectures that future servers of node pools may have.
     """
     obstacles = {member.name: member.find_obstacle(release.targets) for member in survey.members.values()}
-    refusals = [f"{name}: {obstacle}" for name, obstacle in sorted(obstacles.items()) if obstacle]
+    refusals = []
+    for name, obstacle in sorted(obstacles.items()):
+        if obstacle:
+            refusals.append(f"{name}: {obstacle}")
     for python, architecture in sorted(set(pool_targets) - set(release.targets)):
         refusals.append(f"node pools may need Python {python} on {architecture}: build the release for it too")
     if release.feature_level < feature_level:
@@ -158,7 +161,10 @@ def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
         failure = f"{upgrade.failure}; {member.name} has not confirmed its rollback"[:TEXT_CHARS_MAX]
         return _update(upgrade, upgrade.activity, node=None, failure=failure)
 
-    pending = [node for node, order in upgrade.orders.items() if node in members and order is not UpgradeOrder.REVERT]
+    pending = []
+    for node, order in upgrade.orders.items():
+        if node in members and order is not UpgradeOrder.REVERT:
+            pending.append(node)
     if not pending:
         return _update(upgrade, "", state=UpgradeState.ROLLED_BACK, node=None)
 

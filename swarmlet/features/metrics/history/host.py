@@ -65,5 +65,6 @@ def read_host(data_dir: Path) -> dict[Source, float]:
         for name, totals in read_interfaces(PROC / "self").items():
             # Bridges, bonds and tunnels would count packets twice. A system container's uplink has no device.
             if re.fullmatch(r"eth\d+", name) or os.access(f"/sys/class/net/{name}/device", os.F_OK):
-                values |= {Source(HOST, metric, name): total for metric, total in zip(NETWORK_IO, totals, strict=True)}
+                for metric, total in zip(NETWORK_IO, totals, strict=True):
+                    values[Source(HOST, metric, name)] = total
     return values

@@ -27,7 +27,9 @@ def wait_until_drained(
         if drain is None:
             raise ActionFailed("DrainEnded", f"{node}: the drain was cancelled because the node was uncordoned")
 
-        volume_notes = [f"volume {name} stays on {node}: {reason}" for name, reason in drain.staying_volumes.items()]
+        volume_notes = []
+        for name, reason in drain.staying_volumes.items():
+            volume_notes.append(f"volume {name} stays on {node}: {reason}")
         if not (drain.left or drain.moving_volumes or drain.moving_blobs):
             for note in volume_notes:
                 print(f"warning: {escape_unprintable(note)}", file=sys.stderr)
@@ -53,7 +55,9 @@ def wait_until_drained(
 
 
 def _format_remaining_tasks(drain: schema.DrainView) -> str:
-    parts = [f"volume {name} ({state})" for name, state in drain.moving_volumes.items()]
+    parts = []
+    for name, state in drain.moving_volumes.items():
+        parts.append(f"volume {name} ({state})")
     for service, count in sorted(drain.left.items()):
         tasks = format_task_count(count, service)
         if service in drain.waits_for:

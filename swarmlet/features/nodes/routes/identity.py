@@ -104,9 +104,9 @@ async def rotate_ca(call: Call[CaRotationRequest]) -> CaView:
 def _build_ca_view(call: Call, outdated: Iterable[str] = ()) -> CaView:
     state = call.state
     trusted = TrustedNodes.from_state(state)
-    in_use: dict[str, CertificateInUse] = {
-        node: stored.value for node, stored in state.tables[NODE_CERTIFICATES].objects.items()
-    }
+    in_use: dict[str, CertificateInUse] = {}
+    for node, stored in state.tables[NODE_CERTIFICATES].objects.items():
+        in_use[node] = stored.value
     members = [identity for identity in trusted.identities.values() if not identity.is_removed]
     members.sort(key=lambda identity: identity.name)
     return CaView(

@@ -67,7 +67,9 @@ async def change_node(call: Call[NodeChange]) -> WriteReply:
     """Cordon or uncordon a node, or change its labels, taints and SSH destination."""
     name = call.path["node"]
     request = call.body
-    taints = [Taint(key=taint.key, value=taint.value, effect=TaintEffect(taint.effect)) for taint in request.taints]
+    taints = []
+    for taint in request.taints:
+        taints.append(Taint(key=taint.key, value=taint.value, effect=TaintEffect(taint.effect)))
     untaint = []
     for selector in request.untaint:
         effect = TaintEffect(selector.effect) if selector.effect else None
@@ -216,15 +218,15 @@ async def rebalance_cluster(call: Call[RebalanceRequest]) -> RebalanceReply:
     else:
         await call.commit(make)
     snapshot, rebalancing = attempts[-1]
-    moves = [
-        schema.TaskMoveView.from_sources(
+    moves = []
+    for move in rebalancing.moves:
+        view = schema.TaskMoveView.from_sources(
             move,
             service=snapshot.state.tasks[move.task].value.service,
             source=snapshot.node_name(move.source),
             target=snapshot.node_name(move.target),
         )
-        for move in rebalancing.moves
-    ]
+        moves.append(view)
     return schema.RebalanceReply(revision=call.revision, moves=moves)
 
 

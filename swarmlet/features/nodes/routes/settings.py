@@ -70,7 +70,10 @@ def _describe_keys() -> dict[str, str]:
 def _parse_values(texts: Mapping[str, str | None]) -> dict[str, Any]:
     for key in texts:
         check_key(key)
-    return {key: None if text is None else parse_value(key, text) for key, text in texts.items()}
+    values = {}
+    for key, text in texts.items():
+        values[key] = None if text is None else parse_value(key, text)
+    return values
 
 
 def _check_result(state: ClusterState, before: Config, values: Mapping[str, Any]) -> None:

@@ -41,15 +41,12 @@ def list_objects(_snapshot: ClusterSnapshot, call: Call[None, PageQuery]) -> Key
     # The extra entry shows whether there is another page.
     entries = agent.consensus.store.scan(namespace + page.prefix, after=after_key, limit=limit + 1)
 
-    items = [
-        KeyView.from_sources(
-            entry,
-            key=entry.key.removeprefix(namespace),
-            size_bytes=len(entry.value),
-            revision=entry.modified_revision,
+    items = []
+    for entry in entries[:limit]:
+        name = entry.key.removeprefix(namespace)
+        items.append(
+            KeyView.from_sources(entry, key=name, size_bytes=len(entry.value), revision=entry.modified_revision)
         )
-        for entry in entries[:limit]
-    ]
     revision = agent.consensus.store.revision
     return KeyListing(revision=revision, items=items, more=len(entries) > limit)
 

@@ -35,7 +35,11 @@ class ProviderFile(ApiModel):
                     "NoCredential", f"{file}: credentials[{index}]: {problem}: export the variable, or write NAME=FILE"
                 ) from None
         # A token's file usually ends with a newline, but an SSH key needs its own.
-        return {name: value if "\n" in value.strip() else value.strip() for name, value in values.items()}
+        credentials = {}
+        for name, value in values.items():
+            is_multiline = "\n" in value.strip()
+            credentials[name] = value if is_multiline else value.strip()
+        return credentials
 
 
 class PoolFile(ProviderFile, NodePoolSpec, RequestModel):

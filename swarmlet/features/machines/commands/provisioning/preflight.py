@@ -69,14 +69,17 @@ def probe_hosts(client: ApiClient, peers: Sequence[Peer], hosts: Mapping[str, Ho
     responses: set[str] = set()
     for lines in sender_reports:
         responses.update(lines)
-    tokens_by_listener = {peer.name: set(lines) for peer, lines in zip(new_peers, listener_reports, strict=True)}
+    tokens_by_listener = {}
+    for listener, lines in zip(new_peers, listener_reports, strict=True):
+        tokens_by_listener[listener.name] = set(lines)
     results = {}
     for probe, token in tokens.items():
         results[probe] = token in tokens_by_listener.get(probe.target.name, responses)
 
-    relaying_peers = {
-        probe.target for probe, has_arrived in results.items() if has_arrived and probe.port is Port.RELAY
-    }
+    relaying_peers = set()
+    for probe, has_arrived in results.items():
+        if has_arrived and probe.port is Port.RELAY:
+            relaying_peers.add(probe.target)
     for probe, token in tokens.items():
         if probe.port is Port.RELAY and probe.target not in relaying_peers and f"{token} refused" in responses:
             results[probe] = True  # no data plane is running there
@@ -85,12 +88,16 @@ def probe_hosts(client: ApiClient, peers: Sequence[Peer], hosts: Mapping[str, Ho
 
 def _send_from_cluster(client: ApiClient, tokens: Mapping[Probe, str]) -> list[str]:
     """Let a voter send probes, and return the tokens of those that connected."""
-    probes = [
-        PortProbe(
-            protocol="udp" if port.protocol == "udp" else "tcp", ip=address, port=target.port + port.offset, token=token
+    probes = []
+    for probe, token in tokens.items():
+        port_probe = PortProbe(
+            protocol="udp" if probe.port.protocol == "udp" else "tcp",
+            ip=probe.address,
+            port=probe.target.port + probe.port.offset,
+            token=token,
         )
-        for (_, target, address, port), token in tokens.items()
-    ]
+        probes.append(port_probe)
+
     connected_tokens: list[str] = []
     for first in range(0, len(probes), PROBES_MAX):
         request = ProbeRequest(probes=probes[first : first + PROBES_MAX])

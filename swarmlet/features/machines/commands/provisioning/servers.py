@@ -118,7 +118,12 @@ def _wait_for_boot(provider: Provider, names: Sequence[str], progress: ProgressP
         while not _has_ssh(address) and progress.stalled_s < BOOT_TIMEOUT_S:
             progress.update(f"{name}: waiting for SSH at {address}")
             time.sleep(SSH_INTERVAL_S)
-    return {name: f"[{address}]" if ":" in address else address for name, address in addresses.items()}
+
+    ssh_hosts = {}
+    for name, address in addresses.items():
+        is_ipv6 = ":" in address
+        ssh_hosts[name] = f"[{address}]" if is_ipv6 else address
+    return ssh_hosts
 
 
 def _has_ssh(address: str) -> bool:

@@ -62,6 +62,9 @@ def _listening_processes(required: RequiredPort) -> dict[str, bytes]:
             argv, env={"PATH": program_search_path()}, capture_output=True, timeout=LIST_TIMEOUT_S, check=True
         )
         processes = re.findall(r'\("([^"]*)",pid=(\d+)', done.stdout.decode(errors="replace"))
-        return {f"{name} (process {pid})": Path("/proc", pid, "cmdline").read_bytes() for name, pid in processes}
+        command_lines = {}
+        for name, pid in processes:
+            command_lines[f"{name} (process {pid})"] = Path("/proc", pid, "cmdline").read_bytes()
+        return command_lines
     except (OSError, subprocess.SubprocessError):
         return {}
