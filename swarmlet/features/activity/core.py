@@ -9,6 +9,7 @@
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain
+from typing import NamedTuple
 
 from swarmlet.model.activity import ACTIVITY, Activity, ActivityKind, create_activity, is_temporary_copy
 from swarmlet.model.alerts import INCIDENTS
@@ -25,8 +26,10 @@ from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volumes import OperationKind, OperationStep
 from swarmlet.workloads.controllers.nodes.records import DOWNS_KEPT_MAX
 
-HOUR_S, KEPT_S = 3600.0, 30 * 86_400.0
-ENTRIES_MAX, ENTRIES_PER_KIND_MAX = 3000, 200
+HOUR_S = 3600.0
+KEPT_S = 30 * 86_400.0
+ENTRIES_MAX = 3000
+ENTRIES_PER_KIND_MAX = 200
 """In the whole feed, and of one kind in one stack."""
 CHANGES_PER_TRANSACTION_MAX = 100
 OUTCOMES = {
@@ -52,10 +55,14 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
     sources = (_derive_deploys, _derive_rollouts, _derive_nodes, _derive_volumes, _derive_backups, _derive_alerts)
     for entry in chain(*(derive(state) for derive in sources), _derive_crashes(state, observed, now)):
         entries.setdefault(entry.id, entry)
-    kept = _select_kept(entries.values(), now)
-    changes = [stored[id_].build_delete() for id_ in sorted(stored.keys() - {entry.id for entry in kept})]
-    changes += [build_write(entry, None) for entry in reversed(kept) if entry.id not in stored]
-    return [merge_all(changes[:CHANGES_PER_TRANSACTION_MAX], "add and drop events")] if changes else []
+
+    retained = _select_kept(entries.values(), now)
+    retained_ids = {entry.id for entry in retained}
+    changes = [stored[id_].build_delete() for id_ in sorted(stored.keys() - retained_ids)]
+    changes += [build_write(entry, None) for entry in reversed(retained) if entry.id not in stored]
+    if not changes:
+        return []
+    return [merge_all(changes[:CHANGES_PER_TRANSACTION_MAX], "add and drop events")]
 
 
 def _select_kept(entries: Iterable[Activity], now: float) -> list[Activity]:
@@ -63,32 +70,45 @@ def _select_kept(entries: Iterable[Activity], now: float) -> list[Activity]:
     shown = (entry for entry in entries if not is_temporary_copy(entry.stack) and now - entry.at < KEPT_S)
     recent = sorted(shown, key=lambda entry: (-entry.at, entry.id))
     by_kind = _interleave(recent, lambda entry: (entry.stack, entry.kind), ENTRIES_PER_KIND_MAX)
-    kept = {entry.id for entry in _interleave(by_kind, lambda entry: entry.stack, ENTRIES_MAX)[:ENTRIES_MAX]}
-    return [entry for entry in recent if entry.id in kept]
+    by_stack = _interleave(by_kind, lambda entry: entry.stack, ENTRIES_MAX)
+    retained_ids = {entry.id for entry in by_stack[:ENTRIES_MAX]}
+    return [entry for entry in recent if entry.id in retained_ids]
 
 
 def _interleave(entries: list[Activity], group_of: Callable[[Activity], Hashable], count_max: int) -> list[Activity]:
     """Return the first entry of every group, then the second of every group, and so on up to `count_max`."""
-    counts, ranks = Counter[Hashable](), {}
+    counts = Counter[Hashable]()
+    ranks = {}
     for entry in entries:
-        counts[group_of(entry)] += 1
-        ranks[entry.id] = counts[group_of(entry)]
-    return sorted((entry for entry in entries if ranks[entry.id] <= count_max), key=lambda entry: ranks[entry.id])
+        group = group_of(entry)
+        counts[group] += 1
+        ranks[entry.id] = counts[group]
+    within_limit = [entry for entry in entries if ranks[entry.id] <= count_max]
+    return sorted(within_limit, key=lambda entry: ranks[entry.id])
 
 
 def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
-    for revision in (stored.value for stored in state.tables[STACK_REVISIONS].objects.values()):
-        stack, author, outcome = revision.stack, revision.author or "the cluster", revision.outcome
+    for stored in state.tables[STACK_REVISIONS].objects.values():
+        revision = stored.value
+        stack = revision.stack
+        author = revision.author or "the cluster"
+        outcome = revision.outcome
         event = f"{revision.number} {revision.created_at}"  # the numbers start again if a stack is removed
         name = f"revision {revision.number} of {stack}"
         if revision.commit:
             name += f" (commit {revision.commit[:8]})"
         if revision.rollback_to:
             name += f" (a rollback to revision {revision.rollback_to})"
-        text = f"{author} deployed {name}" + (f", changing {', '.join(revision.changed)}" if revision.changed else "")
+
+        text = f"{author} deployed {name}"
+        if revision.changed:
+            text += f", changing {', '.join(revision.changed)}"
         yield create_activity(event, revision.created_at, stack, text, ActivityKind.ROLLOUT, False)
+
         if revision.ended_at and outcome in OUTCOMES:
-            text = f"{name} by {author} {OUTCOMES[outcome]}" + (f": {revision.reason}" if revision.reason else "")
+            text = f"{name} by {author} {OUTCOMES[outcome]}"
+            if revision.reason:
+                text += f": {revision.reason}"
             kind = ActivityKind.ROLLOUT if outcome is RevisionOutcome.SUPERSEDED else ActivityKind.DEPLOY
             is_failure = outcome in (RevisionOutcome.FAILED, RevisionOutcome.ABORTED)
             yield create_activity(f"{event} {outcome}", revision.ended_at, stack, text, kind, is_failure)
@@ -97,7 +117,8 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
 def _derive_rollouts(state: ClusterState) -> Iterator[Activity]:
     """Yield the rollouts that are no part of a deploy: restarts, rotated secrets and rollbacks of one service."""
     for service, stored in state.rollouts.items():
-        rollout, stack = stored.value, stack_of(service)
+        rollout = stored.value
+        stack = stack_of(service)
         deploy = state.current_stack_revision(stack)
         if deploy is None or deploy.value.changed.get(service.partition(".")[2]) == rollout.revision:
             continue
@@ -109,19 +130,24 @@ def _derive_rollouts(state: ClusterState) -> Iterator[Activity]:
 
 def _derive_crashes(state: ClusterState, observed: ObservedState, now: float) -> Iterator[Activity]:
     """Yield recent crashes. A node's report counts only for its own tasks, and its text is not quoted."""
-    for task in (stored.value for stored in state.tasks.values() if not stored.value.run):
+    for stored in state.tasks.values():
+        task = stored.value
+        if task.run:
+            continue
         status = observed.status(task.node, task.id)
         crash = status.last_crash if status else None
         if crash and crash.by in CRASH_CAUSES and now - HOUR_S < crash.at <= now:
             text = f"a task of {task.service} {CRASH_CAUSES[crash.by]} on {_name_node(state, task.node)}"
-            text += f" (exit status {crash.exit_code})" if crash.exit_code else ""
-            event = f"{task.service} {crash.at // HOUR_S}"
+            if crash.exit_code:
+                text += f" (exit status {crash.exit_code})"
+            event = f"{task.service} {crash.at // HOUR_S}"  # one entry per service and hour
             yield create_activity(event, crash.at, stack_of(task.service), text, ActivityKind.CRASH, True)
 
 
 def _derive_nodes(state: ClusterState) -> Iterator[Activity]:
     for stored in state.nodes.values():
-        node, failures = stored.value, stored.value.recent_failures
+        node = stored.value
+        failures = stored.value.recent_failures
         if len(failures) == DOWNS_KEPT_MAX and node.status_since - failures[0] < HOUR_S:
             text = f"node {node.name} has failed {DOWNS_KEPT_MAX} times within an hour"
             event = f"{node.id} hour {failures[-1] // HOUR_S}"
@@ -134,42 +160,66 @@ def _derive_nodes(state: ClusterState) -> Iterator[Activity]:
 
 
 def _derive_volumes(state: ClusterState) -> Iterator[Activity]:
-    for operation in (stored.value for stored in state.volume_operations.values()):
+    for stored in state.volume_operations.values():
+        operation = stored.value
         if not operation.is_finished or operation.is_cancelled or operation.kind is OperationKind.SNAPSHOT:
             continue
         action = "deletion" if operation.kind is OperationKind.DELETE else operation.kind
         text = f"the {action} of {', '.join(ref.name for ref in operation.volumes)}"
         if operation.kind in (OperationKind.MOVE, OperationKind.FAILOVER):
             text += f" from {_name_node(state, operation.source)} to {_name_node(state, operation.target)}"
+
         is_failure = operation.step is OperationStep.FAILED
-        event = f"{text} {operation.step_since // HOUR_S}" if is_failure else operation.id
-        text += f" has failed: {operation.error}" if is_failure else " is complete"
+        if is_failure:
+            event = f"{text} {operation.step_since // HOUR_S}"  # repeated failures make one entry per hour
+            text += f" has failed: {operation.error}"
+        else:
+            event = operation.id
+            text += " is complete"
         yield create_activity(event, operation.step_since, operation.stack, text, ActivityKind.VOLUME, is_failure)
 
 
+class _BackupEvent(NamedTuple):
+    step: str
+    at: float
+    text: str
+    error: str
+
+
 def _derive_backups(state: ClusterState) -> Iterator[Activity]:
-    for record in (stored.value for stored in state.tables[VOLUME_BACKUPS].objects.values()):
-        name, events = record.volume_name, list[tuple[str, float, str, str]]()
+    for stored in state.tables[VOLUME_BACKUPS].objects.values():
+        record = stored.value
+        name = record.volume_name
+        events: list[_BackupEvent] = []
         if record.error:
-            events.append(("attempt", record.finished_at, f"a backup of {name} has failed", record.error))
-        for backup in record.backups[-1:]:
-            text = f"{name} was backed up to {backup.repository} ({format_size(backup.size_bytes)})"
-            events.append(("backup", backup.created_at, text, backup.warning))
-        if test := next((backup.test for backup in reversed(record.backups) if backup.test), None):
+            events.append(_BackupEvent("attempt", record.finished_at, f"a backup of {name} has failed", record.error))
+        if record.backups:
+            newest = record.backups[-1]
+            text = f"{name} was backed up to {newest.repository} ({format_size(newest.size_bytes)})"
+            events.append(_BackupEvent("backup", newest.created_at, text, newest.warning))
+        test = next((backup.test for backup in reversed(record.backups) if backup.test), None)
+        if test:
             text = f"backup {test.backup} of {name} has {'failed' if test.error else 'passed'} its test restore"
-            events.append(("test", test.finished_at, text, test.error))
-        for step, at, text, error in events:
-            event, sentence = f"{name} {step} {bool(error)} {at // HOUR_S}", f"{text}: {error}" if error else text
-            yield create_activity(event, at, record.stack, sentence, ActivityKind.BACKUP, bool(error))
+            events.append(_BackupEvent("test", test.finished_at, text, test.error))
+
+        for event in events:
+            is_failure = bool(event.error)
+            event_key = f"{name} {event.step} {is_failure} {event.at // HOUR_S}"
+            sentence = f"{event.text}: {event.error}" if is_failure else event.text
+            yield create_activity(event_key, event.at, record.stack, sentence, ActivityKind.BACKUP, is_failure)
 
 
 def _derive_alerts(state: ClusterState) -> Iterator[Activity]:
-    for incident in (stored.value for stored in state.tables[INCIDENTS].objects.values()):
-        event, text = f"{incident.id} {incident.opened_at}", f"{incident.rule} is firing: {incident.summary}"
+    for stored in state.tables[INCIDENTS].objects.values():
+        incident = stored.value
+        event = f"{incident.id} {incident.opened_at}"
+        text = f"{incident.rule} is firing: {incident.summary}"
         yield create_activity(event, incident.opened_at, incident.stack, text, ActivityKind.ALERT, True)
-        if at := incident.resolved_at:
-            text = f"{incident.rule} of {incident.subject} is resolved after {format_duration(at - incident.opened_at)}"
-            yield create_activity(f"{event} resolved", at, incident.stack, text, ActivityKind.ALERT, False)
+
+        if resolved_at := incident.resolved_at:
+            duration = format_duration(resolved_at - incident.opened_at)
+            text = f"{incident.rule} of {incident.subject} is resolved after {duration}"
+            yield create_activity(f"{event} resolved", resolved_at, incident.stack, text, ActivityKind.ALERT, False)
 
 
 def _name_node(state: ClusterState, node: NodeId) -> str:

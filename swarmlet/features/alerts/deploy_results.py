@@ -30,7 +30,10 @@ class DeployResultSender:
     def __init__(
         self, consensus: Consensus, vault: Vault, outbound: OutboundRules, cluster: str, start_sender: SenderStarter
     ) -> None:
-        self._consensus, self._vault, self._cluster, self._start_sender = consensus, vault, cluster, start_sender
+        self._consensus = consensus
+        self._vault = vault
+        self._cluster = cluster
+        self._start_sender = start_sender
         self._outbound = outbound
         self._busy: set[str] = set()
         self._failures: dict[str, tuple[int, str]] = {}
@@ -47,14 +50,17 @@ class DeployResultSender:
 
     def problems(self) -> list[str]:
         """Return a message for each receiver that this leader fails to reach."""
-        return [
-            f"deploy results are not delivered to {name} ({error}): run `swarmlet alert receiver test {name}`"
-            for name, (_, error) in self._failures.items()
-            if self._consensus.is_leader
-        ]
+        if not self._consensus.is_leader:
+            return []
+        messages = []
+        for name, (_, error) in self._failures.items():
+            remedy = f"run `swarmlet alert receiver test {name}`"
+            messages.append(f"deploy results are not delivered to {name} ({error}): {remedy}")
+        return messages
 
     async def _deliver(self, receiver: AlertReceiver, result: Activity) -> None:
-        name, notification = receiver.name, AlertNotification.from_deploy_result(result, self._cluster)
+        name = receiver.name
+        notification = AlertNotification.from_deploy_result(result, self._cluster)
         try:
             await notify_receiver(self._outbound, self._vault, self._consensus.replica.state, receiver, notification)
             self._failures.pop(name, None)

@@ -13,6 +13,7 @@ from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_quorum_lost, evaluate_cluster_rules
 from swarmlet.features.alerts.core.deliveries import delivery_problems
 from swarmlet.features.alerts.core.image_rules import check_image_copies
+from swarmlet.features.alerts.core.incidents import AlertCondition
 from swarmlet.features.alerts.core.pool_rules import evaluate_pool_rules
 from swarmlet.features.alerts.core.service_rules import evaluate_service_rules
 from swarmlet.features.alerts.core.volume_rules import evaluate_volume_rules
@@ -24,7 +25,8 @@ from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.state import ClusterState
 from swarmlet.outbound.rules import OutboundRules
 
-INTERVAL_S, HEALTHY_INTERVAL_S = 1.0, 10.0
+INTERVAL_S = 1.0
+HEALTHY_INTERVAL_S = 10.0
 """While nothing is wrong, no timer is running, and changes of the state or of gossip start an evaluation."""
 RULES = (
     evaluate_cluster_rules,
@@ -51,11 +53,15 @@ class AlertEvaluator:
         cluster: str,
         agent_grace_s: float,
     ) -> None:
-        self._consensus, self._membership, self._clocks = consensus, membership, clocks
-        self._state, self.agent_grace_s = state, agent_grace_s
+        self._consensus = consensus
+        self._membership = membership
+        self._clocks = clocks
+        self._state = state
+        self.agent_grace_s = agent_grace_s
         self.senders = TaskScope("alert deliveries")
         """They outlast the term: a cancelled sender could not record its success, and the alert would be repeated."""
-        self._stored, self._local = RaftIncidentStore(consensus), MemoryIncidentStore()
+        self._stored = RaftIncidentStore(consensus)
+        self._local = MemoryIncidentStore()
         self._as_leader, self._as_voter = (
             AlertDispatcher(store, state, vault, outbound, cluster, verdict, self.senders.spawn)
             for store in (self._stored, self._local)
@@ -91,7 +97,9 @@ class AlertEvaluator:
     async def _evaluate_rules(self) -> StepResult:
         facts = self._facts()
         self._results.start_due(facts.now)
-        conditions = [condition for rule in RULES for condition in rule(facts)]
+        conditions: list[AlertCondition] = []
+        for rule in RULES:
+            conditions.extend(rule(facts))
         await self._as_leader.process_conditions(conditions, facts.now)
         has_timers = conditions or any(incident.resolved_at is None for incident in self._stored.all())
         return StepResult(wake_at=facts.now + INTERVAL_S if has_timers else inf)
@@ -103,9 +111,10 @@ class AlertEvaluator:
 
     def _facts(self) -> AlertContext:
         consensus = self._consensus
-        silent = {
-            node for node, progress in consensus.raft.replication_progress().items() if not progress.recently_active
-        }
+        silent = set()
+        for follower, progress in consensus.raft.replication_progress().items():
+            if not progress.recently_active:
+                silent.add(follower)
         return AlertContext(
             self._state(),
             self._membership.observed(),

@@ -37,7 +37,9 @@ class NodeGauges:
     def __init__(
         self, consensus: Consensus, clocks: VoterClocks, runtime: Runtime, disks: Iterable[Path], horizon_s: float
     ) -> None:
-        self._consensus, self._clocks, self._runtime = consensus, clocks, runtime
+        self._consensus = consensus
+        self._clocks = clocks
+        self._runtime = runtime
         self._trends = {path: DiskFullForecast(horizon_s) for path in disks}
         self._renewed_at = self._recheck_clock_until = -inf
         self._epoch = time.time() - time.monotonic()
@@ -58,11 +60,13 @@ class NodeGauges:
             clock_ahead_s=await self._clock(is_old),
         )
         if is_old or _threshold_state(readings) != _threshold_state(self.readings):
-            self.readings, self._renewed_at = readings, time.monotonic()
+            self.readings = readings
+            self._renewed_at = time.monotonic()
 
     def _disk(self) -> DiskReading | None:
         """Return the reading of the disk that will be full first."""
-        readings, problems = [], []
+        readings = []
+        problems = []
         for path, trend in self._trends.items():
             try:
                 usage = shutil.disk_usage(path)
@@ -80,14 +84,17 @@ class NodeGauges:
 
     async def _memory(self) -> dict[TaskId, int]:
         tasks = self._consensus.replica.state.tasks_on(self._consensus.node_id)
-        limits = {task.id: limit for task in tasks if (limit := task.template.limits.memory_bytes)}
+        limits = {}
+        for task in tasks:
+            if limit_bytes := task.template.limits.memory_bytes:
+                limits[task.id] = limit_bytes
+
         percents = self.readings.memory_percent
         with log_and_suppress_errors("memory_not_measured"):
             async with asyncio.timeout(MEMORY_TIMEOUT_S):
-                used = await self._runtime.usage() if limits else {}
-            percents = tasks_near_memory_limit(
-                {task: usage.memory_bytes for task, usage in used.items()}, limits, percents
-            )
+                usages = await self._runtime.usage() if limits else {}
+            used_bytes = {task_id: usage.memory_bytes for task_id, usage in usages.items()}
+            percents = tasks_near_memory_limit(used_bytes, limits, percents)
         return dict(islice(percents.items(), TASKS_MAX))
 
     async def _clock(self, is_old: bool) -> int:

@@ -30,7 +30,8 @@ class RaftIncidentStore:
 
     def __init__(self, consensus: Consensus, term: Term | None = None) -> None:
         """With a `term`, writes are a part of the leader's duty."""
-        self._consensus, self._term = consensus, term
+        self._consensus = consensus
+        self._term = term
 
     def all(self) -> list[Incident]:
         """Return all incidents in the committed state."""
@@ -83,9 +84,8 @@ class MemoryIncidentStore:
 
     def drop_undelivered(self) -> None:
         """Drop incidents that reached no receiver: this voter was partitioned, which the leader has reported."""
-        delivered = (
-            incident
-            for incident in self.all()
-            if any(delivery.is_sent or delivery.is_resolution for delivery in incident.deliveries.values())
-        )
-        self._incidents = {incident.id: incident for incident in delivered}
+        delivered = {}
+        for incident in self.all():
+            if any(delivery.is_sent or delivery.is_resolution for delivery in incident.deliveries.values()):
+                delivered[incident.id] = incident
+        self._incidents = delivered

@@ -26,7 +26,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, RefusalKind
 
-RECEIVERS_MAX, SILENCES_MAX = 16, 100
+RECEIVERS_MAX = 16
+SILENCES_MAX = 100
 RETRIED_MAX = 100
 """The most incidents whose delivery is retried when their receiver is updated."""
 routes = Routes()
@@ -35,44 +36,47 @@ routes = Routes()
 @routes.view(endpoints.LIST_ALERTS)
 def list_alerts(snapshot: ClusterSnapshot, call: Call[None, AlertsQuery]) -> list[IncidentView]:
     """List open incidents, newest first, and with `all` also resolved ones."""
-    principal, everything = call.principal, call.query.all
-    incidents = stored_incidents(snapshot.state)
-    return [
-        _view(snapshot, incident)
-        for incident in sorted(incidents, key=lambda incident: -incident.opened_at)
-        if (everything or incident.resolved_at is None)
-        and principal.has_permission(Permission.READ, incident.stack or None)
-    ]
+    views = []
+    for incident in sorted(stored_incidents(snapshot.state), key=lambda incident: -incident.opened_at):
+        is_requested = call.query.all or incident.resolved_at is None
+        if is_requested and call.principal.has_permission(Permission.READ, incident.stack or None):
+            views.append(_view(snapshot, incident))
+    return views
 
 
 def _view(snapshot: ClusterSnapshot, incident: Incident) -> IncidentView:
-    state = "silenced" if find_silence(snapshot.state, incident, snapshot.now) else "firing"
+    if incident.resolved_at:
+        state = "resolved"
+    elif find_silence(snapshot.state, incident, snapshot.now):
+        state = "silenced"
+    else:
+        state = "firing"
     deliveries = {name: describe_delivery(delivery) for name, delivery in incident.deliveries.items()}
-    return IncidentView.from_sources(
-        incident, state="resolved" if incident.resolved_at else state, deliveries=deliveries
-    )
+    return IncidentView.from_sources(incident, state=state, deliveries=deliveries)
 
 
 @routes.view(endpoints.LIST_RECEIVERS)
 def list_receivers(snapshot: ClusterSnapshot, _call: Call) -> list[ReceiverView]:
     """List the alert receivers."""
-    return [
-        ReceiverView.from_sources(stored.value)
-        for _, stored in sorted(snapshot.state.tables[RECEIVERS].objects.items())
-    ]
+    views = []
+    for _, stored in sorted(snapshot.state.tables[RECEIVERS].objects.items()):
+        views.append(ReceiverView.from_sources(stored.value))
+    return views
 
 
 @routes.handle(endpoints.SET_RECEIVER)
 async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
     """Create or replace an alert receiver. It is notified of open incidents that it has not received."""
-    name, request = call.path["receiver"], call.body
+    name = call.path["receiver"]
+    request = call.body
     if not re.fullmatch(NAME_PATTERN, name):
         raise web.HTTPBadRequest(
             text=f"{quote_for_message(name)} is not a valid name: use lower-case letters, digits, - and _"
         )
 
     def make(state: ClusterState) -> Transaction:
-        stored, address = state.tables[RECEIVERS].objects, request.address
+        stored = state.tables[RECEIVERS].objects
+        address = request.address
         _check_capacity(RECEIVERS, len(stored.keys() - {name}), RECEIVERS_MAX)
         data_key, encrypt = call.agent.vault.prepare_encryption(state)
         fields = dict(request, address=encrypt(encode(address)))
@@ -84,11 +88,15 @@ async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
 
 
 def _clear_failed_deliveries(state: ClusterState, receiver: str) -> list[Transaction]:
-    return [
-        stored.build_update(deliveries={name: to for name, to in stored.value.deliveries.items() if name != receiver})
-        for stored in state.tables[INCIDENTS].objects.values()
-        if stored.value.resolved_at is None and (last := stored.value.deliveries.get(receiver)) and last.problem
-    ][:RETRIED_MAX]
+    updates = []
+    for stored in state.tables[INCIDENTS].objects.values():
+        incident = stored.value
+        last_delivery = incident.deliveries.get(receiver)
+        if incident.resolved_at is None and last_delivery and last_delivery.problem:
+            other_deliveries = dict(incident.deliveries)
+            del other_deliveries[receiver]
+            updates.append(stored.build_update(deliveries=other_deliveries))
+    return updates[:RETRIED_MAX]
 
 
 @routes.handle(endpoints.REMOVE_RECEIVER)
@@ -103,9 +111,11 @@ async def remove_receiver(call: Call) -> WriteReply:
 @routes.handle(endpoints.TEST_RECEIVER)
 async def send_test(call: Call) -> WriteReply:
     """Send a test notification to a receiver, once, from the responding voter. A 409 explains a failure."""
-    agent, name = call.agent, call.path["receiver"]
+    agent = call.agent
+    name = call.path["receiver"]
     await call.catch_up()
-    state, summary = agent.consensus.replica.state, f"{call.principal.name} sent this test from {agent.name}"
+    state = agent.consensus.replica.state
+    summary = f"{call.principal.name} sent this test from {agent.name}"
     test = AlertNotification(
         secrets.token_hex(6), TEST, agent.cluster, TEST, name, summary, "swarmlet alert ls", call.now()
     )
@@ -122,13 +132,15 @@ async def send_test(call: Call) -> WriteReply:
 def list_silences(snapshot: ClusterSnapshot, _call: Call) -> list[SilenceView]:
     """List the active alert silences."""
     views = (SilenceView.from_sources(stored.value) for stored in snapshot.state.tables[SILENCES].objects.values())
-    return sorted((view for view in views if view.expires_at > snapshot.now), key=lambda view: view.expires_at)
+    active_views = [view for view in views if view.expires_at > snapshot.now]
+    return sorted(active_views, key=lambda view: view.expires_at)
 
 
 @routes.handle(endpoints.ADD_SILENCE)
 async def add_silence(call: Call[SilenceRequest]) -> SilenceView:
     """Mute matching alerts for a period."""
-    request, now = call.body, call.now()
+    request = call.body
+    now = call.now()
     silence = AlertSilence(
         id=secrets.token_hex(4),
         subject=request.subject,
@@ -139,13 +151,11 @@ async def add_silence(call: Call[SilenceRequest]) -> SilenceView:
     )
 
     def make(state: ClusterState) -> Transaction:
-        stored = state.tables[SILENCES].objects
-        ended = [
-            silence_entry.build_delete() for silence_entry in stored.values() if silence_entry.value.expires_at <= now
-        ]
-        _check_capacity(SILENCES, len(stored) - len(ended), SILENCES_MAX)
+        silences = state.tables[SILENCES].objects
+        deletions = [stored.build_delete() for stored in silences.values() if stored.value.expires_at <= now]
+        _check_capacity(SILENCES, len(silences) - len(deletions), SILENCES_MAX)
         reason = f"silence {request.rule or 'all alerts'} of {request.subject or 'everything'}"
-        return reduce(Transaction.merge, ended, transaction.build_write(silence, None, reason))
+        return reduce(Transaction.merge, deletions, transaction.build_write(silence, None, reason))
 
     await call.commit(make)
     return SilenceView.from_sources(silence)
@@ -161,7 +171,8 @@ async def remove_silence(call: Call) -> WriteReply:
 
 
 def _get_or_refuse(state: ClusterState, prefix: str, name: str) -> Versioned[Any]:
-    stored, kind = state.tables[prefix].objects.get(name), prefix.removesuffix("s/")
+    stored = state.tables[prefix].objects.get(name)
+    kind = prefix.removesuffix("s/")
     if stored is None:
         message = f"{kind} {quote_for_message(name)} not found: see 'swarmlet alert {kind} ls'"
         raise AdmissionError(AdmissionRefusal(f"unknown-{kind}", prefix + name, message, kind=RefusalKind.UNKNOWN))

@@ -14,7 +14,7 @@ from math import inf
 
 from swarmlet._util.waiting import ChangeSignal, wait_for_event, wait_until
 from swarmlet.errors import SwarmletError
-from swarmlet.features.logs.archive import EXPIRY_S, ArchiveFailed, Cursor, LogArchive, Source
+from swarmlet.features.logs.archive import EXPIRY_S, ArchiveFailed, Block, Cursor, LogArchive, Source
 from swarmlet.features.logs.reader import LogReader, list_revisions
 from swarmlet.model.ids import TaskId, stack_of
 from swarmlet.model.objects import Task
@@ -23,7 +23,8 @@ from swarmlet.node.runtime.interface import ContainerId, Runtime
 from swarmlet.node.tasks.state import LocalTaskState
 
 FLUSH_S = 5.0
-CATCH_UP_S, LAST_LINES_S = 2.0, 30.0
+CATCH_UP_S = 2.0
+LAST_LINES_S = 30.0
 """How long a search, and the removal of a container, wait for unread lines."""
 BYTES_PER_S_MAX = 8 << 20
 """Limits the processor time that a flood of output can take from the node."""
@@ -33,26 +34,42 @@ class LogCollector:
     """Runs a reader for each of this node's containers, and writes their lines to the archive in batches."""
 
     def __init__(self, archive: LogArchive, runtime: Runtime, state: Callable[[], ClusterState]) -> None:
-        self._archive, self._runtime, self._state = archive, runtime, state
+        self._archive = archive
+        self._runtime = runtime
+        self._state = state
         self.read_secrets: Callable[[Task], list[bytes] | None] = lambda _task: None
         """Set by the tasks feature."""
-        self.changed, self.written = ChangeSignal(), ChangeSignal()
-        self.problem, self.counters = "", {"archived": 0, "gaps": 0}
+        self.changed = ChangeSignal()
+        self.written = ChangeSignal()
+        self.problem = ""
+        self.counters = {"archived": 0, "gaps": 0}
         self._readers: dict[ContainerId, LogReader] = {}
         self._current: dict[TaskId, LogReader] = {}
-        self._pending, self._urgent = asyncio.Event(), asyncio.Event()
+        self._pending = asyncio.Event()
+        self._urgent = asyncio.Event()
 
     def on_task_step(self, known: LocalTaskState) -> None:
         """Follow a task's container. Must be called before a task that has ended loses its secrets."""
-        container, task, reader = known.container, known.task, self._current.get(known.task_id)
+        container = known.container
+        task = known.task
+        reader = self._current.get(known.task_id)
         if reader and reader.container != container and (container or not known.needs_inspection):
             self._current.pop(known.task_id).end()
-        if container is not None and container not in self._readers:
-            new = task and Cursor(Source(stack_of(task.service), task.service, task.id, task.slot), task.created_at)
+        if container is None:
+            return
+
+        # A new reader continues at the archive's cursor, or else starts at the task's creation.
+        if container not in self._readers:
+            first_cursor = None
+            if task:
+                source = Source(stack_of(task.service), task.service, task.id, task.slot)
+                first_cursor = Cursor(source, task.created_at)
             has_log = task is None or task.template.options.logging.driver != "none"
-            if has_log and (cursor := self._archive.cursors.get(container, new)):
+            if has_log and (cursor := self._archive.cursors.get(container, first_cursor)):
                 self._current[known.task_id] = self._add_reader(container, cursor)
-        if container is not None and (reader := self._readers.get(container)) and reader.update(known):
+
+        reader = self._readers.get(container)
+        if reader and reader.update(known):
             self._refresh(reader)
             self._request_flush(False)
 
@@ -67,12 +84,20 @@ class LogCollector:
 
     async def catch_up(self, is_selected: Callable[[Source], bool]) -> list[Source]:
         """Archive what some tasks have written until now, and return the tasks for which that takes too long."""
-        readers, now = [reader for reader in self._readers.values() if is_selected(reader.saved.source)], time.time()
+        readers = [reader for reader in self._readers.values() if is_selected(reader.saved.source)]
+        now = time.time()
         for reader in readers:
             reader.woken.set()
+
+        # First the readers reach the present, then their lines are written.
         await self._wait(lambda: all(reader.read_to >= now for reader in readers), CATCH_UP_S)
         await self._wait(lambda: not any(reader.has_lines_before(now) for reader in readers), CATCH_UP_S)
-        return [reader.saved.source for reader in readers if reader.read_to < now or reader.has_lines_before(now)]
+
+        lagging_sources = []
+        for reader in readers:
+            if reader.read_to < now or reader.has_lines_before(now):
+                lagging_sources.append(reader.saved.source)
+        return lagging_sources
 
     async def run(self) -> None:
         """Write batches and delete expired lines, until cancelled."""
@@ -90,7 +115,8 @@ class LogCollector:
             with suppress(SwarmletError, TimeoutError):
                 async with asyncio.timeout(LAST_LINES_S):
                     existing = {container.id for container in await self._runtime.list()}
-                for container in inherited.keys() & self._archive.cursors.keys() - existing - self._readers.keys():
+                unattended = self._archive.cursors.keys() - existing - self._readers.keys()
+                for container in inherited.keys() & unattended:
                     self._add_reader(ContainerId(container), inherited[container]).end()
                 return
             await asyncio.sleep(FLUSH_S)
@@ -128,13 +154,17 @@ class LogCollector:
         for reader in self._readers.values():
             if reader.lines:
                 self._refresh(reader)
+
         batches = {container: reader.take_batch() for container, reader in self._readers.items()}
         ended = {container for container, reader in self._readers.items() if reader.is_done}
         cursors = self._archive.cursors | {container: batch.cursor for container, batch in batches.items()}
         cursors = {container: cursor for container, cursor in cursors.items() if container not in ended}
 
         def write() -> None:
-            self._archive.write([block for batch in batches.values() for block in batch.encode()], cursors, time.time())
+            blocks: list[Block] = []
+            for batch in batches.values():
+                blocks.extend(batch.encode())
+            self._archive.write(blocks, cursors, time.time())
 
         try:
             await asyncio.to_thread(write)

@@ -30,7 +30,8 @@ from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretKind, SecretVal
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import Runtime
 
-SEARCH_S, SEARCHES_MAX = 30.0, 2
+SEARCH_S = 30.0
+SEARCHES_MAX = 2
 _HEADER = re.compile(r"([\w-]+): *([ -~]+)", re.ASCII)
 
 
@@ -68,29 +69,43 @@ class LogsComponent(AgentComponent):
             await asyncio.to_thread(LineFinder, query.grep or "")
         except ValueError as error:
             raise InvalidQuery(f"grep takes a regular expression in RE2's syntax: {error}") from None
-        cluster, found, unreached = self._cluster, Findings(), list[str]()
+
+        cluster = self._cluster
+        findings = Findings()
+        unreached = list[str]()
         observed = cluster.membership.observed()
 
         async def ask(node: NodeId, name: str) -> None:
             is_alive = node == cluster.node_id or observed.liveness(node) is Liveness.ALIVE
             try:
-                own = await cluster.network.call(node, SEARCH, _SearchRequest(stack, query), None if is_alive else 3.0)
+                reply = await cluster.network.call(
+                    node, SEARCH, _SearchRequest(stack, query), None if is_alive else 3.0
+                )
             except CallFailed:
                 unreached.append(name)
                 return
-            found.matches += [replace(match, node=name) for match in own.matches[: query.tail]]
-            found.gaps += [f"{name}: {gap[:500]}" for gap in own.gaps[: 2 * GAPS_MAX]]
-            found.is_truncated |= own.is_truncated
-            found.trim(query)
+            findings.matches += [replace(match, node=name) for match in reply.matches[: query.tail]]
+            findings.gaps += [f"{name}: {gap[:500]}" for gap in reply.gaps[: 2 * GAPS_MAX]]
+            findings.is_truncated |= reply.is_truncated
+            findings.trim(query)
 
         await asyncio.gather(*(ask(node, stored.value.name) for node, stored in cluster.state.nodes.items()))
-        since = max(found.trim(query)[0], cluster.clocks.now() - RETENTION_S)
-        removed = [stored.value.name for stored in cluster.state.identities.values() if stored.value.removed_at > since]
+
+        # A removed node is a gap only if it was a member during the period that the reply covers.
+        period_start, _ = findings.trim(query)
+        since = max(period_start, cluster.clocks.now() - RETENTION_S)
+        removed = []
+        for identity in cluster.state.identities.values():
+            if identity.value.removed_at > since:
+                removed.append(identity.value.name)
         gaps = [f"{name} did not respond, so its lines are missing" for name in sorted(unreached)]
         gaps += [f"{name} was removed from the cluster, with any lines that it had" for name in sorted(removed)]
-        matches = found.matches if query.from_start else reversed(found.matches)
+
+        matches = findings.matches if query.from_start else reversed(findings.matches)
         lines = await asyncio.to_thread(lambda: [ArchivedLine.from_sources(match, match.source) for match in matches])
-        return LogSearchReply(lines=lines, gaps=gaps + found.gaps, unreached=unreached, is_truncated=found.is_truncated)
+        return LogSearchReply(
+            lines=lines, gaps=gaps + findings.gaps, unreached=unreached, is_truncated=findings.is_truncated
+        )
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:
@@ -101,7 +116,8 @@ class LogsComponent(AgentComponent):
 
     @override
     def configure(self, config: Config) -> None:
-        self._archive.size_bytes_max, self._secret = config.logs.size_max, config.logs.headers_from or ""
+        self._archive.size_bytes_max = config.logs.size_max
+        self._secret = config.logs.headers_from or ""
         self.shipper.url = config.logs.sink or ""
         self.shipper.configured.notify()
 
@@ -117,20 +133,26 @@ class LogsComponent(AgentComponent):
 
     @override
     def problems(self) -> list[str]:
-        failure = self.shipper.failure and f"task logs can't be delivered to logs.sink: {self.shipper.failure}"
-        return [problem for problem in (self.collector.problem, failure) if problem]
+        problems = []
+        if self.collector.problem:
+            problems.append(self.collector.problem)
+        if self.shipper.failure:
+            problems.append(f"task logs can't be delivered to logs.sink: {self.shipper.failure}")
+        return problems
 
     @override
     def counters(self) -> CounterGroups:
         return {"logs": self.collector.counters | self.shipper.counters}
 
     async def _search_here(self, _caller: NodeId, request: _SearchRequest) -> Findings:
-        stack, query, deadline = request.stack, request.query, time.monotonic() + SEARCH_S
+        stack = request.stack
+        query = request.query
+        deadline = time.monotonic() + SEARCH_S
         behind = await self.collector.catch_up(lambda source: source.stack == stack and is_selected(source, query))
         async with self._searches:
-            found = await asyncio.to_thread(search_archive, self._archive, stack, query, deadline)
+            findings = await asyncio.to_thread(search_archive, self._archive, stack, query, deadline)
         gaps = [f"the newest lines of task {task.task} of {task.service} are not archived yet" for task in behind]
-        return replace(found, gaps=gaps + found.gaps)
+        return replace(findings, gaps=gaps + findings.gaps)
 
     async def _get_headers(self) -> dict[str, str]:
         if not self._secret:
@@ -151,7 +173,10 @@ class LogsComponent(AgentComponent):
 
     def _decrypt_headers(self) -> dict[str, str]:
         text = self._cluster.vault.load_envelope(self._cluster.state, self._find_secret()).decrypt()
-        headers = [_HEADER.fullmatch(line) for line in text.decode(errors="replace").strip().splitlines()]
-        if not all(headers):
-            raise KeysRefused(f"the secret {self._secret} must hold lines such as 'Authorization: Bearer TOKEN'")
-        return {header[1]: header[2] for header in headers if header}
+        headers = {}
+        for line in text.decode(errors="replace").strip().splitlines():
+            header = _HEADER.fullmatch(line)
+            if header is None:
+                raise KeysRefused(f"the secret {self._secret} must hold lines such as 'Authorization: Bearer TOKEN'")
+            headers[header[1]] = header[2]
+        return headers

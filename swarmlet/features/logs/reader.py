@@ -23,8 +23,10 @@ from swarmlet.node.runtime.interface import ContainerId, ContainerState, LogLine
 from swarmlet.node.tasks.private_values import TaskOutputFilter
 from swarmlet.node.tasks.state import LocalTaskState
 
-POLL_S, RETRY_S = 1.0, 5.0
-BLOCK_BYTES, LINE_BYTES = 512 << 10, 100
+POLL_S = 1.0
+RETRY_S = 5.0
+BLOCK_BYTES = 512 << 10
+LINE_BYTES = 100
 """The size of a reader's buffer, and what each line counts besides its text."""
 UNREAD = "its last lines may be missing: its container was removed before they were archived"
 ROTATED = "earlier lines may be missing: the log was rotated while it was not being read"
@@ -36,13 +38,20 @@ log = structlog.get_logger()
 def list_revisions(state: ClusterState, task: Task) -> list[tuple[float, int]]:
     """Return the start and number of each stack revision that has a task's version of its service."""
     name = task.service.partition(".")[2]
-    history = [stored.value for _, stored in sorted(state.stack_revisions.get(stack_of(task.service), {}).items())]
+    stored_revisions = state.stack_revisions.get(stack_of(task.service), {})
+    history = [stored.value for _, stored in sorted(stored_revisions.items())]
     is_deployed = any(revision.changed.get(name) == task.revision for revision in history)
-    revisions, belongs = [], True
+
+    revisions = []
+    has_task_version = True
     for revision in history:
-        if given := revision.changed.get(name):  # a service also changes without a deploy, as when a secret is rotated
-            belongs = given == task.revision if is_deployed else revision.created_at <= task.created_at
-        if belongs and name in revision.services:
+        service_revision = revision.changed.get(name)
+        if service_revision and is_deployed:
+            has_task_version = service_revision == task.revision
+        elif service_revision:
+            # A service also changes without a deploy, as when a secret is rotated.
+            has_task_version = revision.created_at <= task.created_at
+        if has_task_version and name in revision.services:
             revisions.append((revision.created_at, revision.number))
     return revisions
 
@@ -60,9 +69,11 @@ class Batch(Struct, frozen=True):
 
     def encode(self) -> Iterator[Block]:
         """Yield a redacted block for each stack revision, and one for each gap."""
-        redactor, after = TaskOutputFilter(self.environment if self.lines else {}, self.secrets), self.after
+        redactor = TaskOutputFilter(self.environment if self.lines else {}, self.secrets)
+        after = self.after
         for (number, gap), group in groupby(self.lines, self._classify):
-            lines, source = list(group), replace(self.cursor.source, revision=number)
+            lines = list(group)
+            source = replace(self.cursor.source, revision=number)
             times = [line.at for line in lines]
             if gap or not redactor.is_complete:
                 yield Block(source, min(after, *times), max(times), gap or WITHHELD)
@@ -90,25 +101,26 @@ class LogReader:
         flush: Callable[[bool], None],
         changed: ChangeSignal,
     ) -> None:
-        self._runtime, self.container, self.saved, self._flush, self._changed = (
-            runtime,
-            container,
-            saved,
-            flush,
-            changed,
-        )
+        self._runtime = runtime
+        self.container = container
+        self.saved = saved
+        self._flush = flush
+        self._changed = changed
         self.task: Task | None = None
         self.revisions = [(0.0, saved.source.revision)]
         self.lines: list[LogLine] = []
         self.read_to = 0.0
         """The time up to which the log is known to be read."""
         self.woken = asyncio.Event()
-        self._at, self._count, self._size_bytes = saved.at, saved.count, 0
+        self._at = saved.at
+        self._count = saved.count
+        self._size_bytes = 0
         self._environment: dict[str, str] | None = None
         self._secrets: list[list[bytes]] = []
         """The secrets at the start, before their last rotation, and now."""
         self._seen: tuple[ContainerState | None, object] = ContainerState.CREATED, None
-        self._is_unread, self._is_ending = False, False
+        self._is_unread = False
+        self._is_ending = False
         self.following = asyncio.create_task(self._follow())
 
     @property
@@ -118,7 +130,9 @@ class LogReader:
 
     def update(self, known: LocalTaskState) -> bool:
         """Take note of the container's state, and return whether it has changed."""
-        self.task, before, self._seen = known.task, self._seen, (known.state, known.last_end)
+        self.task = known.task
+        before = self._seen
+        self._seen = (known.state, known.last_end)
         if before != self._seen:
             self._is_unread |= before[0] is not ContainerState.RUNNING
             self.read_to = 0.0
@@ -155,7 +169,8 @@ class LogReader:
     def commit(self, batch: Batch) -> None:
         """Forget lines that are now in the archive."""
         del self.lines[: len(batch.lines)]
-        self.saved, self._size_bytes = batch.cursor, self._size_bytes - batch.size_bytes
+        self.saved = batch.cursor
+        self._size_bytes = self._size_bytes - batch.size_bytes
 
     def discard_lines(self) -> None:
         """Replace the buffered lines with a gap."""
@@ -193,7 +208,10 @@ class LogReader:
 
     async def _read(self) -> None:
         """Read the log from its start, and buffer the lines after the cursor."""
-        began_at, repeated, is_new = time.time(), self._count, self._count == 0
+        began_at = time.time()
+        # Several lines may have the cursor's time, and `_count` of them were read before.
+        repeats_to_skip = self._count
+        is_past_cursor = self._count == 0
         is_cursor_ahead = False
 
         async def pause() -> None:
@@ -206,26 +224,30 @@ class LogReader:
 
         async with aclosing(self._runtime.logs(self.container, None, True, pause)) as lines:
             async for line in lines:
-                if not is_new:
+                if not is_past_cursor:
                     if line.at == self._at and line.stream != "gap":
-                        repeated -= 1
-                        is_new = not repeated
+                        repeats_to_skip -= 1
+                        is_past_cursor = repeats_to_skip == 0
                         continue
                     if line.at < self._at:
                         continue
                     # A later time means either that the cursor's line is gone, or that the clock was set back.
-                    if repeated == self._count and (is_cursor_ahead := is_cursor_ahead or await self._find_cursor()):
+                    is_cursor_unseen = repeats_to_skip == self._count
+                    if is_cursor_unseen and (is_cursor_ahead := is_cursor_ahead or await self._find_cursor()):
                         continue
-                    is_new = True
-                    if repeated == self._count and line.stream != "gap":
+                    is_past_cursor = True
+                    if repeats_to_skip == self._count and line.stream != "gap":
                         self.lines.append(LogLine(line.at, "gap", ROTATED))
+
                 if self._environment is None and self.task is not None:
                     await self._read_environment(self.task)
                 if not self.lines:
                     self._flush(False)
                 self.lines.append(line)
                 if line.stream != "gap":
-                    self._at, self._count = line.at, self._count + 1 if line.at == self._at else 1
+                    self._count = self._count + 1 if line.at == self._at else 1
+                    self._at = line.at
+
                 self._size_bytes += len(line.text) + LINE_BYTES
                 if self._size_bytes > BLOCK_BYTES:
                     self._flush(True)
@@ -242,6 +264,9 @@ class LogReader:
     async def _read_environment(self, task: Task) -> None:
         """Get the variables from the container, since the template's are encrypted."""
         diagnostics = await self._runtime.read_diagnostics(self.container)
-        actual = dict(assignment.partition("=")[::2] for assignment in diagnostics.environment)
-        if actual or not task.template.environment:
-            self._environment = {name: actual.get(name, "") for name in task.template.environment}
+        variables = {}
+        for assignment in diagnostics.environment:
+            name, _, value = assignment.partition("=")
+            variables[name] = value
+        if variables or not task.template.environment:
+            self._environment = {name: variables.get(name, "") for name in task.template.environment}

@@ -48,11 +48,14 @@ def format_history(history: MetricsHistoryView) -> Iterator[str]:
     yield f"{'METRIC':16}  {'NOW':>12}  {'PEAK':>12}  SINCE {format_time(history.timestamps[0])}"
     for name, values in history.series:
         title = name.removesuffix("_per_s").removesuffix("_s").removesuffix("_bytes").replace("_", " ")
-        now, peak = _format_value(name, values[-1]), _format_value(name, _find_peak(values))
+        now = _format_value(name, values[-1])
+        peak = _format_value(name, _find_peak(values))
         yield f"{title:16}  {now:>12}  {peak:>12}  {_draw_sparkline(values)}".rstrip()
+
     for deploy in history.deploys[-DEPLOYS_SHOWN:]:
         yield f"deployed: {deploy.service} revision {deploy.revision} at {format_time(deploy.at)}"
-    yield from (f"incomplete: {missing.node}: {missing.reason}" for missing in history.missing)
+    for missing in history.missing:
+        yield f"incomplete: {missing.node}: {missing.reason}"
 
 
 def _find_peak(values: list[float | None]) -> float | None:
@@ -61,9 +64,17 @@ def _find_peak(values: list[float | None]) -> float | None:
 
 def _draw_sparkline(values: list[float | None]) -> str:
     """Draw the peak of each group of steps on a scale from zero. Gaps are blank."""
-    size, top = math.ceil(len(values) / CHART_WIDTH), _find_peak(values) or 1
-    peaks = (_find_peak(values[start : start + size]) for start in range(0, len(values), size))
-    return "".join(" " if peak is None else BARS[round(peak / top * (len(BARS) - 1))] for peak in peaks)
+    group_size = math.ceil(len(values) / CHART_WIDTH)
+    scale_max = _find_peak(values) or 1
+    chart = ""
+    for start in range(0, len(values), group_size):
+        peak = _find_peak(values[start : start + group_size])
+        if peak is None:
+            chart += " "
+        else:
+            height = round(peak / scale_max * (len(BARS) - 1))
+            chart += BARS[height]
+    return chart
 
 
 def _format_value(name: str, value: float | None) -> str:

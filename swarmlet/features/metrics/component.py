@@ -26,7 +26,9 @@ class HistoryComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
         cluster = agent.get(ClusterComponent)
-        self._cluster, self._data_plane, self._runtime = cluster, agent.get(DataPlaneController), agent.get(Runtime)
+        self._cluster = cluster
+        self._data_plane = agent.get(DataPlaneController)
+        self._runtime = agent.get(Runtime)
         self.history = agent.provide(MetricsHistory(cluster.data.path, cluster.network))
 
     @override
@@ -48,25 +50,35 @@ class HistoryComponent(AgentComponent):
         services: dict[TaskId, str] = {task.id: task.service for task in tasks}
         with log_and_suppress_errors("usage_not_measured"):
             async with asyncio.timeout(SAMPLE_DELAY_S_MAX):
-                values |= attribute_usage(await self._runtime.usage(with_io=True) if tasks else {}, services)
+                usages = await self._runtime.usage(with_io=True) if tasks else {}
+                values |= attribute_usage(usages, services)
         return Reading(time.monotonic(), values, self._read_ingress(tasks))
 
     def _read_volumes(self, tasks: list[Task]) -> dict[Source, float]:
         """Return the sizes of the tasks' volumes. A shared volume counts once, for the first task."""
-        observed, node = self._cluster.membership.observed(), self._cluster.node_id
-        owners = {volume.id: task.service for task in reversed(tasks) for volume in task.volumes.values()}
-        return {
-            Source(service, Metric.DISK_USED_BYTES, volume): report.used_bytes
-            for volume, service in owners.items()
-            if (report := observed.copy_report(node, volume))
-            and report.role is CopyRole.PRIMARY
-            and report.used_bytes is not None
-        }
+        observed = self._cluster.membership.observed()
+        node = self._cluster.node_id
+        service_by_volume = {}
+        for task in reversed(tasks):
+            for volume in task.volumes.values():
+                service_by_volume[volume.id] = task.service
+
+        sizes: dict[Source, float] = {}
+        for volume_id, service in service_by_volume.items():
+            report = observed.copy_report(node, volume_id)
+            if report and report.role is CopyRole.PRIMARY and report.used_bytes is not None:
+                sizes[Source(service, Metric.DISK_USED_BYTES, volume_id)] = report.used_bytes
+        return sizes
 
     def _read_ingress(self, tasks: list[Task]) -> IngressReading | None:
-        reports, pid = self._data_plane.reports, self._data_plane.supervisor.pid
+        reports = self._data_plane.reports
+        pid = self._data_plane.supervisor.pid
         if reports.ingress_metrics_at is None or not pid:
             return None
-        services = filter(None, (self._cluster.state.services.get(task.service) for task in tasks))
-        routed = frozenset(service.value.id for service in services if service.value.spec.ingress)
-        return IngressReading(reports.ingress_metrics_at, pid, reports.ingress_metrics, routed)
+
+        routed_services = set()
+        for task in tasks:
+            service = self._cluster.state.services.get(task.service)
+            if service and service.value.spec.ingress:
+                routed_services.add(service.value.id)
+        return IngressReading(reports.ingress_metrics_at, pid, reports.ingress_metrics, frozenset(routed_services))

@@ -50,10 +50,18 @@ async def get_metrics_history(snapshot: ClusterSnapshot, call: Call[None, Histor
     if subject and subject not in (snapshot.state.services if options.service else snapshot.state.stacks):
         kind = "service" if options.service else "stack"
         raise NotFound(f"there is no {kind} {subject!r}: see 'swarmlet {kind} ls'")
-    nodes = {node for node in _list_members(snapshot) if options.node in (None, node, snapshot.node_name(node))}
+
+    nodes = set()
+    for node in _list_members(snapshot):
+        if options.node in (None, node, snapshot.node_name(node)):
+            nodes.add(node)
     if options.node is not None and not nodes:
         raise NotFound(f"there is no node {options.node!r}: see 'swarmlet node ls'")
-    down = {node: "it is down" for node in nodes if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT)}
+    down = {}
+    for node in nodes:
+        if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT):
+            down[node] = "it is down"
+
     query = HistoryRequest(subject, options.range_s, snapshot.now)
     merged = await call.agent.get(MetricsHistory).query(nodes - down.keys(), query)
     missing = sorted((snapshot.node_name(node), reason) for node, reason in (down | merged.missing).items())
@@ -81,7 +89,8 @@ async def list_host_usage(snapshot: ClusterSnapshot, call: Call) -> list[HostUsa
 @routes.view(endpoints.LIST_SCRAPE_TARGETS)
 async def list_scrape_targets(snapshot: ClusterSnapshot, call: Call) -> ScrapeTargets:
     """List every node's API address for Prometheus's `http_sd_configs`, including nodes that are down."""
-    agent, groups = call.agent, []
+    agent = call.agent
+    groups = []
     for node in sorted(_list_members(snapshot), key=snapshot.node_name):
         labels = {"cluster": agent.cluster, "node": snapshot.node_name(node)}
         groups.append(ScrapeTargetGroup(targets=[str(_find_api_address(snapshot, node, agent.node_id))], labels=labels))
@@ -107,21 +116,29 @@ def _find_api_address(snapshot: ClusterSnapshot, node: NodeId, own: NodeId) -> A
 
 
 def _build_series(points: list[Point]) -> HistorySeries:
-    series = {metric.name.lower(): [point.mean(metric) for point in points] for metric in Metric}
+    series = {}
+    for metric in Metric:
+        series[metric.name.lower()] = [point.mean(metric) for point in points]
     for percent in (50, 95, 99):
         series[f"latency_p{percent}_s"] = [point.estimate_latency_s(percent / 100) for point in points]
     return HistorySeries(**series)
 
 
 def _list_deploys(snapshot: ClusterSnapshot, subject: str, since: float) -> list[DeployMark]:
-    deploys = sorted(
-        (stored.value.started_at, service, number)
-        for service, revisions in snapshot.state.history.items()
-        if subject in (HOST, service, service.partition(".")[0])
-        for number, stored in revisions.items()
-        if stored.value.started_at >= since
-    )
-    return [DeployMark(at=at, service=service, revision=number) for at, service, number in deploys[-DEPLOYS_MAX:]]
+    deploys = []
+    for service, revisions in snapshot.state.history.items():
+        stack = service.partition(".")[0]
+        if subject not in (HOST, service, stack):
+            continue
+        for number, stored in revisions.items():
+            if stored.value.started_at >= since:
+                deploys.append((stored.value.started_at, service, number))
+    deploys.sort()
+
+    marks = []
+    for started_at, service, number in deploys[-DEPLOYS_MAX:]:
+        marks.append(DeployMark(at=started_at, service=service, revision=number))
+    return marks
 
 
 @routes.handle(endpoints.SCRAPE_METRICS)

@@ -5,6 +5,7 @@ Every change reports the running services that the new policy would reject.
 
 import time
 from collections.abc import Callable, Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Annotated
 
@@ -91,7 +92,7 @@ REQUIREMENTS = ", ".join(PolicyRequirement)
 def inspect() -> None:
     """Show the cluster's policy and each stack's overrides."""
     policies = connect().call(LIST_POLICIES)
-    print_result(policies, (line for policy in policies for line in _format_policy(policy)))
+    print_result(policies, chain.from_iterable(map(_format_policy, policies)))
 
 
 @app.command()
@@ -140,19 +141,25 @@ def configure(
     if not (level or registry or require or vulnerabilities or max_tasks or max_state or max_images or reset):
         options = "--level, --registry, --require, --vulnerabilities, --max-tasks, --max-state, --max-images or --reset"
         raise ActionFailed("NothingToSet", f"specify what to set: {options}")
-    request = PolicySettings.model_construct(
-        level=level,
-        registries=None
-        if not registry
-        else ()
-        if registry == ["any"]
-        else tuple(prefix.rstrip("/") for prefix in registry),
-        required=None if not require else () if require == ["none"] else tuple(map(_parse_requirement, require)),
-        vulnerabilities=VulnerabilityPolicy(
+
+    # None stands for a setting that was not given, and an empty tuple for 'any' or 'none'.
+    registries: tuple[str, ...] | None = None
+    if registry:
+        registries = () if registry == ["any"] else tuple(prefix.rstrip("/") for prefix in registry)
+    requirements = None
+    if require:
+        requirements = () if require == ["none"] else tuple(map(_parse_requirement, require))
+    vulnerability_policy = None
+    if vulnerabilities:
+        vulnerability_policy = VulnerabilityPolicy(
             action=vulnerabilities, severity=severity or Severity.HIGH, only_fixable=only_fixable
         )
-        if vulnerabilities
-        else None,
+
+    request = PolicySettings.model_construct(
+        level=level,
+        registries=registries,
+        required=requirements,
+        vulnerabilities=vulnerability_policy,
         tasks_max=max_tasks,
         state_bytes_max=parse_size_bytes(max_state) if max_state else None,
         image_bytes_max=parse_size_bytes(max_images) if max_images else None,
@@ -291,14 +298,17 @@ def _format_violations(policy_report: PolicyReport) -> Iterator[str]:
     for finding in policy_report.findings:
         exception = f" (exception: {_format_exception_terms(finding.exception)})" if finding.exception else ""
         yield f"{finding.service}: {finding.rule}: {finding.message}{exception}"
-    if refused := dict.fromkeys(finding.service for finding in policy_report.findings if not finding.allowed):
-        yield f"these keep running, but an update or scale-up would be refused: {', '.join(refused)}"
+
+    refused_services = dict.fromkeys(finding.service for finding in policy_report.findings if not finding.allowed)
+    if refused_services:
+        yield f"these keep running, but an update or scale-up would be refused: {', '.join(refused_services)}"
     else:
         yield "no running service would be refused"
 
 
 def _format_policy(policy: PolicyView) -> Iterator[str]:
-    yield f"{'cluster' if policy.scope == CLUSTER_SCOPE else f'stack {policy.scope}'}: {policy.level}"
+    scope = "cluster" if policy.scope == CLUSTER_SCOPE else f"stack {policy.scope}"
+    yield f"{scope}: {policy.level}"
     for title, entries in (
         ("registries", policy.registries),
         ("required", policy.required),
@@ -309,15 +319,20 @@ def _format_policy(policy: PolicyView) -> Iterator[str]:
     if (scanning := policy.vulnerabilities) is not None:
         fixable = ", if fixable" if scanning.only_fixable else ""
         yield f"  vulnerabilities: {scanning.action} from severity {scanning.severity}{fixable}"
-    state, images = format_size(policy.state_bytes_max), format_size(policy.image_bytes_max)
-    yield f"  limits per stack: {policy.tasks_max:,} tasks, {state} of state, {images} of images"
-    yield from (f"  signer {signer.name}: {signer.images or 'all images'}" for signer in policy.signers)
+
+    state_size = format_size(policy.state_bytes_max)
+    image_size = format_size(policy.image_bytes_max)
+    yield f"  limits per stack: {policy.tasks_max:,} tasks, {state_size} of state, {image_size} of images"
+
+    for signer in policy.signers:
+        yield f"  signer {signer.name}: {signer.images or 'all images'}"
     for exception in policy.exceptions:
         yield (
             f"  exception from {exception.rule} for {exception.service or 'all services'}: "
             f"{_format_exception_terms(exception)}"
         )
-    yield from (f"  note: {note}" for note in policy.notes)
+    for note in policy.notes:
+        yield f"  note: {note}"
 
 
 def _format_exception_terms(exception: PolicyException) -> str:

@@ -42,9 +42,11 @@ def list_policies(snapshot: ClusterSnapshot, call: Call) -> list[PolicyView]:
     state = snapshot.state
     stacks = state.tables[POLICIES].objects.keys() - {CLUSTER_SCOPE}
     scopes = (CLUSTER_SCOPE, *filter(call.principal.can_read, sorted(stacks)))
-    return [
-        PolicyView.from_sources(effective_policy(state, scope), notes=[*_notes(snapshot, scope)]) for scope in scopes
-    ]
+    views = []
+    for scope in scopes:
+        policy = effective_policy(state, scope)
+        views.append(PolicyView.from_sources(policy, notes=list(_notes(snapshot, scope))))
+    return views
 
 
 def _notes(snapshot: ClusterSnapshot, scope: str) -> Iterator[str]:
@@ -62,7 +64,10 @@ def check_policies(snapshot: ClusterSnapshot, call: Call) -> PolicyReport:
 async def configure_policy(call: Call[PolicySettings]) -> PolicyReport:
     """Update a security policy's settings. The scope is a stack name or `_cluster`."""
     request = call.body
-    settings = {name: value for name, value in request if name != "reset" and (request.reset or value is not None)}
+    settings = {}
+    for name, value in request:
+        if name != "reset" and (request.reset or value is not None):
+            settings[name] = value
     return await _change(call, lambda state, scope: commands.configure_policy(state, scope, **settings))
 
 
@@ -102,7 +107,8 @@ async def grant_policy_exception(call: Call[PolicyExceptionRequest]) -> PolicyRe
 @routes.handle(endpoints.REVOKE_POLICY_EXCEPTION)
 async def revoke_policy_exception(call: Call[None, ServiceQuery]) -> PolicyReport:
     """Revoke an exemption from a policy rule."""
-    service, rule = call.query.service, _name(call, "rule")
+    service = call.query.service
+    rule = _name(call, "rule")
     return await _change(call, lambda state, scope: commands.revoke_policy_exception(state, scope, service, rule))
 
 
@@ -133,9 +139,11 @@ async def _change(call: Call, command: Callable[[ClusterState, str], Transaction
     scope = CLUSTER_SCOPE if call.path["scope"] == CLUSTER_SCOPE else _name(call, "scope")
 
     if call.is_dry_run:
-        revision, change = 0, command((await call.read_snapshot()).state, scope)
+        revision = 0
+        change = command((await call.read_snapshot()).state, scope)
     else:
-        revision, change = (await call.commit(lambda state: command(state, scope))).revision, call.committed
+        revision = (await call.commit(lambda state: command(state, scope))).revision
+        change = call.committed
 
     def after(snapshot: ClusterSnapshot) -> PolicyReport:
         for key, value in change.final_values().items():
@@ -149,8 +157,7 @@ async def _change(call: Call, command: Callable[[ClusterState, str], Transaction
 
 
 def _report(snapshot: ClusterSnapshot, includes_stack: Callable[[str], bool]) -> PolicyReport:
-    findings = PolicyChecker(
-        snapshot.state, AdmissionContext.from_observed_state(snapshot.observed, DYNAMIC_PORT_RANGE)
-    ).audit_running_services(includes_stack)
+    context = AdmissionContext.from_observed_state(snapshot.observed, DYNAMIC_PORT_RANGE)
+    findings = PolicyChecker(snapshot.state, context).audit_running_services(includes_stack)
     views = [PolicyFindingView.from_sources(finding, allowed=finding.is_allowed(snapshot.now)) for finding in findings]
     return PolicyReport(revision=snapshot.state.revision, findings=views)

@@ -24,7 +24,9 @@ from swarmlet.model.voting import majority
 from swarmlet.network.certificate_hosts import select_certificates
 
 CLUSTER = "cluster"
-SHORT_HOLD_S, MEDIUM_HOLD_S, LONG_HOLD_S = 1.5, 4.5, 30.0
+SHORT_HOLD_S = 1.5
+MEDIUM_HOLD_S = 4.5
+LONG_HOLD_S = 30.0
 """Hold times for conditions that are certain, that often heal at once, and that another rule may soon explain."""
 NO_QUORUM_S = 15.0
 """A voter cannot distinguish a lost majority from its own network fault, so it ignores short outages."""
@@ -89,24 +91,27 @@ class AlertContext(Struct, frozen=True):
 
 def check_node_lost(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each undrained node that is down or whose agent has not come back."""
-    for node in (stored.value for stored in facts.state.nodes.values()):
+    for stored in facts.state.nodes.values():
+        node = stored.value
         if node.status is NodeStatus.UP or node.drain is not None:
             continue
+
         is_down = node.status is NodeStatus.DOWN
-        summary = (
-            f"{node.name} is not responding"
-            if is_down
-            else f"the agent of {node.name} has exited and has not restarted"
-        )
+        if is_down:
+            summary = f"{node.name} is not responding"
+        else:
+            summary = f"the agent of {node.name} has exited and has not restarted"
         summary += facts.describe_quorum_risk(node.id)
-        if volumes := format_name_list(
-            volume.name for volume in facts.state.volumes_on(node.id) if volume.is_provisioned
-        ):
+        volumes = format_name_list(volume.name for volume in facts.state.volumes_on(node.id) if volume.is_provisioned)
+        if volumes:
             summary += f"; it holds the data of {volumes}"
         services = format_name_list(task.service for task in facts.state.tasks_on(node.id))
+        if services:
+            summary += f"; it had tasks of {services}"
+
         yield AlertCondition(
             facts.node_alert_key(AlertRule.NODE_LOST, node.id),
-            summary + (f"; it had tasks of {services}" if services else ""),
+            summary,
             f"swarmlet diagnose {node.name}",
             SHORT_HOLD_S if is_down else facts.agent_grace_s,
             is_critical=True,
@@ -133,20 +138,24 @@ def check_quorum_lost(facts: AlertContext) -> Iterator[AlertCondition]:
     reachable = set(filter(facts.is_alive, facts.voters))
     if facts.own != min(reachable, default=None):
         return
-    full = {voter for voter in reachable if facts.problems(voter).disk_failed}
+
+    unwritable = {voter for voter in reachable if facts.problems(voter).disk_failed}
     summary = f"{facts.node_name(facts.own)} has no leader: tasks keep running, but nothing is changed or replaced"
     if unreachable := format_name_list(map(facts.node_name, facts.voters - reachable)):
         summary += f"; it cannot reach {unreachable}, and may be partitioned itself"
-    if full:
-        summary += f"; the disk is not writable on {format_name_list(map(facts.node_name, full))}"
-    hold_s = NO_QUORUM_S if len(reachable - full) < majority(len(facts.voters)) else LONG_HOLD_S
+    if unwritable:
+        summary += f"; the disk is not writable on {format_name_list(map(facts.node_name, unwritable))}"
+
+    can_form_quorum = len(reachable - unwritable) >= majority(len(facts.voters))
+    hold_s = LONG_HOLD_S if can_form_quorum else NO_QUORUM_S
     yield AlertCondition(AlertKey(AlertRule.QUORUM_LOST, CLUSTER), summary, "swarmlet status", hold_s, is_critical=True)
 
 
 def check_disk_filling(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each node whose disk has failed, is nearly full or will soon be full."""
     for node in facts.state.nodes:
-        problems, name = facts.problems(node), facts.node_name(node)
+        problems = facts.problems(node)
+        name = facts.node_name(node)
         disk = problems.readings.disk
         if problems.disk_failed:
             summary = f"the disk of {name} is not writable{facts.describe_quorum_risk(node)}"
@@ -167,8 +176,9 @@ def check_clock_skew(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each node whose clock differs from the majority of voters."""
     for node in facts.state.nodes:
         if ahead_s := facts.problems(node).readings.clock_ahead_s:
-            where = f"{format_duration(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} most voters' clocks"
-            summary = f"the clock of {facts.node_name(node)} is {where}"
+            side = "ahead of" if ahead_s > 0 else "behind"
+            offset = format_duration(abs(ahead_s))
+            summary = f"the clock of {facts.node_name(node)} is {offset} {side} most voters' clocks"
             yield AlertCondition(
                 facts.node_alert_key(AlertRule.CLOCK_SKEW, node), summary, "swarmlet doctor", SHORT_HOLD_S
             )
@@ -186,11 +196,13 @@ def check_certificate_expiry(facts: AlertContext) -> Iterator[AlertCondition]:
             f"the certificate of {name} {'expires' if expires_at > facts.now else 'expired'} "
             f"on {format_time(expires_at, 'day')}"
         )
-        key, is_urgent = AlertKey(AlertRule.CERTIFICATE_EXPIRING, name), expires_at < facts.now + 2 * DAY_S
+        key = AlertKey(AlertRule.CERTIFICATE_EXPIRING, name)
+        is_urgent = expires_at < facts.now + 2 * DAY_S
         return AlertCondition(key, summary, command, hold_s, is_urgent, explained_by=causes)
 
     for certificate in select_certificates(facts.state, (), facts.now).values():
-        is_renewed, left_s = certificate.source is CertificateSource.ACME, certificate.expires_at - facts.now
+        is_renewed = certificate.source is CertificateSource.ACME
+        left_s = certificate.expires_at - facts.now
         if left_s < EXPIRY_WARNING_S and (
             not is_renewed or left_s < ACME_LIFE_LEFT * (certificate.expires_at - certificate.valid_from)
         ):
@@ -212,14 +224,16 @@ def check_backups(facts: AlertContext) -> Iterator[AlertCondition]:
 
 def check_upgrade(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition while the latest upgrade has failed and is not dismissed."""
-    if (stored := facts.state.upgrade) is not None and stored.value.problem:
+    stored = facts.state.upgrade
+    if stored is not None and stored.value.problem:
         key = AlertKey(AlertRule.UPGRADE_FAILED, CLUSTER, stored.value.id)
         yield AlertCondition(key, stored.value.problem, "swarmlet cluster upgrade --status")
 
 
 def check_log_sink(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield one condition while any node cannot ship its logs."""
-    if failing := [node for node in sorted(facts.state.nodes) if facts.problems(node).log_sink]:
+    failing = [node for node in sorted(facts.state.nodes) if facts.problems(node).log_sink]
+    if failing:
         names = format_name_list(map(facts.node_name, failing))
         summary = f"logs can't be shipped from {names}: {facts.problems(failing[0]).log_sink}"
         key = AlertKey(AlertRule.LOG_SINK_FAILING, CLUSTER)

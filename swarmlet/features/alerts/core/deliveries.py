@@ -54,8 +54,12 @@ class NotificationSchedule:
             holds = incident.resolved_at is None and AlertKey.from_incident(incident) in holding
             for name, receiver in state.tables[RECEIVERS].objects.items():
                 upcoming = _next_attempt(incident, receiver.value, holds)
-                if upcoming is not None and (upcoming[0].is_resolution or not is_silenced):
-                    waits_s[DeliveryAttempt(incident.id, name, upcoming[0])] = upcoming[1]
+                if upcoming is None:
+                    continue
+                delivery, delay_s = upcoming
+                if delivery.is_resolution or not is_silenced:
+                    waits_s[DeliveryAttempt(incident.id, name, delivery)] = delay_s
+
         waited_s = self._waiting.update_durations(waits_s, now)
         due = (attempt for attempt, wait_s in waits_s.items() if waited_s[attempt] >= wait_s)
         return sorted(due, key=lambda attempt: attempt.delivery.attempts)
@@ -67,23 +71,31 @@ def _next_attempt(incident: Incident, receiver: AlertReceiver, holds: bool) -> t
     if last is None:
         should_notify = incident.severity is AlertSeverity.CRITICAL or not receiver.only_critical
         return (AlertDelivery(), 0.0) if holds and should_notify else None
+
     if last.is_sent:
         should_notify = incident.resolved_at is not None and receiver.send_resolved and not last.is_resolution
         return (AlertDelivery(is_resolution=True), 0.0) if should_notify else None
+
     if last.attempts >= ATTEMPTS_MAX:
         return None
-    again = AlertDelivery(is_resolution=last.is_resolution, attempts=last.attempts + 1)
-    return again, RETRY.delay_s(last.attempts) if last.problem else IN_DOUBT_S
+    retry = AlertDelivery(is_resolution=last.is_resolution, attempts=last.attempts + 1)
+    delay_s = RETRY.delay_s(last.attempts) if last.problem else IN_DOUBT_S
+    return retry, delay_s
 
 
 def find_unsent_results(state: ClusterState, wall: float) -> dict[str, Activity]:
     """Return the oldest recent deploy result that each receiver lacks. A new receiver gets no earlier results."""
     receivers = [stored for stored in state.tables[RECEIVERS].objects.values() if not stored.value.only_critical]
-    entries = state.tables[ACTIVITY].objects.values() if receivers else ()
-    results = (stored for stored in entries if stored.value.kind is ActivityKind.DEPLOY)
-    recent = [stored for stored in results if wall - stored.value.at < RESULT_SENT_WITHIN_S]
+    if not receivers:
+        return {}
+
+    recent_results = []
+    for stored in state.tables[ACTIVITY].objects.values():
+        if stored.value.kind is ActivityKind.DEPLOY and wall - stored.value.at < RESULT_SENT_WITHIN_S:
+            recent_results.append(stored)
+
     unsent: dict[str, Activity] = {}
-    for result in sorted(recent, key=lambda stored: stored.value.at):
+    for result in sorted(recent_results, key=lambda stored: stored.value.at):
         for receiver in receivers:
             if receiver.created < result.created and receiver.value.name not in result.value.sent_to:
                 unsent.setdefault(receiver.value.name, result.value)
@@ -92,9 +104,11 @@ def find_unsent_results(state: ClusterState, wall: float) -> dict[str, Activity]
 
 def find_silence(state: ClusterState, incident: Incident, wall: float) -> str:
     """Return the id of a silence that covers the incident, or an empty string."""
-    return next(
-        (id_ for id_, silence in state.tables[SILENCES].objects.items() if silence.value.suppresses(incident, wall)), ""
-    )
+    silence_id: str
+    for silence_id, stored in state.tables[SILENCES].objects.items():
+        if stored.value.suppresses(incident, wall):
+            return silence_id
+    return ""
 
 
 def stored_incidents(state: ClusterState) -> list[Incident]:
@@ -115,14 +129,14 @@ def describe_delivery(delivery: AlertDelivery) -> str:
 def delivery_problems(state: ClusterState, incidents: Collection[Incident]) -> Iterator[str]:
     """Yield a message for each receiver that has missed an open incident."""
     for name in state.tables[RECEIVERS].objects:
-        tried = (
-            incident.deliveries[name]
-            for incident in incidents
-            if name in incident.deliveries and not incident.resolved_at
-        )
-        if missed := [
-            delivery for delivery in tried if not delivery.is_sent and (delivery.problem or delivery.attempts > 1)
-        ]:
+        missed = []
+        for incident in incidents:
+            delivery = incident.deliveries.get(name)
+            if delivery is None or delivery.is_sent or incident.resolved_at:
+                continue
+            if delivery.problem or delivery.attempts > 1:
+                missed.append(delivery)
+        if missed:
             yield (
                 f"alerts are not delivered to {name} ({describe_delivery(missed[-1])}): run `swarmlet alert "
                 f"receiver test {name}`"

@@ -7,7 +7,6 @@ The slowest third gives the rate, so one large file is not a trend. Short window
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Collection, Container, Mapping
-from itertools import pairwise
 from math import ceil, inf
 from statistics import median_high, median_low
 
@@ -17,8 +16,10 @@ SAMPLE_EVERY_S = 2.0
 WINDOWS = ((1.5, 60.0), (60.0, 3600.0), (600.0, inf))
 """For each window, a third of its length and how far ahead it may forecast, in seconds."""
 SAMPLES_MAX = 1000
-FORECAST_BELOW, FULL_BELOW = 0.4, 0.03
-MEMORY_PERCENT, MEMORY_RECOVERY_PERCENT = 90, 85
+FORECAST_BELOW = 0.4
+FULL_BELOW = 0.03
+MEMORY_PERCENT = 90
+MEMORY_RECOVERY_PERCENT = 85
 CLOCK_SKEW_THRESHOLD_S = 10.0
 
 
@@ -46,13 +47,18 @@ class DiskFullForecast:
         return None
 
     def _bytes_per_s(self, third_s: float) -> float:
-        marks = [self._samples[-1]]
+        """Return the slowest fall in any of the last three periods of `third_s`, or 0 without enough samples."""
+        rates = []
+        later_at, later_bytes = self._samples[-1]
         for _ in range(3):
-            index = bisect_right(self._samples, marks[-1][0] - third_s, key=lambda sample: sample[0])
+            index = bisect_right(self._samples, later_at - third_s, key=lambda sample: sample[0])
             if not index:
                 return 0.0
-            marks.append(self._samples[index - 1])
-        return min((earlier[1] - later[1]) / (later[0] - earlier[0]) for later, earlier in pairwise(marks))
+            earlier_at, earlier_bytes = self._samples[index - 1]
+            rates.append((earlier_bytes - later_bytes) / (later_at - earlier_at))
+            later_at = earlier_at
+            later_bytes = earlier_bytes
+        return min(rates)
 
 
 def tasks_near_memory_limit(
@@ -62,12 +68,13 @@ def tasks_near_memory_limit(
 
     Tasks in `before` were already near it, and stay listed until they fall below a lower threshold.
     """
-    percents = ((task, min(100, 100 * used.get(task, 0) // limit)) for task, limit in limits.items())
-    return {
-        task: percent
-        for task, percent in percents
-        if percent >= (MEMORY_RECOVERY_PERCENT if task in before else MEMORY_PERCENT)
-    }
+    percents = {}
+    for task, limit in limits.items():
+        percent = min(100, 100 * used.get(task, 0) // limit)
+        threshold = MEMORY_RECOVERY_PERCENT if task in before else MEMORY_PERCENT
+        if percent >= threshold:
+            percents[task] = percent
+    return percents
 
 
 def estimate_clock_skew_s(voters_ahead_s: Collection[float], voters: int) -> int:

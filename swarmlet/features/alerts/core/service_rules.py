@@ -8,7 +8,6 @@
 """
 
 from collections.abc import Iterable, Iterator
-from itertools import takewhile
 
 from swarmlet.features.alerts.core.cluster_rules import MEDIUM_HOLD_S, SHORT_HOLD_S, AlertContext, format_name_list
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
@@ -47,80 +46,102 @@ class ServiceAlertRules:
     """The alert rules for one service or job."""
 
     def __init__(self, facts: AlertContext, service: Service) -> None:
-        self._facts, self._service = facts, service
+        self._facts = facts
+        self._service = service
         stored = facts.state.rollouts.get(service.id)
         self._rollout = stored.value if stored and stored.value.revision == service.revision else None
         self._is_rolling = self._rollout is None or self._rollout.state is RolloutState.RUNNING
-        tasks = (
-            entry.value for entry in facts.state.tasks_of(service.id) if entry.value.desired is DesiredTaskState.RUN
-        )
-        self._tasks = [
-            (task, facts.observed.status(task.node, task.id)) for task in tasks if not facts.state.is_down(task.node)
-        ]
+
+        self._tasks: list[tuple[Task, TaskStatus | None]] = []
+        for stored_task in facts.state.tasks_of(service.id):
+            task = stored_task.value
+            if task.desired is DesiredTaskState.RUN and not facts.state.is_down(task.node):
+                self._tasks.append((task, facts.observed.status(task.node, task.id)))
 
     def check_job_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the job's last finished run failed, with one incident per revision."""
         job = self._facts.state.jobs.get(self._service.id)
-        kept = {stored.value.number: stored.value for stored in self._facts.state.job_runs_of(self._service.id)}
-        numbers = range(job.value.last_number if job else 0, 0, -1)
-        runs = (kept[number] for number in takewhile(kept.__contains__, numbers))  # a pruned run may have succeeded
-        last = next((run for run in runs if run.state in (RunState.SUCCEEDED, RunState.FAILED)), None)
-        if last is not None and last.state is RunState.FAILED:
-            summary = f"run {last.number} has failed: {last.reason}"
-            yield self._condition(AlertRule.JOB_FAILED, summary, dedup_key=last.revision)
+        runs = {stored.value.number: stored.value for stored in self._facts.state.job_runs_of(self._service.id)}
+        last_number = job.value.last_number if job else 0
+        for number in range(last_number, 0, -1):
+            run = runs.get(number)
+            if run is None or run.state is RunState.SUCCEEDED:  # a pruned run may have succeeded
+                return
+            if run.state is RunState.FAILED:
+                summary = f"run {run.number} has failed: {run.reason}"
+                yield self._condition(AlertRule.JOB_FAILED, summary, dedup_key=run.revision)
+                return
 
     def check_rollout_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the rollout failed, until the service is deployed again or resumed."""
-        if (rollout := self._rollout) is None:
+        rollout = self._rollout
+        if rollout is None:
             return
-        before = self._facts.state.history.get(self._service.id, {}).get(rollout.number - 1)
+
+        history = self._facts.state.history.get(self._service.id, {})
+        previous = history.get(rollout.number - 1)
         if rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
-            number, outcome = rollout.number, "is paused:"
-        elif rollout.rollback and before is not None and before.value.outcome is RevisionOutcome.FAILED:
-            number, outcome = before.value.number, "goes"
+            number = rollout.number
+            outcome = "is paused:"
+        elif rollout.rollback and previous is not None and previous.value.outcome is RevisionOutcome.FAILED:
+            number = previous.value.number
+            outcome = "goes"
         else:
             return
+
         summary = f"revision {number} has failed and {outcome} {rollout.reason}"
         is_down = rollout.state is RolloutState.PAUSED and not self._ready_count()
         yield self._condition(AlertRule.ROLLOUT_FAILED, summary, is_critical=is_down, dedup_key=str(number))
 
     def check_crash_loop(self) -> Iterator[AlertCondition]:
         """Yield a condition if any of the service's tasks is in a crash loop."""
-        looping = [
-            task
-            for task, status in self._tasks
-            if status and status.crash_looping and not self._is_handled_by_rollout(task)
-        ]
-        if looping:
-            pages = self._service.spec.template.restart.on_crash_loop is CrashLoopAction.PAGE
-            nodes = format_name_list(self._facts.node_name(task.node) for task in looping)
-            summary = f"{len(looping)} of {len(self._tasks)} tasks are in a crash loop, on {nodes}"
-            causes = () if pages else self._causes(looping)
-            is_down = len(looping) == len(self._tasks)
-            yield self._condition(AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, causes, is_critical=pages or is_down)
+        looping_tasks = []
+        for task, status in self._tasks:
+            if status and status.crash_looping and not self._is_handled_by_rollout(task):
+                looping_tasks.append(task)
+        if not looping_tasks:
+            return
+
+        should_page = self._service.spec.template.restart.on_crash_loop is CrashLoopAction.PAGE
+        nodes = format_name_list(self._facts.node_name(task.node) for task in looping_tasks)
+        summary = f"{len(looping_tasks)} of {len(self._tasks)} tasks are in a crash loop, on {nodes}"
+        causes = () if should_page else self._causes(looping_tasks)
+        is_down = len(looping_tasks) == len(self._tasks)
+        yield self._condition(AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, causes, is_critical=should_page or is_down)
 
     def check_degraded(self) -> Iterator[AlertCondition]:
         """Yield conditions if fewer tasks are ready than desired."""
-        facts, service, spec = self._facts, self._service, self._service.spec
+        facts = self._facts
+        service = self._service
+        spec = self._service.spec
         leader = facts.observed.nodes.get(facts.own)
         problem = leader.problems.get(service.id) if leader else None
         unplaced = sum(group.count for group in problem.unplaceable) if problem else 0
         slots = len({slot_key(task, spec.mode) for task, _ in self._tasks})
         desired = facts.state.desired_replicas_of(service) if spec.mode is ServiceMode.REPLICATED else slots
-        if (ready := self._ready_count()) >= desired:
+        ready = self._ready_count()
+        if ready >= desired:
             return
-        absent = [(task, status) for task, status in self._tasks if not self._serves(task, status)]
-        causes = [AlertKey(AlertRule.CRASH_LOOP, service.id), *self._causes([task for task, _ in absent])]
+
+        unready = [(task, status) for task, status in self._tasks if not self._serves(task, status)]
+        causes = [AlertKey(AlertRule.CRASH_LOOP, service.id), *self._causes([task for task, _ in unready])]
         summary = f"{ready} of {desired} tasks are ready"
         if problem and slots < desired:
             summary += f": {problem.message}"
             causes += self._nodes_lost_since_deploy()
-        check = spec.template.health_check
-        grace_s = spec.rollout.deadline_s if self._is_rolling else check.start_period_s if check else 0.0
+
+        # Tasks get time to start. If they fail or cannot be placed, a second condition without that grace applies.
+        health_check = spec.template.health_check
+        if self._is_rolling:
+            grace_s = spec.rollout.deadline_s
+        elif health_check:
+            grace_s = health_check.start_period_s
+        else:
+            grace_s = 0.0
         holds_s = [STARTUP_GRACE_S + grace_s]
         is_failing = any(
             _is_failing(status) and facts.is_alive(task.node) and not self._is_handled_by_rollout(task)
-            for task, status in absent
+            for task, status in unready
         )
         if is_failing or (unplaced and slots < desired and not self._has_stopping_task()):
             holds_s.append(MEDIUM_HOLD_S)
@@ -139,9 +160,11 @@ class ServiceAlertRules:
                 return
 
     def _ready_count(self) -> int:
-        return len(
-            {slot_key(task, self._service.spec.mode) for task, status in self._tasks if self._serves(task, status)}
-        )
+        ready_slots = set()
+        for task, status in self._tasks:
+            if self._serves(task, status):
+                ready_slots.add(slot_key(task, self._service.spec.mode))
+        return len(ready_slots)
 
     def _serves(self, task: Task, status: TaskStatus | None) -> bool:
         """Return whether a task is ready or has exited successfully."""
@@ -151,15 +174,19 @@ class ServiceAlertRules:
 
     def _has_stopping_task(self) -> bool:
         """Return whether a task is stopping, and so still holds its reservations and ports."""
-        tasks = (stored.value for stored in self._facts.state.tasks_of(self._service.id))
-        statuses = (
-            self._facts.observed.status(task.node, task.id) for task in tasks if self._facts.is_alive(task.node)
-        )
-        return any(status is not None and status.phase is Phase.STOPPING for status in statuses)
+        for stored in self._facts.state.tasks_of(self._service.id):
+            task = stored.value
+            if not self._facts.is_alive(task.node):
+                continue
+            status = self._facts.observed.status(task.node, task.id)
+            if status is not None and status.phase is Phase.STOPPING:
+                return True
+        return False
 
     def _is_handled_by_rollout(self, task: Task) -> bool:
         """Return whether the current rollout is evaluating the task or rolling it back."""
-        service, rollout = self._service, self._rollout
+        service = self._service
+        rollout = self._rollout
         if not self._is_rolling:
             return False
         if task.revision != service.revision:
@@ -170,14 +197,16 @@ class ServiceAlertRules:
 
     def _causes(self, tasks: list[Task]) -> Iterator[AlertKey]:
         """Yield the keys of the alerts that would explain why these tasks are not ready."""
-        facts, service = self._facts, self._service
+        facts = self._facts
+        service = self._service
         if self._rollout is not None and self._rollout.state is RolloutState.PAUSED:
             yield AlertKey(AlertRule.ROLLOUT_FAILED, service.id, str(self._rollout.number))
         for name in service.spec.depends_on:
             for rule in (AlertRule.CRASH_LOOP, AlertRule.SERVICE_DEGRADED):
                 yield AlertKey(rule, f"{service.stack}.{name}")
         if all(not facts.is_alive(task.node) or facts.problems(task.node).disk_failed for task in tasks):
-            yield from (key for task in tasks for key in facts.node_failure_alerts(task.node))
+            for task in tasks:
+                yield from facts.node_failure_alerts(task.node)
 
     def _nodes_lost_since_deploy(self) -> Iterator[AlertKey]:
         """Yield the alerts for nodes lost since the deploy. Earlier failures do not explain a lack of capacity."""
@@ -196,8 +225,10 @@ class ServiceAlertRules:
         is_critical: bool = False,
         dedup_key: str = "",
     ) -> AlertCondition:
-        id_, stack = self._service.id, self._service.stack
-        key, command = AlertKey(rule, id_, dedup_key), f"swarmlet diagnose {id_}"
+        id_ = self._service.id
+        stack = self._service.stack
+        key = AlertKey(rule, id_, dedup_key)
+        command = f"swarmlet diagnose {id_}"
         return AlertCondition(key, f"{id_}: {summary}", command, hold_s, is_critical, stack, tuple(causes))
 
 

@@ -26,7 +26,8 @@ from swarmlet.model.authority import JOIN_TOKENS
 from swarmlet.model.releases.archives import RELEASE_REPOSITORY
 
 DOWNLOADS_MAX = 8
-CHUNK_TIMEOUT_S, DOWNLOAD_TIMEOUT_S = 30.0, 300.0
+CHUNK_TIMEOUT_S = 30.0
+DOWNLOAD_TIMEOUT_S = 300.0
 REQUEST = re.compile(r"release ([0-9a-f]{12}) ([0-9a-f]{64}) ([0-9]{1,10}) ([0-9a-f]{64})")
 
 
@@ -34,19 +35,24 @@ class ReleaseDownloads:
     """Sends release archives to hosts that are about to join."""
 
     def __init__(self, distributor: Distributor, audit: AuditLog) -> None:
-        self._distributor, self._audit = distributor, audit
+        self._distributor = distributor
+        self._audit = audit
         self._slots = asyncio.Semaphore(DOWNLOADS_MAX)
         self.counters = {"completed": 0, "refused": 0, "busy": 0}
 
     async def serve(self, stream: JoinStream, request: bytes, greeting: bytes, source: str) -> None:
         """Respond to a download request. Raises `OSError`."""
-        if (match := REQUEST.fullmatch(request.decode("latin-1"))) is None:
+        match = REQUEST.fullmatch(request.decode("latin-1"))
+        if match is None:
             raise ConnectionError("its request for a release is malformed")
         token_id, digest, offset, proof = match.groups()
-        if (refusal := self._find_refusal(token_id, digest, greeting, proof)) or self._slots.locked():
+
+        refusal = self._find_refusal(token_id, digest, greeting, proof)
+        if refusal or self._slots.locked():
             self.counters["refused" if refusal else "busy"] += 1
             stream.send((refusal or "busy").encode())
             return
+
         async with self._slots, asyncio.timeout(DOWNLOAD_TIMEOUT_S):
             stream.send(b"ok")
             try:
@@ -59,19 +65,22 @@ class ReleaseDownloads:
                             await stream.receive(0)
             except SwarmletError as error:
                 raise ConnectionError(f"the release cannot be read: {error}") from error
+
         self.counters["completed"] += 1
         self._audit.record(f"join-token:{token_id}", "release.download", digest, "done", source=source)
 
     def _find_refusal(self, token_id: str, digest: str, greeting: bytes, proof: str) -> str:
         state = self._distributor.calls.state
         token = state.tables[JOIN_TOKENS].objects.get(token_id)
-        if token is None or not hmac.compare_digest(
-            proof, hmac.new(token.value.secret_hash.encode(), greeting, "sha256").hexdigest()
-        ):
+        if token is None:
             return "the token is unknown"
+        expected_proof = hmac.new(token.value.secret_hash.encode(), greeting, "sha256").hexdigest()
+        if not hmac.compare_digest(proof, expected_proof):
+            return "the token is unknown"
+
         now = self._distributor.calls.clocks.now()
         if reason := token_rejection_reason(token.value, state, TrustedNodes.from_state(state), now):
             return f"the token is {reason}"
-        return (
-            "" if is_linked(state, RELEASE_REPOSITORY, f"sha256:{digest}") else "the cluster no longer has the release"
-        )
+        if not is_linked(state, RELEASE_REPOSITORY, f"sha256:{digest}"):
+            return "the cluster no longer has the release"
+        return ""

@@ -55,22 +55,29 @@ def doctor(
     """
     results: list[CheckResultView] = []
     if not (only or config or settings) and _is_only_a_client():
-        only, fix = DoctorScope.CLUSTER, "run `swarmlet doctor host` on a node, or on a host that is to become one"
+        only = DoctorScope.CLUSTER
+        fix = "run `swarmlet doctor host` on a node, or on a host that is to become one"
         message = "this host has no node configuration"
         results.append(CheckResultView(scope="host", check="host", severity="skipped", message=message, fix=fix))
-    own = _load_config(config, settings or []) if config or only is not DoctorScope.CLUSTER else None
-    if own and only is not DoctorScope.CLUSTER:
+
+    node_config = None
+    if config or only is not DoctorScope.CLUSTER:
+        node_config = _load_config(config, settings or [])
+    if node_config and only is not DoctorScope.CLUSTER:
         from swarmlet.features.machines.doctor.host.examination import run_host_checks
 
-        results += [CheckResultView.from_sources(result, scope="host") for result in run_host_checks(own)]
+        results += [CheckResultView.from_sources(result, scope="host") for result in run_host_checks(node_config)]
+
     if only is not DoctorScope.HOST:
-        socket = own.api.unix if own and config and not CONTEXT.get() else None
+        socket = node_config.api.unix if node_config and config and not CONTEXT.get() else None
         try:
-            results += (ApiClient((f"unix://{socket}",), None) if socket else connect()).call(EXAMINE_CLUSTER)
+            client = ApiClient((f"unix://{socket}",), None) if socket else connect()
+            results += client.call(EXAMINE_CLUSTER)
         except SwarmletError as error:
             if only:
                 raise
             results.append(_skipped_cluster_result(error))
+
     if not print_if_machine_readable(results):
         print("\n".join(_format_results(results)))  # `print_result` would escape the colours
     if any(result.severity == "failure" for result in results):
@@ -97,9 +104,11 @@ def _load_config(file: Path | None, settings: list[str]) -> "Config":
 
 
 def _skipped_cluster_result(error: SwarmletError) -> CheckResultView:
-    message, fix = str(error), "run `swarmlet doctor cluster` on a voter"
+    message = str(error)
+    fix = "run `swarmlet doctor cluster` on a voter"
     if isinstance(error, NoAgentError):
-        message, fix = "no agent is reachable", f"start one (a new host: `swarmlet init` or `swarmlet join`), or {fix}"
+        message = "no agent is reachable"
+        fix = f"start one (a new host: `swarmlet init` or `swarmlet join`), or {fix}"
     return CheckResultView(scope="cluster", check="cluster", severity="skipped", message=message, fix=fix)
 
 
@@ -113,6 +122,7 @@ def _format_results(results: Sequence[CheckResultView]) -> Iterator[str]:
             yield f"  {shown}  {escape_unprintable(result.check):{width}}  {escape_unprintable(result.message)}"
             if result.fix:
                 yield f"  {'':7}  {'':{width}}  fix: {escape_unprintable(result.fix)}"
+
     grades = Counter(result.severity for result in results)
     skipped = f", {grades['skipped']} skipped" if grades["skipped"] else ""
     yield f"{format_count(grades['failure'], 'failure')}, {format_count(grades['warning'], 'warning')}{skipped}"

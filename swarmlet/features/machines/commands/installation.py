@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from swarmlet.features.machines.install.service import StartedAgent
     from swarmlet.node.config import Config
 
-STALL_TIMEOUT_S, POLL_S = 60.0, 0.03
+STALL_TIMEOUT_S = 60.0
+POLL_S = 0.03
 STARTUP_CPU_S_MAX = 60
 """An agent that uses more CPU time than this without responding is not starting, but spinning."""
 NameOption = Annotated[str, typer.Option(help="The node's name.", show_default="the hostname")]
@@ -45,7 +46,8 @@ StartOption = Annotated[
 
 def merge_settings(settings: list[str] | None, **given: str) -> list[str]:
     """Return `KEY=VALUE` config overrides for the non-empty options in `given`, followed by those of `--set`."""
-    return [*(f"{key}={json.dumps(value)}" for key, value in given.items() if value), *(settings or ())]
+    overrides = [f"{key}={json.dumps(value)}" for key, value in given.items() if value]
+    return overrides + (settings or [])
 
 
 def finish_installation(config: "Config", start: bool, done: str, **fields: str) -> None:
@@ -58,12 +60,14 @@ def finish_installation(config: "Config", start: bool, done: str, **fields: str)
 
     _warn_of_host_problems(config)
     command = f"swarmlet agent --config {config.file}"
-    runs, pid = f"Start its agent: {command}", None
+    runs = f"Start its agent: {command}"
+    pid = None
     if start:
         agent = start_agent(config)
         with heartbeat("the agent is starting"):
             _wait_until_ready(config, agent)
-        runs, pid = f"Its agent runs as a service (log: {agent.log}).", agent.pid
+        runs = f"Its agent runs as a service (log: {agent.log})."
+        pid = agent.pid
         if pid is not None:
             runs = f"Its agent runs as process {pid} (log: {agent.log}). After a reboot: {command}"
     if is_machine_readable():
@@ -94,8 +98,9 @@ def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
         try:
             if ApiClient(f"unix://{config.api.unix}").call(GET_STATUS).leader:
                 return
-            peers = "".join(f" at {peer}" for peer in config.join[:1])
-            problem = f"has found no leader{peers}: allow {describe_peer_ports(config.address.port)} between the hosts"
+            location = f" at {config.join[0]}" if config.join else ""
+            ports = describe_peer_ports(config.address.port)
+            problem = f"has found no leader{location}: allow {ports} between the hosts"
         except SwarmletError:
             problem = "does not respond"
             if progress.stalled_s > STALL_TIMEOUT_S / 2:  # on a busy host, CPU time is the only sign of progress

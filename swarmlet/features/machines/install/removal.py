@@ -40,7 +40,8 @@ from swarmlet.node.runtime.secret_files import SHARED_MEMORY
 
 COMMAND_TIMEOUT_S = 3_600.0
 """Long enough for a database's grace period, and for deleting large volumes."""
-EXIT_TIMEOUT_S, POLL_S = 10.0, 0.1
+EXIT_TIMEOUT_S = 10.0
+POLL_S = 0.1
 AGENT = re.compile(rb"[^\0]*python[^\0]*\0(-\w+\0)*[^\0]*swarmlet\0agent\0")
 HELPERS = re.compile(rf"[^\0]*\0-P\0-m\0({re.escape(launch.MODULE)}|{re.escape(helper.__name__)})\0".encode())
 """The command lines of the agent, and of the processes that outlive it."""
@@ -64,7 +65,12 @@ class HostData(NamedTuple):
 
     def purgeable(self) -> list[Path]:
         """Return the directories that are named after swarmlet. Any other, such as /srv, may hold foreign files."""
-        return [path for path in self.existing() if any(part.startswith("swarmlet") for part in path.parts[-2:])]
+        directories = []
+        for path in self.existing():
+            parent_and_name = path.parts[-2:]
+            if any(part.startswith("swarmlet") for part in parent_and_name):
+                directories.append(path)
+        return directories
 
 
 def locate_data() -> HostData:
@@ -114,9 +120,14 @@ def remove_sudo_rules(directory: Path) -> None:
 
 def _remove_units() -> None:
     has_systemd = BOOTED_WITH_SYSTEMD.is_dir()
-    units = [path.name for path in layout.SYSTEM_UNITS.glob("swarmlet*") if path.is_file() and "@." not in path.name]
+    units = []
+    for path in layout.SYSTEM_UNITS.glob("swarmlet*"):
+        is_template = "@." in path.name
+        if path.is_file() and not is_template:
+            units.append(path.name)
     if has_systemd and units:
         _run("systemctl", "stop", *units)
+
     drop_in = layout.SYSTEM_UNITS / SCOPE_DROP_IN
     _delete([*layout.SYSTEM_UNITS.glob("*.wants/swarmlet*"), *layout.SYSTEM_UNITS.glob("swarmlet*"), drop_in])
     with suppress(OSError):  # it has other drop-ins
@@ -127,7 +138,8 @@ def _remove_units() -> None:
 
 def _end_processes(command_line: re.Pattern[bytes]) -> None:
     for number in (signal.SIGTERM, signal.SIGKILL):
-        deadline, signalled = time.monotonic() + EXIT_TIMEOUT_S, set[int]()
+        deadline = time.monotonic() + EXIT_TIMEOUT_S
+        signalled = set[int]()
         while (pids := _find_processes(command_line)) and time.monotonic() < deadline:
             for pid in pids - signalled:
                 with suppress(ProcessLookupError):
@@ -140,7 +152,8 @@ def _end_processes(command_line: re.Pattern[bytes]) -> None:
 
 def _find_processes(command_line: re.Pattern[bytes]) -> set[int]:
     """Return the matching processes of this host, without those of users and those in containers."""
-    found, network = set(), Path("/proc/self/ns/net").readlink()
+    found = set()
+    network = Path("/proc/self/ns/net").readlink()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(FileNotFoundError, ProcessLookupError):
             if (
@@ -155,16 +168,27 @@ def _find_processes(command_line: re.Pattern[bytes]) -> set[int]:
 def _remove_containers(purge: bool) -> None:
     if not _has_program("podman"):
         return
-    own = ("--quiet", "--filter=name=^swarmlet-")
-    if containers := _run("podman", "ps", "--all", *own, f"--filter=label={NODE_LABEL}").split():
+
+    name_filter = ("--quiet", "--filter=name=^swarmlet-")
+    containers = _run("podman", "ps", "--all", *name_filter, f"--filter=label={NODE_LABEL}").split()
+    if containers:
+        volume_options = ["--volumes"] if purge else []
         # Each container first gets its stop signal and grace period.
-        _run("podman", "rm", "--force", "--ignore", *(["--volumes"] if purge else []), *containers)
-    if pods := _run("podman", "pod", "ps", *own, f"--filter=label={POD_NODE_LABEL}").split():
+        _run("podman", "rm", "--force", "--ignore", *volume_options, *containers)
+
+    pods = _run("podman", "pod", "ps", *name_filter, f"--filter=label={POD_NODE_LABEL}").split()
+    if pods:
         _run("podman", "pod", "rm", "--force", "--ignore", *pods)
-    if networks := re.findall(r"(?m)^swarmlet-[\d.]+$", _run("podman", "network", "ls", "--format={{.Name}}")):
-        _run("podman", "network", "rm", *networks)
-    if purge and (volumes := _run("podman", "volume", "ls", "--quiet", f"--filter=label={DISPOSABLE_LABEL}").split()):
-        _run("podman", "volume", "rm", *volumes)
+
+    network_names = _run("podman", "network", "ls", "--format={{.Name}}")
+    task_networks = re.findall(r"(?m)^swarmlet-[\d.]+$", network_names)
+    if task_networks:
+        _run("podman", "network", "rm", *task_networks)
+
+    if purge:
+        volumes = _run("podman", "volume", "ls", "--quiet", f"--filter=label={DISPOSABLE_LABEL}").split()
+        if volumes:
+            _run("podman", "volume", "rm", *volumes)
 
 
 def _remove_network_state() -> None:
@@ -194,18 +218,24 @@ def _remove_host_files() -> None:
 def _list_mounts(directory: Path) -> list[str]:
     """Return the mount points below a directory, innermost first."""
     mounts = json.loads(_run("findmnt", "--list", "--json", "--output=TARGET"))["filesystems"]
-    below = directory.resolve()
-    return sorted((mount["target"] for mount in mounts if below in Path(mount["target"]).parents), reverse=True)
+    mount_points = []
+    resolved = directory.resolve()
+    for mount in mounts:
+        if resolved in Path(mount["target"]).parents:
+            mount_points.append(mount["target"])
+    return sorted(mount_points, reverse=True)
 
 
 def _delete_data(directory: Path) -> None:
     """Empty a directory, and remove it unless it is the operator's mount point or symbolic link."""
     if mounts := _list_mounts(directory):
         raise ActionFailed("UninstallFailed", f"{mounts[0]} is mounted: unmount it, and uninstall again")
+
     pool = directory / POOL_NAME
     if pool.is_dir() and is_btrfs(pool):  # read-only snapshots cannot be deleted file by file
         subvolumes = ("-mindepth", "1", "-depth", "-type", "d", "-inum", SUBVOLUME_INODE)
         _run("find", str(pool), *subvolumes, "-exec", "btrfs", "subvolume", "delete", "{}", "+")
+
     _run("find", f"{directory}/", "-mindepth", "1", "-delete")
     if not directory.is_symlink() and str(directory.resolve()) not in _list_mounts(directory.parent):
         directory.rmdir()

@@ -102,14 +102,15 @@ class Ec2Provider:
 
     def list_offers(self) -> list[MachineOffer]:
         """Return the allowed instance types in the subnets' zones."""
-        architecture, zones = self._describe_image()["Architecture"], self._describe_subnets()
+        architecture = self._describe_image()["Architecture"]
+        zones = self._describe_subnets()
         offers = []
         for size in self._list("describe_instance_types", "InstanceTypes", InstanceTypes=self._settings.sizes):
             name = size["InstanceType"]
             if architecture not in size["ProcessorInfo"]["SupportedArchitectures"]:
                 raise ProviderRefused(f"{name} can't run an {architecture} image: use a pool for each architecture")
-            offers += [
-                MachineOffer(
+            for zone in zones:
+                offer = MachineOffer(
                     size=name,
                     location=zone,
                     cpus=size["VCpuInfo"]["DefaultVCpus"],
@@ -117,8 +118,7 @@ class Ec2Provider:
                     architecture=ARCHITECTURES[architecture],
                     hourly_cost=self._settings.hourly_costs.get(name),
                 )
-                for zone in zones
-            ]
+                offers.append(offer)
         return offers
 
     def list_servers(self, cluster_id: str) -> list[Server]:
@@ -127,15 +127,21 @@ class Ec2Provider:
 
     def create_server(self, request: ServerRequest) -> Server:
         """Launch an instance. Its client token keeps a repeated request from launching another."""
-        settings, offer = self._settings, request.offer
+        settings = self._settings
+        offer = request.offer
         with without_effect():
-            root_device, subnets = self._describe_image()["RootDeviceName"], self._describe_subnets()
+            root_device = self._describe_image()["RootDeviceName"]
+            subnets = self._describe_subnets()
         if offer.location not in subnets:
             raise ProviderRefused(f"none of the subnets is in {offer.location}: save the pool again")
-        tags = [{"Key": key, "Value": value} for key, value in {**build_tags(request), "Name": request.name}.items()]
+
+        tag_values = {**build_tags(request), "Name": request.name}
+        tags = [{"Key": key, "Value": value} for key, value in tag_values.items()]
         identity = f"{request.cluster_id}/{request.machine_id}/{offer.size}/{offer.location}"
-        volume = {"VolumeSize": -(-settings.disk // 2**30), "VolumeType": "gp3", "Encrypted": True}
+        disk_gib = -(-settings.disk // 2**30)  # rounded up
+        volume = {"VolumeSize": disk_gib, "VolumeType": "gp3", "Encrypted": True}
         interface = {"DeviceIndex": 0, "SubnetId": subnets[offer.location], "Groups": settings.security_groups}
+
         with _classify_errors():
             response = self._client.run_instances(
                 ClientToken=hashlib.sha256(identity.encode()).hexdigest(),
@@ -165,15 +171,12 @@ class Ec2Provider:
 
     def _find_servers(self, name: str, value: str) -> list[Server]:
         filters = [{"Name": name, "Values": [value]}, {"Name": "instance-state-name", "Values": LIVE_STATES}]
-        return [
-            build_server(
-                instance["InstanceId"],
-                {tag["Key"]: tag["Value"] for tag in instance.get("Tags", ())},
-                self._select_address(instance),
-            )
-            for reservation in self._list("describe_instances", "Reservations", Filters=filters, MaxResults=PAGE_SIZE)
-            for instance in reservation["Instances"]
-        ]
+        servers = []
+        for reservation in self._list("describe_instances", "Reservations", Filters=filters, MaxResults=PAGE_SIZE):
+            for instance in reservation["Instances"]:
+                tags = {tag["Key"]: tag["Value"] for tag in instance.get("Tags", ())}
+                servers.append(build_server(instance["InstanceId"], tags, self._select_address(instance)))
+        return servers
 
     def _select_address(self, instance: Mapping[str, Any]) -> str:
         # The private address comes first, but would be unreachable for a caller that waits for a public one.
@@ -192,7 +195,8 @@ class Ec2Provider:
         return by_zone
 
     def _list(self, operation: str, key: str, **parameters: Any) -> list[dict[str, Any]]:
-        deadline, items = Deadline(), []
+        deadline = Deadline()
+        items = []
         with _classify_errors():
             for page in self._client.get_paginator(operation).paginate(**parameters):
                 deadline.check()
@@ -205,7 +209,8 @@ def _classify_errors() -> Iterator[None]:
     try:
         yield
     except ClientError as error:
-        details, status = error.response.get("Error", {}), error.response["ResponseMetadata"]["HTTPStatusCode"]
+        details = error.response.get("Error", {})
+        status = error.response["ResponseMetadata"]["HTTPStatusCode"]
         code = details.get("Code") or str(status)
         message = f"{details.get('Message')} ({code})"
         if code in SOLD_OUT_CODES:

@@ -91,21 +91,24 @@ class HetznerProvider:
 
     def list_offers(self) -> list[MachineOffer]:
         """Return the allowed server types in the allowed locations, with net prices."""
-        offers = [
-            MachineOffer(
-                size=server_type["name"],
-                location=price["location"],
-                cpus=server_type["cores"],
-                memory_bytes=int(server_type["memory"] * 2**30),
-                architecture=ARCHITECTURES[server_type["architecture"]],
-                hourly_cost=float(price["price_hourly"]["net"]),
-            )
-            for server_type in self._list("server_types")
-            for price in server_type["prices"]
-            if server_type["name"] in self._settings.sizes and price["location"] in self._settings.locations
-        ]
+        offers = []
+        for server_type in self._list("server_types"):
+            for price in server_type["prices"]:
+                if server_type["name"] not in self._settings.sizes or price["location"] not in self._settings.locations:
+                    continue
+                offer = MachineOffer(
+                    size=server_type["name"],
+                    location=price["location"],
+                    cpus=server_type["cores"],
+                    memory_bytes=int(server_type["memory"] * 2**30),
+                    architecture=ARCHITECTURES[server_type["architecture"]],
+                    hourly_cost=float(price["price_hourly"]["net"]),
+                )
+                offers.append(offer)
+
         unknown = {*self._settings.sizes, *self._settings.locations}
-        unknown -= {name for offer in offers for name in (offer.size, offer.location)}
+        for offer in offers:
+            unknown -= {offer.size, offer.location}
         if unknown:
             raise ProviderRefused(f"no offer for {', '.join(sorted(unknown))}: see 'hcloud server-type list'")
         return offers
@@ -134,12 +137,14 @@ class HetznerProvider:
             return _parse_server(self._request("POST", "/servers", json=body)["server"])
         except _NameTaken:
             pass
+
         try:
             servers = self.list_servers(request.cluster_id)
         except ProviderFailed:
             servers = []
-        if existing := next((server for server in servers if server.machine_id == request.machine_id), None):
-            return existing
+        for server in servers:
+            if server.machine_id == request.machine_id:
+                return server
         # Not a refusal: an earlier request may have created it, and the listing may lag.
         raise ProviderFailed(f"a server named {request.name} already exists")
 
@@ -156,7 +161,8 @@ class HetznerProvider:
             return
 
     def _list(self, resource: str, **parameters: str) -> list[dict[str, Any]]:
-        deadline, page = Deadline(), 1
+        deadline = Deadline()
+        page = 1
         items: list[dict[str, Any]] = []
         totals = set()
         while page:

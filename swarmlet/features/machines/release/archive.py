@@ -57,24 +57,27 @@ def build_release(targets: Iterable[Target], package: Path = PACKAGE) -> Release
     Raises:
         SwarmletError: If a target is not supported, or its wheels cannot be downloaded.
     """
-    ordered = sorted(set(targets))
-    if not ordered or not set(ordered) <= set(TARGETS):
-        raise UnsupportedSystem(f"cannot build a release for {ordered}: choose from {list(TARGETS)}")
+    sorted_targets = sorted(set(targets))
+    if not sorted_targets or not set(sorted_targets) <= set(TARGETS):
+        raise UnsupportedSystem(f"cannot build a release for {sorted_targets}: choose from {list(TARGETS)}")
+
     code = _read_code(package)
     version = _read_constant(code["swarmlet/__init__.py"], "__version__")
-    hashes = {name: hashlib.sha256(content).hexdigest() for name, content in code.items()}
-    release_id = f"{version}-{hashlib.sha256(json.dumps(hashes, sort_keys=True).encode()).hexdigest()[:12]}"
+    file_hashes = {name: hashlib.sha256(content).hexdigest() for name, content in code.items()}
+    code_hash = hashlib.sha256(json.dumps(file_hashes, sort_keys=True).encode()).hexdigest()
+    release_id = f"{version}-{code_hash[:12]}"
     level = int(_read_constant(code["swarmlet/model/releases/versions.py"], "SUPPORTED_LEVEL"))
-    manifest = {"id": release_id, "version": version, "feature_level": level, "targets": ordered}
+    manifest = {"id": release_id, "version": version, "feature_level": level, "targets": sorted_targets}
 
     def write(path: Path) -> None:
         contents = {"packages": "".join(f"{name}\n" for name in PACKAGES).encode(), **code}
         contents["systems"] = "".join(f"{system.id}-{system.version} {system.python}\n" for system in SYSTEMS).encode()
-        contents |= {name: code[f"{OWN_DIRECTORY}/{name}"] for name in ("install.sh", "unpack.py")}
-        dependencies = _collect_dependencies(ordered, code[f"{OWN_DIRECTORY}/requirements.lock"])
+        for name in ("install.sh", "unpack.py"):
+            contents[name] = code[f"{OWN_DIRECTORY}/{name}"]
+        dependencies = _collect_dependencies(sorted_targets, code[f"{OWN_DIRECTORY}/requirements.lock"])
         _write_tar(path, {MANIFEST: json.dumps(manifest).encode(), **contents, **dependencies})
 
-    platforms = "-".join(f"py{target.python}-{target.architecture}" for target in ordered)
+    platforms = "-".join(f"py{target.python}-{target.architecture}" for target in sorted_targets)
     return read_release(cached("archives", f"swarmlet-{release_id}-{platforms}.tar", write))
 
 
@@ -94,7 +97,8 @@ def read_release(path: Path) -> Release:
             if not ID_PATTERN.fullmatch(manifest["id"]):
                 raise ValueError("its ID is invalid")
             targets = tuple(Target(str(python), str(architecture)) for python, architecture in manifest["targets"])
-            version, level = str(manifest["version"]), int(manifest["feature_level"])
+            version = str(manifest["version"])
+            level = int(manifest["feature_level"])
         except (tarfile.TarError, KeyError, TypeError, ValueError) as error:
             message = f"{path} is not a complete release archive ({error}): build one with scripts/release"
             raise ActionFailed("InvalidRelease", message) from error
@@ -113,11 +117,12 @@ def _read_manifest(archive: tarfile.TarFile) -> bytes:
 def _read_code(package: Path) -> dict[str, bytes]:
     """Return the package's files by archive name, without bytecode, editors' files and the dashboard's source."""
     paths = {path.relative_to(package).as_posix(): path for path in package.rglob("*")}
-    return {
-        f"swarmlet/{name}": path.read_bytes()
-        for name, path in sorted(paths.items())
-        if not re.search(r"(^|/)(\.|__pycache__)|~$|^features/dashboard/frontend/", name) and path.is_file()
-    }
+    code = {}
+    for name, path in sorted(paths.items()):
+        is_excluded = re.search(r"(^|/)(\.|__pycache__)|~$|^features/dashboard/frontend/", name)
+        if not is_excluded and path.is_file():
+            code[f"swarmlet/{name}"] = path.read_bytes()
+    return code
 
 
 def _read_constant(source: bytes, name: str) -> str:
@@ -131,7 +136,8 @@ def _collect_dependencies(targets: Iterable[Target], lock: bytes) -> dict[str, b
     contents: dict[str, bytes | Path] = {}
     for target in targets:
         wheels = download_wheels(target, lock)
-        contents |= {f"wheels/{wheel.name}": wheel for wheel in wheels}
+        for wheel in wheels:
+            contents[f"wheels/{wheel.name}"] = wheel
         listing = "".join(f"{wheel.name}\n" for wheel in wheels)
         contents[f"targets/python{target.python}-{target.architecture}"] = listing.encode()
     return contents

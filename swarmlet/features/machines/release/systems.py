@@ -1,6 +1,7 @@
 """The operating systems that releases are built for, and the packages that swarmlet needs from them."""
 
 import re
+from itertools import product
 from typing import NamedTuple
 
 from swarmlet.errors import SwarmletError, quote_for_message
@@ -39,7 +40,7 @@ SYSTEMS = (
     System("ubuntu", "24.04", "3.12"),
     System("ubuntu", "26.04", "3.14"),
 )
-TARGETS = tuple(Target(system.python, architecture) for system in SYSTEMS for architecture in ARCHITECTURES)
+TARGETS = tuple(Target(system.python, architecture) for system, architecture in product(SYSTEMS, ARCHITECTURES))
 
 
 class UnsupportedSystem(SwarmletError):
@@ -62,16 +63,21 @@ def detect_target(os_release: str, machine: str, python: str | None = None) -> T
 
 
 def _select_python(os_release: str, python: str | None) -> str:
-    fields = {key: value.strip().strip("\"'") for key, value in re.findall(r"(?m)^(\w+)=(.*)$", os_release)}
+    fields = {}
+    for key, quoted_value in re.findall(r"(?m)^(\w+)=(.*)$", os_release):
+        fields[key] = quoted_value.strip().strip("\"'")
+
     for system in SYSTEMS:
         if (system.id, system.version) == (fields.get("ID"), fields.get("VERSION_ID")):
             return system.python
+
     if python is None:
         name = quote_for_message(fields.get("PRETTY_NAME", "unknown"))
         raise UnsupportedSystem(
             f"the operating system {name} is not supported: use one of {', '.join(map(str, SYSTEMS))}, "
             "or install Podman and Python yourself and pass --allow-unsupported-os"
         )
-    if python not in (versions := sorted(system.python for system in SYSTEMS)):
+    versions = sorted(system.python for system in SYSTEMS)
+    if python not in versions:
         raise UnsupportedSystem(f"/usr/bin/python3 is {python or 'missing'}: install one of {', '.join(versions)}")
     return python

@@ -30,36 +30,40 @@ async def plan_upgrade(call: Call) -> UpgradePlanView:
     """Query every node for its release and for obstacles to an upgrade."""
     await call.agent.consensus.read_barrier()
     survey = await call.agent.get(UpgradeDriver).survey()
-    nodes = [
-        UpgradeNodeView.from_sources(member.report, name=member.name, is_voter=node in survey.voters)
-        for node, member in sorted(survey.members.items(), key=lambda item: survey.rank(item[0]))
-    ]
+    nodes = []
+    for node in sorted(survey.members, key=survey.rank):
+        member = survey.members[node]
+        nodes.append(UpgradeNodeView.from_sources(member.report, name=member.name, is_voter=node in survey.voters))
     return UpgradePlanView(nodes=nodes)
 
 
 @routes.handle(endpoints.START_UPGRADE)
 async def start_upgrade(call: Call[UpgradeRequest]) -> UpgradeView:
     """Start a rolling upgrade to the release that was uploaded last."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     await agent.consensus.read_barrier()
     survey = await agent.get(UpgradeDriver).survey()
 
     def build(state: ClusterState) -> Transaction:
         if state.upgrade and state.upgrade.value.is_active:
             raise web.HTTPConflict(text="an upgrade is in progress: see 'swarmlet cluster upgrade --status'")
-        if (release := get_releases(state).uploaded) is None or release.digest != request.digest:
+        release = get_releases(state).uploaded
+        if release is None or release.digest != request.digest:
             raise web.HTTPConflict(text=f"{request.digest[:12]} is not the latest upload: upload it first")
         current = get_releases(state).current
         pool_targets = current.targets if current and state.node_pools else ()
         if refusals := find_refusals(release, state.active_feature_level, survey, pool_targets):
             raise web.HTTPConflict(text=f"nothing was changed: {'; '.join(refusals)}")
-        limits, reason = request.model_dump(exclude={"digest"}), f"upgrade to {release.id} (sha256:{release.digest})"
+
+        limits = request.model_dump(exclude={"digest"})
+        reason = f"upgrade to {release.id} (sha256:{release.digest})"
         upgrade = Upgrade(id=secrets.token_hex(8), release=release, step_started_at=survey.now, **limits)
-        return (
-            build_write(upgrade, state.upgrade, reason)
-            .merge(build_release_change(state, reason, survey.now, target=release))
-            .with_preconditions(*([state.feature_level.unchanged_precondition] if state.feature_level else []))
-        )
+        upgrade_write = build_write(upgrade, state.upgrade, reason)
+        release_change = build_release_change(state, reason, survey.now, target=release)
+        # The release was checked against the current feature level.
+        preconditions = [state.feature_level.unchanged_precondition] if state.feature_level else []
+        return upgrade_write.merge(release_change).with_preconditions(*preconditions)
 
     await call.commit(build)
     return _build_view(call)
@@ -70,7 +74,8 @@ async def abort_upgrade(call: Call) -> UpgradeView:
     """Roll back the running upgrade, or dismiss one that was rolled back."""
 
     def build(state: ClusterState) -> Transaction:
-        if (stored := state.upgrade) and stored.value.state is UpgradeState.RUNNING:
+        stored = state.upgrade
+        if stored and stored.value.state is UpgradeState.RUNNING:
             return build_write(begin_rollback(stored.value, "it was aborted", call.now()), stored, "upgrade aborted")
         if stored and stored.value.state is UpgradeState.ROLLED_BACK:
             return stored.build_delete("failed upgrade dismissed")

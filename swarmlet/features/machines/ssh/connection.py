@@ -21,7 +21,8 @@ INPUT_CHUNK_BYTES = 64 * 1024
 LOGIN_TIMEOUT_S = 180.0
 """Long enough to compare a host key and to type a passphrase."""
 OUTPUT_BYTES_MAX = 1024 * 1024
-ERROR_LINES_MAX, ERROR_CHARS_MAX = 3, 600
+ERROR_LINES_MAX = 3
+ERROR_CHARS_MAX = 600
 SSH_FAILED = 255
 GREETING = "swarmlet-login"
 LOGIN = f"""
@@ -102,7 +103,8 @@ class HostConnection:
                 raise HostFailed(self.destination, problem + hint)
         if privilege == "none":
             raise HostFailed(self.destination, "this user is not root, and sudo is not installed: log in as root")
-        self.user_id, self.needs_password = int(user_id), privilege == "password"
+        self.user_id = int(user_id)
+        self.needs_password = privilege == "password"
 
     def run(
         self,
@@ -126,6 +128,7 @@ class HostConnection:
             argv = ["sh", "-c", SUDO_WITH_PASSWORD, "swarmlet", *argv]
         elif self.user_id != 0:
             argv = ["sudo", "-n", "--", *argv]
+
         with self._start(argv, timeout_s) as (process, errors, advanced):
             assert process.stdin is not None
             with suppress(BrokenPipeError), process.stdin:  # the exit status tells why it stopped reading
@@ -134,16 +137,20 @@ class HostConnection:
                 while stdin is not None and (chunk := stdin.read(INPUT_CHUNK_BYTES)):
                     process.stdin.write(chunk)
                     advanced.set()
+
             lines = []
             for line in _read_lines(process):
                 advanced.set()
                 lines.append(line)
                 on_line(line)
-            if (status := process.wait()) == 0:
+            status = process.wait()
+            if status == 0:
                 return "\n".join(lines)
             problem = _summarize(_read_text(errors))
+
         if status == SSH_FAILED or status < 0:
-            problem = f"the connection was lost or timed out{problem and f' ({problem})'}: run the command again"
+            detail = f" ({problem})" if problem else ""
+            problem = f"the connection was lost or timed out{detail}: run the command again"
         raise HostFailed(self.destination, problem or f"a command failed with status {status}")
 
     @contextmanager
@@ -158,7 +165,8 @@ class HostConnection:
             except OSError as error:
                 raise HostFailed(self.destination, f"ssh cannot be run ({error}): install OpenSSH") from error
             self._processes.append(process)
-            advanced, ended = threading.Event(), threading.Event()
+            advanced = threading.Event()
+            ended = threading.Event()
 
             def kill_when_stalled() -> None:
                 while not ended.is_set() and not self._is_closed and advanced.wait(timeout_s):
@@ -193,6 +201,11 @@ def _summarize(errors: str) -> str:
     for sign, problem in KNOWN_FAILURES.items():
         if sign in errors:
             return problem
-    lines = [line for line in errors.splitlines() if not line.startswith(HEARTBEAT_PREFIX)]
-    lines = [line.strip().removeprefix("swarmlet: ").removeprefix("error: ") for line in lines]
-    return " ".join([line for line in lines if line][-ERROR_LINES_MAX:])[-ERROR_CHARS_MAX:].rstrip(".")
+
+    messages = []
+    for line in errors.splitlines():
+        message = line.strip().removeprefix("swarmlet: ").removeprefix("error: ")
+        if message and not line.startswith(HEARTBEAT_PREFIX):
+            messages.append(message)
+    summary = " ".join(messages[-ERROR_LINES_MAX:])
+    return summary[-ERROR_CHARS_MAX:].rstrip(".")

@@ -12,7 +12,8 @@ from swarmlet.features.machines.ssh.connection import HostConnection, HostFailed
 from swarmlet.features.machines.ssh.facts import LISTENERS
 from swarmlet.features.machines.ssh.reach import Probe
 
-LIFETIME_S, TIMEOUT_S = 600, 240.0
+LIFETIME_S = 600
+TIMEOUT_S = 240.0
 # Waits until a token from the host itself has been recorded, and so those that arrived before it.
 FLUSH = f"""
 flush() {{
@@ -56,11 +57,12 @@ def start_listening(host: HostConnection, port: int) -> None:
 
 def send_probes(host: HostConnection, tokens: Mapping[Probe, str]) -> list[str]:
     """Send probes. Return the tokens of those that a member accepted, and `TOKEN refused` for those that it refused."""
-    lines = (
-        f"{port.protocol if target.is_new else 'member'} {address} {target.port + port.offset} {token}\n"
-        for (_, target, address, port), token in tokens.items()
-    )
-    return host.run(SEND, stdin=io.BytesIO("".join(lines).encode()), timeout_s=TIMEOUT_S).splitlines()
+    script_input = ""
+    for probe, token in tokens.items():
+        kind = probe.port.protocol if probe.target.is_new else "member"
+        port_number = probe.target.port + probe.port.offset
+        script_input += f"{kind} {probe.address} {port_number} {token}\n"
+    return host.run(SEND, stdin=io.BytesIO(script_input.encode()), timeout_s=TIMEOUT_S).splitlines()
 
 
 def stop_listening(host: HostConnection) -> None:

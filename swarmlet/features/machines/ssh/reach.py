@@ -13,7 +13,8 @@ from typing import NamedTuple
 from swarmlet.features.machines.ssh.facts import IpAddress
 from swarmlet.model.ids import PEER_PORT, describe_peer_ports, is_private_address
 
-HUBS_MAX, ADDRESSES_MAX = 8, 6
+HUBS_MAX = 8
+ADDRESSES_MAX = 6
 """A pair is tested if one of the two is a hub, so the number of probes grows linearly."""
 CLUSTER = "the cluster"
 """The source of the probes that a voter sends."""
@@ -22,10 +23,13 @@ CLUSTER = "the cluster"
 class Port(Enum):
     """A port that other nodes connect to."""
 
-    AGENT, RELAY, GOSSIP = ("tcp", 0), ("tcp", 1), ("udp", 0)
+    AGENT = ("tcp", 0)
+    RELAY = ("tcp", 1)
+    GOSSIP = ("udp", 0)
 
     def __init__(self, protocol: str, offset: int) -> None:
-        self.protocol, self.offset = protocol, offset
+        self.protocol = protocol
+        self.offset = offset
 
 
 class Peer(NamedTuple):
@@ -62,10 +66,16 @@ def list_probes(peers: Sequence[Peer]) -> Iterator[Probe]:
             addresses = [address for address in target.addresses if address not in source.addresses]
             for address, port in product(addresses[:ADDRESSES_MAX] or target.addresses[:1], ports):
                 yield Probe(source.name, target, address, port)
+
     if not all(peer.is_new for peer in peers):
         for target in peers:
-            # A member's data plane may not be running, which a new host could not tell from a firewall's refusal.
-            ports = list(Port) if target.is_new else [Port.RELAY] if target in hubs else []
+            if target.is_new:
+                ports = list(Port)
+            elif target in hubs:
+                # A member's data plane may not be running, which a new host could not tell from a firewall's refusal.
+                ports = [Port.RELAY]
+            else:
+                continue
             for address, port in product(target.addresses[:ADDRESSES_MAX], ports):
                 yield Probe(CLUSTER, target, address, port)
 
@@ -82,18 +92,24 @@ class Reach:
         for (source, target, address, port), has_arrived in results.items():
             if target.is_new or source != CLUSTER:
                 path = self._paths[target.name][source].setdefault(address, _Path(address, set(), set()))
-                (path.open if has_arrived else path.closed).add(port)
+                if has_arrived:
+                    path.open.add(port)
+                else:
+                    path.closed.add(port)
 
     def is_outbound_only(self, name: str) -> bool:
         """Return whether the cluster cannot connect to a host at all, or, if it is the founder, no other host can."""
-        sources = [
-            source for source in self._paths[name] if name == self._founder or source in (CLUSTER, self._founder)
-        ]
+        sources = list(self._paths[name])
+        if name != self._founder:
+            sources = [source for source in sources if source in (CLUSTER, self._founder)]
         return bool(sources) and not any(self._select_path(source, name).open for source in sources)
 
     def contradicts(self, name: str, address: IpAddress) -> bool:
         """Return whether an address of a host was tested, and nothing arrived there."""
-        paths = [paths[address] for paths in self._paths[name].values() if address in paths]
+        paths = []
+        for paths_by_address in self._paths[name].values():
+            if address in paths_by_address:
+                paths.append(paths_by_address[address])
         return bool(paths) and not any(path.open for path in paths)
 
     def describe_silence(self, name: str) -> str:
@@ -104,23 +120,32 @@ class Reach:
 
     def find_reachable_host(self) -> str:
         """Return the name of a host that the founder reaches on all ports, or ""."""
-        tested = (name for name in self._targets if self._founder in self._paths[name])
-        return next((name for name in tested if not self._select_path(self._founder, name).closed), "")
+        for name in self._targets:
+            is_tested = self._founder in self._paths[name]
+            if is_tested and not self._select_path(self._founder, name).closed:
+                return name
+        return ""
 
     def find_problem(self, name: str) -> str:
         """Describe a connection from or to a new host that is needed and does not work, or return ""."""
         pairs = [(source, name) for source in self._paths[name]]
-        pairs += [(name, target) for target in self._targets if name in self._paths[target]]
+        for target_name in self._targets:
+            if name in self._paths[target_name]:
+                pairs.append((name, target_name))
+
         for source, target_name in pairs:
-            target, path = self._targets[target_name], self._select_path(source, target_name)
+            target = self._targets[target_name]
+            path = self._select_path(source, target_name)
             closed = path.closed - ({Port.GOSSIP} if self.is_outbound_only(source) else set())
             at_fault = target_name if target.is_new and path.open else source
             if not closed or at_fault != name or self.is_outbound_only(target_name):
                 continue
+
             where = str(path.address) if path.open else " or ".join(map(str, self._paths[target_name][source]))
             ports = ", ".join(f"{port.protocol.upper()} {target.port + port.offset}" for port in Port if port in closed)
             remedy = f"allow {describe_peer_ports(target.port)} in the firewalls of both hosts and their providers"
-            remedy += "" if path.open else f"; if {target_name} is behind a router, forward these ports to it"
+            if not path.open:
+                remedy += f"; if {target_name} is behind a router, forward these ports to it"
             return f"{source} cannot reach {target_name} at {where} on {ports}: {remedy}"
         return ""
 

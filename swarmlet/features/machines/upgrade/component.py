@@ -27,8 +27,11 @@ class UpgradesComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
         cluster = agent.get(ClusterComponent)
-        self._cluster, consensus, grace_s = cluster, cluster.consensus, cluster.config.scheduling.agent_grace
-        distributor, statuses = agent.get(ImageServices).distributor, agent.get(NodeReconciler).statuses
+        self._cluster = cluster
+        consensus = cluster.consensus
+        grace_s = cluster.config.scheduling.agent_grace
+        distributor = agent.get(ImageServices).distributor
+        statuses = agent.get(NodeReconciler).statuses
         supervisor = agent.get(DataPlaneController).supervisor
         self._node = NodeUpgrader(consensus, distributor, grace_s, statuses, supervisor.is_current)
         self.driver = agent.provide(UpgradeDriver(consensus, cluster.network, cluster.clocks.now, grace_s))
@@ -54,13 +57,15 @@ class UpgradesComponent(AgentComponent):
         if upgrade.state is not UpgradeState.SUCCEEDED:
             hint = "" if upgrade.is_active else "; upgrade again, or dismiss this: 'swarmlet cluster upgrade --abort'"
             return [upgrade.problem + hint] if upgrade.problem else []
+
         # A host that downloaded its release before the upgrade ended may join after it.
         newcomers = self._cluster.state.nodes.keys() - upgrade.orders.keys()
-        return [
-            f"{node.name} runs {node.facts.release}, not {upgrade.release.id}: run 'swarmlet cluster upgrade'"
-            for node in self._cluster.membership.observed().nodes.values()
-            if node.id in newcomers and node.facts and node.facts.release not in ("", upgrade.release.id)
-        ]
+        problems = []
+        for node in self._cluster.membership.observed().nodes.values():
+            if node.id in newcomers and node.facts and node.facts.release not in ("", upgrade.release.id):
+                mismatch = f"{node.name} runs {node.facts.release}, not {upgrade.release.id}"
+                problems.append(f"{mismatch}: run 'swarmlet cluster upgrade'")
+        return problems
 
     async def _relay_orders(self) -> None:
         while True:

@@ -34,8 +34,10 @@ class Member(Struct, frozen=True):
 
     def find_obstacle(self, targets: Collection[tuple[str, str]]) -> str:
         """Return why the node cannot be upgraded to a release with these targets, or an empty string."""
-        if (target := self.report.target) is not None and target not in targets:
-            return f"the release is not built for Python {target[0]} on {target[1]}"
+        target = self.report.target
+        if target is not None and target not in targets:
+            python, architecture = target
+            return f"the release is not built for Python {python} on {architecture}"
         return self.report.obstacle
 
 
@@ -81,7 +83,10 @@ def find_refusals(
     `pool_targets` are the Python versions and architectures that future servers of node pools may have.
     """
     obstacles = {member.name: member.find_obstacle(release.targets) for member in survey.members.values()}
-    refusals = [f"{name}: {obstacle}" for name, obstacle in sorted(obstacles.items()) if obstacle]
+    refusals = []
+    for name, obstacle in sorted(obstacles.items()):
+        if obstacle:
+            refusals.append(f"{name}: {obstacle}")
     for python, architecture in sorted(set(pool_targets) - set(release.targets)):
         refusals.append(f"node pools may need Python {python} on {architecture}: build the release for it too")
     if release.feature_level < feature_level:
@@ -108,22 +113,32 @@ def _find_failure(upgrade: Upgrade, order: UpgradeOrder | None, member: Member) 
 
 
 def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
-    members, orders, now = survey.members, upgrade.orders, survey.now
-    if absent := sorted(member.name for member in members.values() if not member.report.is_in_sync):
-        return _update(upgrade, f"{absent[0]}: waiting for its agent")
-    pending = [
-        node
-        for node, member in members.items()
-        if member.report.release != upgrade.release.id or (node in orders and member.report.phase not in SETTLED)
-    ]
+    members = survey.members
+    orders = upgrade.orders
+    now = survey.now
+    absent_names = [member.name for member in members.values() if not member.report.is_in_sync]
+    if absent_names:
+        return _update(upgrade, f"{min(absent_names)}: waiting for its agent")
+
+    pending = []
+    for node, member in members.items():
+        is_settling = node in orders and member.report.phase not in SETTLED
+        if member.report.release != upgrade.release.id or is_settling:
+            pending.append(node)
+
+    # Once every node runs the release, all of them are told to keep it.
     if not pending:
-        if all(members[node].report.phase is Phase.KEPT for node in members.keys() & orders.keys()):
+        ordered_nodes = members.keys() & orders.keys()
+        if all(members[node].report.phase is Phase.KEPT for node in ordered_nodes):
             return _update(upgrade, "", state=UpgradeState.SUCCEEDED, node=None, step_started_at=now)
-        kept = dict.fromkeys(orders, UpgradeOrder.KEEP)
-        step = {} if kept == orders else {"orders": kept, "step_started_at": now}
-        return _update(upgrade, "confirming the release on all nodes", **step)
+        keep_orders = dict.fromkeys(orders, UpgradeOrder.KEEP)
+        changes = {} if keep_orders == orders else {"orders": keep_orders, "step_started_at": now}
+        return _update(upgrade, "confirming the release on all nodes", **changes)
+
+    # A node that has an order is finished before the next one begins. It installs, restarts and settles.
     node = min(pending, key=lambda node: (node not in orders, survey.rank(node)))
-    name, report = members[node].name, members[node].report
+    name = members[node].name
+    report = members[node].report
     if node not in orders:
         return _give_order(upgrade, survey, node, UpgradeOrder.STAGE, "installing")
     if orders[node] is not UpgradeOrder.STAGE:
@@ -131,9 +146,9 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
         return _update(upgrade, f"{name}: {activity}")
     if report.phase is not Phase.STAGED:
         return _update(upgrade, f"{name}: {report.problem or 'installing'}")
-    return _prepare_restart(upgrade, survey, node, pending) or _give_order(
-        upgrade, survey, node, UpgradeOrder.SWITCH, "restarting"
-    )
+    if preparation := _prepare_restart(upgrade, survey, node, pending):
+        return preparation
+    return _give_order(upgrade, survey, node, UpgradeOrder.SWITCH, "restarting")
 
 
 def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
@@ -145,9 +160,14 @@ def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
         # Its order stays in the record, so it reverts when it returns.
         failure = f"{upgrade.failure}; {member.name} has not confirmed its rollback"[:TEXT_CHARS_MAX]
         return _update(upgrade, upgrade.activity, node=None, failure=failure)
-    pending = [node for node, order in upgrade.orders.items() if node in members and order is not UpgradeOrder.REVERT]
+
+    pending = []
+    for node, order in upgrade.orders.items():
+        if node in members and order is not UpgradeOrder.REVERT:
+            pending.append(node)
     if not pending:
         return _update(upgrade, "", state=UpgradeState.ROLLED_BACK, node=None)
+
     # A node that is failing or restarting goes first.
     node = min(pending, key=lambda node: (members[node].report.phase in SETTLED, survey.rank(node)))
     needs_restart = members[node].report.phase is not Phase.REVERTED
@@ -159,18 +179,26 @@ def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
 
 def _prepare_restart(upgrade: Upgrade, survey: Survey, node: NodeId, pending: Collection[NodeId]) -> Decision | None:
     """Return the decision that must precede a node's restart, or None if it may restart now."""
-    name, voters = survey.members[node].name, survey.voters
-    others = [voter for voter in survey.members.keys() & voters - {node} if survey.members[voter].report.is_in_sync]
-    if node in voters and len(others) < min(majority(len(voters)), len(voters) - 1):
+    name = survey.members[node].name
+    voters = survey.voters
+    other_voters = survey.members.keys() & (voters - {node})
+    ready_voters = [voter for voter in other_voters if survey.members[voter].report.is_in_sync]
+
+    # With one or two voters, the others never form a majority, so all of them are enough.
+    required_count = min(majority(len(voters)), len(voters) - 1)
+    if node in voters and len(ready_voters) < required_count:
         return _update(upgrade, f"{name}: waiting for other voters, since its restart would lose the quorum")
-    if node == survey.leader and others:
-        successor = min(others, key=lambda voter: (voter in pending, voter))
+
+    if node == survey.leader and ready_voters:
+        # A voter that needs no further restart is preferred.
+        successor = min(ready_voters, key=lambda voter: (voter in pending, voter))
         return Decision(_update(upgrade, f"{name}: transferring leadership").upgrade, successor)
     return None
 
 
 def _give_order(upgrade: Upgrade, survey: Survey, node: NodeId, order: UpgradeOrder, activity: str) -> Decision:
-    orders, name = upgrade.orders | {node: order}, survey.members[node].name
+    orders = upgrade.orders | {node: order}
+    name = survey.members[node].name
     return _update(upgrade, f"{name}: {activity}", orders=orders, node=node, step_started_at=survey.now)
 
 

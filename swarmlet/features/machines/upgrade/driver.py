@@ -26,7 +26,10 @@ class UpgradeDriver:
     """Drives the committed upgrade while this node leads."""
 
     def __init__(self, consensus: Consensus, network: PeerNetwork, now: Callable[[], float], grace_s: float) -> None:
-        self._consensus, self._network, self._now, self.grace_s = consensus, network, now, grace_s
+        self._consensus = consensus
+        self._network = network
+        self._now = now
+        self.grace_s = grace_s
 
     async def survey(self, upgrade_id: str = "") -> Survey:
         """Poll all nodes for their releases and their progress in an upgrade."""
@@ -40,7 +43,8 @@ class UpgradeDriver:
 
         consensus = self._consensus
         nodes = [stored.value for stored in consensus.replica.state.nodes.values()]
-        members = dict(zip((node.id for node in nodes), await asyncio.gather(*map(poll, nodes)), strict=True))
+        replies = await asyncio.gather(*map(poll, nodes))
+        members = {node.id: member for node, member in zip(nodes, replies, strict=True)}
         return Survey(members, consensus.raft.membership.voters, consensus.leader_id, self._now())
 
     def build_duty(self) -> LeaderDuty:
@@ -55,24 +59,31 @@ class UpgradeDriver:
         )
 
     async def _step(self, term: Term) -> StepResult:
-        consensus, stored = self._consensus, term.state.upgrade
+        consensus = self._consensus
+        stored = term.state.upgrade
         assert stored is not None
         survey = await self.survey(stored.value.id)
         term.require_current()
         if consensus.raft.membership.is_joint:
             return StepResult()
+
         decision = decide(stored.value, survey)
-        if (after := decision.upgrade) != stored.value:
-            reason = f"upgrade to {after.release.id}: {after.activity or after.state}"
-            transaction = build_write(after, stored, reason)
-            if not after.is_active:
+        upgrade = decision.upgrade
+        if upgrade != stored.value:
+            reason = f"upgrade to {upgrade.release.id}: {upgrade.activity or upgrade.state}"
+            transaction = build_write(upgrade, stored, reason)
+            if not upgrade.is_active:
                 state = consensus.replica.state
-                has_succeeded = after.state is UpgradeState.SUCCEEDED
-                moved = {"current": after.release, "previous": get_releases(state).current} if has_succeeded else {}
-                transaction = transaction.merge(build_release_change(state, reason, survey.now, target=None, **moved))
+                has_succeeded = upgrade.state is UpgradeState.SUCCEEDED
+                releases = (
+                    {"current": upgrade.release, "previous": get_releases(state).current} if has_succeeded else {}
+                )
+                release_change = build_release_change(state, reason, survey.now, target=None, **releases)
+                transaction = transaction.merge(release_change)
             if not await term.commit(transaction):
                 return StepResult()
-            log.info("upgrade_step", reason=reason, failure=after.failure)
+            log.info("upgrade_step", reason=reason, failure=upgrade.failure)
+
         if decision.successor is not None:
             consensus.transfer_leadership(decision.successor)
         return StepResult()

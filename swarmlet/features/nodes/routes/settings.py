@@ -30,7 +30,8 @@ routes = Routes()
 @routes.view(endpoints.LIST_SETTINGS)
 async def list_settings(snapshot: ClusterSnapshot, _call: Call) -> list[SettingView]:
     """List the cluster's settings with their values, defaults and descriptions."""
-    stored, views = read_stored_values(snapshot.state), []
+    stored = read_stored_values(snapshot.state)
+    views = []
     for key, description in sorted((await asyncio.to_thread(_describe_keys)).items()):
         default = "" if DEFAULTS[key] is None else format_toml_value(DEFAULTS[key])
         value = stored.get(key, default)
@@ -41,7 +42,8 @@ async def list_settings(snapshot: ClusterSnapshot, _call: Call) -> list[SettingV
 @routes.handle(endpoints.CHANGE_SETTINGS)
 async def change_settings(call: Call[SettingsChange]) -> WriteReply:
     """Set cluster settings, or return them to their defaults. Every node applies them without a restart."""
-    texts, live = call.body.values, call.agent.config
+    texts = call.body.values
+    live = call.agent.config
 
     def build(state: ClusterState) -> Transaction:
         try:
@@ -58,26 +60,39 @@ async def change_settings(call: Call[SettingsChange]) -> WriteReply:
 def _describe_keys() -> dict[str, str]:
     """Return the description of each cluster key. This reads and parses source code."""
     by_section = {section: field_descriptions(section) for section in set(CLUSTER_KEYS.values())}
-    return {key: by_section[section][key.rpartition(".")[2]] for key, section in CLUSTER_KEYS.items()}
+    descriptions = {}
+    for key, section in CLUSTER_KEYS.items():
+        field_name = key.rpartition(".")[2]
+        descriptions[key] = by_section[section][field_name]
+    return descriptions
 
 
 def _parse_values(texts: Mapping[str, str | None]) -> dict[str, Any]:
     for key in texts:
         check_key(key)
-    return {key: None if text is None else parse_value(key, text) for key, text in texts.items()}
+    values = {}
+    for key, text in texts.items():
+        values[key] = None if text is None else parse_value(key, text)
+    return values
 
 
 def _check_result(state: ClusterState, before: Config, values: Mapping[str, Any]) -> None:
     """Raise `BadSetting` if the change contradicts another key or a service's port, or names an unknown node."""
-    kept = {key: attrgetter(key)(before) for key in CLUSTER_KEYS if key not in values}
-    after = replace_values(before, kept | {key: value for key, value in values.items() if value is not None})
-    known = set(find_rule_violations(before))
+    unchanged_values = {key: attrgetter(key)(before) for key in CLUSTER_KEYS if key not in values}
+    new_values = {key: value for key, value in values.items() if value is not None}
+    after = replace_values(before, unchanged_values | new_values)
+
+    # Each check below rejects only what this change introduces.
+    earlier_violations = set(find_rule_violations(before))
     for key, message in find_rule_violations(after):
-        if (key, message) not in known:
+        if (key, message) not in earlier_violations:
             raise BadSetting(f"{key}: {message}")
+
     members = sorted(stored.value.name for stored in state.identities.values() if not stored.value.is_removed)
-    if unknown := sorted({*after.ingress.nodes} - {*before.ingress.nodes, *members}):
-        raise BadSetting(f"ingress.nodes: {unknown[0]} is not a node: write one of {format_name_list(members)}")
+    unknown_nodes = set(after.ingress.nodes) - set(before.ingress.nodes) - set(members)
+    if unknown_nodes:
+        raise BadSetting(f"ingress.nodes: {min(unknown_nodes)} is not a node: write one of {format_name_list(members)}")
+
     for name in ("http_port", "https_port"):
         port = getattr(after.ingress, name)
         if port != getattr(before.ingress, name) and (owner := find_port_owner(state, state.services, [port])):
@@ -85,7 +100,8 @@ def _check_result(state: ClusterState, before: Config, values: Mapping[str, Any]
 
 
 def _plan_change(state: ClusterState, values: Mapping[str, Any]) -> Transaction:
-    steps, summaries = [], []
+    steps = []
+    summaries = []
     for key, value in values.items():
         before = state.tables[SETTINGS].objects.get(key)
         after = None if value is None else Setting(name=key, value=format_toml_value(value))

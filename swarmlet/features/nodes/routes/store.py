@@ -32,21 +32,21 @@ def list_objects(_snapshot: ClusterSnapshot, call: Call[None, PageQuery]) -> Key
     kind = call.path["kind"]
     if kind + "/" not in KINDS:
         raise NotFound(f"unknown object kind '{kind}'; there is {', '.join(sorted(KINDS)).replace('/', '')}")
-    agent, namespace = call.agent, kind + "/"
+
+    agent = call.agent
+    namespace = kind + "/"
     page = call.query
-    limit, after = min(max(page.limit, 1), PAGE_MAX), page.after
-    entries = agent.consensus.store.scan(
-        namespace + page.prefix, after=None if after is None else namespace + after, limit=limit + 1
-    )
-    items = [
-        KeyView.from_sources(
-            entry,
-            key=entry.key.removeprefix(namespace),
-            size_bytes=len(entry.value),
-            revision=entry.modified_revision,
+    limit = min(max(page.limit, 1), PAGE_MAX)
+    after_key = None if page.after is None else namespace + page.after
+    # The extra entry shows whether there is another page.
+    entries = agent.consensus.store.scan(namespace + page.prefix, after=after_key, limit=limit + 1)
+
+    items = []
+    for entry in entries[:limit]:
+        name = entry.key.removeprefix(namespace)
+        items.append(
+            KeyView.from_sources(entry, key=name, size_bytes=len(entry.value), revision=entry.modified_revision)
         )
-        for entry in entries[:limit]
-    ]
     revision = agent.consensus.store.revision
     return KeyListing(revision=revision, items=items, more=len(entries) > limit)
 
@@ -72,7 +72,8 @@ async def backup(call: Call[None, StateBackupQuery]) -> web.StreamResponse:
     consensus = agent.consensus
     if consensus.machine.is_diverged:
         raise StateDiverged
-    view, encoder = consensus.store.view(), BackupEncoder()
+    view = consensus.store.view()
+    encoder = BackupEncoder()
     files = {} if call.query.without_images else select_files(consensus.replica.state)
     head = BackupHeader(
         cluster=agent.cluster,

@@ -37,21 +37,28 @@ def remove_machine(name: str, logins: Logins, yes: bool) -> NodeView:
     """Remove a node that SSH or a pool set up, and return its former state. A dry run only checks the host."""
     client = ApiClient.from_environment(CONTEXT.get())
     node = client.latest.call(GET_NODE, name)
-    if not (destination := node.ssh):
-        if any(machine.node == node.id for pool in fetch_node_pools(client.latest) for machine in pool.machines):
-            return _remove_pool_machine(client, node, yes)
+    destination = node.ssh
+    if not destination:
+        for pool in fetch_node_pools(client.latest):
+            if any(machine.node == node.id for machine in pool.machines):
+                return _remove_pool_machine(client, node, yes)
         remedy = "record it with 'swarmlet machine add USER@HOST', or use 'swarmlet node rm'"
         raise ActionFailed("NoDestination", f"the SSH destination of {node.name} is not known: {remedy}")
-    left = f"The cluster loses {', '.join(node.retained_data)}, which stay on the host. " if node.retained_data else ""
-    confirm(f"{left}Drain {node.name}, uninstall swarmlet from {destination} and remove the node?", yes)
+
+    data_warning = ""
+    if node.retained_data:
+        data_warning = f"The cluster loses {', '.join(node.retained_data)}, which stay on the host. "
+    confirm(f"{data_warning}Drain {node.name}, uninstall swarmlet from {destination} and remove the node?", yes)
+
     client = _connect_to_another_voter(client, node)
     try:
         (host,) = logins.open([destination])
     except ActionFailed as error:
         remedy = f"if the host is gone for good, use 'swarmlet node rm {node.name}'"
         raise ActionFailed(error.kind, f"{error}; {remedy}") from error
-    found = steps.inspect_host(host).node_id
-    if found != node.id and (found or node.liveness == "alive"):  # an interrupted removal leaves no identity
+    host_node_id = steps.inspect_host(host).node_id
+    # An interrupted removal leaves no identity.
+    if host_node_id != node.id and (host_node_id or node.liveness == "alive"):
         raise HostFailed(destination, f"it is not {node.name}: correct that with 'swarmlet machine add USER@HOST'")
     if DRY_RUN.get():
         return node
@@ -76,7 +83,8 @@ def _remove_pool_machine(client: ApiClient, node: NodeView, yes: bool) -> NodeVi
         raise ActionFailed("DataOnNode", f"{loss}: to give them up, drain the node and run 'swarmlet node rm'")
     confirm(f"Drain {node.name} and delete its server?", yes)
     if not DRY_RUN.get():
-        client, progress = _connect_to_another_voter(client, node), ProgressPrinter()
+        client = _connect_to_another_voter(client, node)
+        progress = ProgressPrinter()
         progress.update(f"{node.name}: draining")
         _drain(client, node, progress)
         _demote(client, node, progress)
@@ -86,12 +94,13 @@ def _remove_pool_machine(client: ApiClient, node: NodeView, yes: bool) -> NodeVi
 
 def _connect_to_another_voter(client: ApiClient, node: NodeView) -> ApiClient:
     """Return a client that keeps working when the node is gone."""
-    others = (other for other in client.latest.call(LIST_NODES) if other.id != node.id)
-    if not any((other.node_role, other.liveness) == ("voter", "alive") for other in others):
+    other_nodes = [other for other in client.latest.call(LIST_NODES) if other.id != node.id]
+    if not any(other.node_role == "voter" and other.liveness == "alive" for other in other_nodes):
         remedy = (
             "promote another with 'swarmlet node promote', or end the cluster with 'swarmlet uninstall' on the host"
         )
         raise ActionFailed("LastVoter", f"{node.name} is the last live voter: {remedy}")
+
     for address in client.addresses:
         with suppress(NoAgentError):
             if client.at(address.text).call(GET_STATUS).node_id != node.id:
@@ -104,7 +113,10 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
     """Move all tasks and data off a node. If some data cannot move, end the drain and raise `ActionFailed`."""
     client.call(DRAIN_NODE, node.id)
     drain = client.latest.call(GET_NODE, node.id).drain
-    losses = [f"volume {name} cannot move ({why})" for name, why in drain.staying_volumes.items()] if drain else []
+    losses = []
+    if drain:
+        for name, reason in drain.staying_volumes.items():
+            losses.append(f"volume {name} cannot move ({reason})")
     if not losses:
         try:
             wait_until_drained(client, node.name, None, None, progress)
@@ -113,6 +125,7 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
                 raise
             losses = ["some of its tasks have data that cannot move"]
         losses += _list_losses(client, node)
+
     if losses:
         if node.drain is None:
             client.call(CHANGE_NODE, node.id, body=NodeChange(cordoned=False))
@@ -124,7 +137,8 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
 
 def _list_losses(client: ApiClient, node: NodeView) -> Iterator[str]:
     drained = client.latest.call(GET_NODE, node.id)
-    yield from (f"it holds volume {name}" for name in drained.data)
+    for name in drained.data:
+        yield f"it holds volume {name}"
     if drained.last_blob_copies:
         yield "it holds the only copy of a pushed image"
     for volume in client.latest.call(LIST_VOLUMES):
@@ -138,6 +152,7 @@ def _demote(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> Non
     if node.node_role == "voter":
         for warning in client.call(SET_NODE_ROLE, node.id, body=RoleChange(role="node")).warnings:
             progress.update(warning)
+
     for voters in poll_until_timeout(partial(client.call, GET_VOTERS), None, progress, STALL_TIMEOUT_S):
         measure_voters(voters, progress)
         is_needed = any(member.id == node.id and member.votes for member in voters.items)
@@ -147,8 +162,11 @@ def _demote(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> Non
 
 
 def _forget_address(destination: str) -> None:
-    address, name = format_api_address(destination), select_context(CONTEXT.get())
+    address = format_api_address(destination)
+    name = select_context(CONTEXT.get())
     if name is not None and name in read_contexts().contexts:
         with edit_contexts() as saved:
             context = saved.get_context(name)
-            context.addresses = tuple(other for other in context.addresses if other != address) or context.addresses
+            other_addresses = tuple(other for other in context.addresses if other != address)
+            if other_addresses:
+                context.addresses = other_addresses

@@ -27,7 +27,9 @@ from swarmlet.model.machines import MachineOffer
 
 STATIC_TAG = "static"
 HOST_PATTERN = re.compile(r"(?:(?P<user>[a-z_][a-z0-9_.-]*)@)?(?P<name>[a-z]([a-z0-9-]{0,38}[a-z0-9])?)")
-BOOT_TIMEOUT_S, LISTING_INTERVAL_S, SSH_INTERVAL_S = 300.0, 3.0, 1.0
+BOOT_TIMEOUT_S = 300.0
+LISTING_INTERVAL_S = 3.0
+SSH_INTERVAL_S = 1.0
 
 
 def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool) -> list[str]:
@@ -37,13 +39,19 @@ def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool
     """
     users = {}
     for host in hosts:
-        if (match := HOST_PATTERN.fullmatch(host)) is None or match["name"] in users:
+        match = HOST_PATTERN.fullmatch(host)
+        if match is None or match["name"] in users:
             raise InvalidArgument(host, "a distinct name for a new server, such as prod-1 or admin@prod-1")
         users[match["name"]] = match["user"] or "root"
-    declared, progress = read_file(ProviderFile, file), ProgressPrinter()
+
+    declared = read_file(ProviderFile, file)
+    progress = ProgressPrinter()
     sys.meta_path.append(PackedWheelFinder(find_cache() / "libraries"))
     provider = create_provider(declared.provider, declared.settings, declared.read_credentials(file))
-    if missing := sorted(users.keys() - _find_servers(provider, list(users)).keys()):
+
+    existing_servers = _find_servers(provider, list(users))
+    missing = sorted(users.keys() - existing_servers.keys())
+    if missing:
         offers = _select_offers(provider, size)
         plan = f"{', '.join(missing)} at {declared.provider}, as {offers[0].size}"
         if DRY_RUN.get():
@@ -54,28 +62,34 @@ def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool
             progress.update(f"{name}: creating the server")
             with heartbeat(progress.status):
                 _create_server(provider, name, offers)
+
     with heartbeat("the servers are booting"):
         addresses = _wait_for_boot(provider, list(users), progress)
     return [f"{name}={user}@{addresses[name]}" for name, user in users.items()]
 
 
 def _find_servers(provider: Provider, names: Sequence[str]) -> dict[str, Server]:
-    found: dict[str, Server] = {}
+    servers: dict[str, Server] = {}
     for server in provider.list_servers(STATIC_TAG):
-        if server.machine_id in names and (first := found.setdefault(server.machine_id, server)).id != server.id:
+        if server.machine_id not in names:
+            continue
+        first = servers.setdefault(server.machine_id, server)
+        if first.id != server.id:
             message = f"servers {first.id} and {server.id} are both tagged {server.machine_id}: delete the unused one"
             raise ActionFailed("DuplicateServer", message)
-    return found
+    return servers
 
 
 def _select_offers(provider: Provider, size: str | None) -> list[MachineOffer]:
     """Return the locations of a size, by default the cheapest."""
     offers = sorted(provider.list_offers(), key=lambda offer: (offer.hourly_cost or 0.0, offer.memory_bytes))
-    if chosen := [offer for offer in offers if offer.size == (size or offers[0].size)]:
-        return chosen
-    raise InvalidArgument(
-        size or "", f"a size that the file allows: {', '.join(sorted({offer.size for offer in offers}))}"
-    )
+    if offers:
+        chosen_size = size or offers[0].size
+        matching_offers = [offer for offer in offers if offer.size == chosen_size]
+        if matching_offers:
+            return matching_offers
+    sizes = sorted({offer.size for offer in offers})
+    raise InvalidArgument(size or "", f"a size that the file allows: {', '.join(sizes)}")
 
 
 def _create_server(provider: Provider, name: str, offers: Sequence[MachineOffer]) -> None:
@@ -89,19 +103,27 @@ def _create_server(provider: Provider, name: str, offers: Sequence[MachineOffer]
 def _wait_for_boot(provider: Provider, names: Sequence[str], progress: ProgressPrinter) -> dict[str, str]:
     """Return the servers' addresses once SSH responds. Behind a jump host it never does, so a timeout is no error."""
     while True:
-        addresses = {name: server.address for name, server in _find_servers(provider, names).items() if server.address}
+        servers = _find_servers(provider, names)
+        addresses = {name: server.address for name, server in servers.items() if server.address}
         progress.measure(("addresses", *names), len(addresses))
-        if not (waiting := [name for name in names if name not in addresses]):
+        waiting = [name for name in names if name not in addresses]
+        if not waiting:
             break
         progress.update(f"{waiting[0]}: waiting for an address")
         if progress.stalled_s > BOOT_TIMEOUT_S:
             raise ActionFailed("NoAddress", f"{waiting[0]} has no address yet: check the provider, and run this again")
         time.sleep(LISTING_INTERVAL_S)
+
     for name, address in addresses.items():
         while not _has_ssh(address) and progress.stalled_s < BOOT_TIMEOUT_S:
             progress.update(f"{name}: waiting for SSH at {address}")
             time.sleep(SSH_INTERVAL_S)
-    return {name: f"[{address}]" if ":" in address else address for name, address in addresses.items()}
+
+    ssh_hosts = {}
+    for name, address in addresses.items():
+        is_ipv6 = ":" in address
+        ssh_hosts[name] = f"[{address}]" if is_ipv6 else address
+    return ssh_hosts
 
 
 def _has_ssh(address: str) -> bool:

@@ -95,6 +95,7 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
         cluster = _select_new_cluster(declaration.hosts[0].ssh) if options.creates_cluster else _select_cluster()
         with heartbeat("inspecting the hosts"):
             facts, nodes = _inspect(connections, cluster, options)
+
         inputs = SetupInputs(
             members=[_describe_member(node) for node in nodes],
             network=declaration.network,
@@ -105,6 +106,7 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
         )
         with heartbeat("testing the connections between the hosts"):
             plans, reach = _plan(list(zip(declaration.hosts, facts, strict=True)), inputs, connections, cluster)
+
         current = cluster.client.call(GET_RELEASES).current if nodes else None
         with heartbeat("preparing the release"):
             release, publishes = _choose_release(cluster.client, current, plans, facts[0], options)
@@ -117,18 +119,26 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
         if DRY_RUN.get():
             print_result(plans, "dry run: nothing was changed")
             return
-        if changes := sum(bool(plan.steps) for plan in plans):
-            confirm(f"Change {format_count(changes, 'host')}?", options.yes, in_cluster=not options.creates_cluster)
+
+        changed_host_count = sum(bool(plan.steps) for plan in plans)
+        if changed_host_count:
+            question = f"Change {format_count(changed_host_count, 'host')}?"
+            confirm(question, options.yes, in_cluster=not options.creates_cluster)
         with heartbeat("setting up the hosts"):
             _Setup(cluster, release, publishes, options).run(hosts)
         with heartbeat("testing the hosts"):
             untested = check_readiness(cluster.client, {plan.name for plan in plans})
+
     for name, reason in untested.items():
         print(escape_unprintable(f"warning: {name} was not tested with a container: {reason}"), file=sys.stderr)
     summary = f"{format_count(len(plans) - len(untested), 'machine')} ready"
-    summary += f", {len(untested)} set up but not tested" if untested else ""
-    summary += "" if changes or publishes else "; nothing was changed"
-    print_result(plans, summary + (f"\ncontext {cluster.context} is in use" if options.creates_cluster else ""))
+    if untested:
+        summary += f", {len(untested)} set up but not tested"
+    if not changed_host_count and not publishes:
+        summary += "; nothing was changed"
+    if options.creates_cluster:
+        summary += f"\ncontext {cluster.context} is in use"
+    print_result(plans, summary)
 
 
 def _plan(
@@ -139,9 +149,13 @@ def _plan(
 ) -> tuple[list[HostPlan], Reach]:
     """Plan twice: to refuse unsuitable hosts and find the addresses to test, and then with the results."""
     drafts = plan_hosts(hosts, inputs)
-    peers = list_peers([(draft, facts) for draft, (_, facts) in zip(drafts, hosts, strict=True)], inputs.members)
+    drafts_with_facts = [(draft, facts) for draft, (_, facts) in zip(drafts, hosts, strict=True)]
+    peers = list_peers(drafts_with_facts, inputs.members)
     logins = {draft.name: connection for draft, connection in zip(drafts, connections, strict=True)}
-    reach = Reach(probe_hosts(cluster.client, peers, logins), founder="" if inputs.members else drafts[0].name)
+
+    probe_results = probe_hosts(cluster.client, peers, logins)
+    founder = "" if inputs.members else drafts[0].name
+    reach = Reach(probe_results, founder=founder)
     return plan_hosts(hosts, inputs._replace(reach=reach)), reach
 
 
@@ -150,15 +164,21 @@ class _Setup:
 
     def __init__(self, cluster: _Cluster, release: Release | None, publishes: bool, options: SetupOptions) -> None:
         self._options = options
-        self._cluster, self._client, self._release, self._publishes = cluster, cluster.client, release, publishes
-        self._progress, self._printing = ProgressPrinter(), threading.Lock()
+        self._cluster = cluster
+        self._client = cluster.client
+        self._release = release
+        self._publishes = publishes
+        self._progress = ProgressPrinter()
+        self._printing = threading.Lock()
         self._calling = threading.Lock()
         """Serializes API calls, since sshd allows only ten sessions on a connection."""
 
     def run(self, hosts: Sequence[_Host]) -> None:
-        joining, remaining = hosts, set(Step)
+        joining = hosts
+        remaining = set(Step)
         if self._options.creates_cluster:
-            joining, remaining = hosts[1:], remaining - {Step.INSTALL}
+            joining = hosts[1:]
+            remaining = remaining - {Step.INSTALL}
             self._save_address(hosts[0].plan.ssh)
             run_on_all(partial(self._run_steps, only={Step.INSTALL}), hosts)
             self._complete(hosts[0], only=remaining)
@@ -178,7 +198,9 @@ class _Setup:
         report = partial(self._report, plan)
         node_options = steps.list_node_options(plan, facts, select_host_overrides(self._options.settings))
         for step in plan.steps:
-            match step if step in only else None:
+            if step not in only:
+                continue
+            match step:
                 case Step.INSTALL:
                     assert self._release is not None
                     report("uploading the release")
@@ -243,7 +265,8 @@ class _Setup:
 
     def _save_address(self, destination: str) -> None:
         """Add a voter to the context, so that commands can fail over to it."""
-        name, address = self._cluster.context, format_api_address(destination)
+        name = self._cluster.context
+        address = format_api_address(destination)
         if name is not None and address not in self._cluster.saved_addresses:
             with edit_contexts() as saved:
                 context = saved.contexts.setdefault(name, SavedContext(addresses=()))
@@ -255,7 +278,8 @@ class _Setup:
 
 
 def _select_cluster() -> _Cluster:
-    client, name = ApiClient.from_environment(CONTEXT.get()), select_context(CONTEXT.get())
+    client = ApiClient.from_environment(CONTEXT.get())
+    name = select_context(CONTEXT.get())
     client.while_waiting = heartbeat
     is_ssh = all(address.ssh for address in client.addresses)
     return _Cluster(client, name if is_ssh else None, tuple(address.text for address in client.addresses))
@@ -263,9 +287,10 @@ def _select_cluster() -> _Cluster:
 
 def _select_new_cluster(destination: str) -> _Cluster:
     """Return the context that an earlier run saved for a founder, or else a new one."""
-    address, contexts = format_api_address(destination), read_contexts().contexts
-    known = (name for name, context in contexts.items() if address in context.addresses)
-    name = CONTEXT.get() or next(known, DEFAULT_CONTEXT)
+    address = format_api_address(destination)
+    contexts = read_contexts().contexts
+    saved_names = (name for name, context in contexts.items() if address in context.addresses)
+    name = CONTEXT.get() or next(saved_names, DEFAULT_CONTEXT)
     if name in contexts and address in contexts[name].addresses:
         return _Cluster(ApiClient.from_context(name, contexts[name]), name, contexts[name].addresses)
     if name == LOCAL or name in contexts:
@@ -285,14 +310,16 @@ def _inspect(
     examine = partial(examine_host, settings=options.settings)
     if not options.creates_cluster:
         nodes = cluster.client.latest.call(LIST_NODES)
-        voters = (node.address for node in nodes if node.role == "leader")
-        return run_on_all(partial(examine, voter=next(voters, "")), connections), nodes
+        leader_address = next((node.address for node in nodes if node.role == "leader"), "")
+        return run_on_all(partial(examine, voter=leader_address), connections), nodes
+
     facts = run_on_all(examine, connections)
     if len(cluster.saved_addresses) > 1 and not facts[0].has_certificate:
         remedy = "use 'swarmlet machine add', or name a new cluster with --context"
         raise HostFailed(connections[0].destination, f"context {cluster.context!r} has other nodes: {remedy}")
     if len(cluster.saved_addresses) > 1 or (cluster.saved_addresses and facts[0].is_running):
-        return facts, next(poll_until_timeout(partial(cluster.client.latest.call, LIST_NODES), None, ProgressPrinter()))
+        listings = poll_until_timeout(partial(cluster.client.latest.call, LIST_NODES), None, ProgressPrinter())
+        return facts, next(listings)
     return facts, ()
 
 
@@ -304,16 +331,23 @@ def _choose_release(
     targets = {plan.target for plan in plans if is_first_release or Step.INSTALL in plan.steps}
     if not targets:
         return None, False
+
     release = select_release(client, current, targets, options.release_file)
     if current is not None:
-        return release, set(release.targets) > set(current.targets)
-    return release, is_first_release and (Step.INSTALL in plans[0].steps or first.release_id == release.id)
+        adds_targets = set(release.targets) > set(current.targets)
+        return release, adds_targets
+    will_founder_run_it = Step.INSTALL in plans[0].steps or first.release_id == release.id
+    return release, is_first_release and will_founder_run_it
 
 
 def _describe_member(node: NodeView) -> Member:
-    addresses = tuple(ip for text in (node.address, *node.other_addresses) if (ip := parse_ip(text)))
-    is_alive = node.liveness == "alive" and addresses
-    peer = Peer(node.name, addresses, parse_port(node.address), is_new=False) if is_alive else None
+    addresses = []
+    for text in (node.address, *node.other_addresses):
+        if address := parse_ip(text):
+            addresses.append(address)
+    peer = None
+    if node.liveness == "alive" and addresses:
+        peer = Peer(node.name, tuple(addresses), parse_port(node.address), is_new=False)
     role = NodeRole(node.node_role or NodeRole.NODE)
     return Member(node.id, node.name, parse_ip(node.address), role, node.ssh, peer, node.is_outbound_only)
 
@@ -329,13 +363,17 @@ def _describe_plan(
             yield f"  to make it a voter, open or forward these ports, and run 'swarmlet node promote {plan.name}'"
         elif plan.address == str(facts.nat_address):
             yield f"  {plan.address} is on none of its interfaces: it advertises that address, as behind 1:1 NAT"
-        yield from (f"  {collision.message}" for collision in facts.collisions)
+        for collision in facts.collisions:
+            yield f"  {collision.message}"
         if select_host_overrides(options.settings) and facts.is_configured:
             yield "  it keeps its /etc/swarmlet/node.toml: --set applies only to new nodes"
-    if (values := parse_cluster_overrides(options.settings)) and Step.CREATE not in hosts[0].plan.steps:
-        yield f"the cluster exists and keeps its settings; to change them: {format_set_command(values)}"
-    if options.repository and Step.RESTORE not in hosts[0].plan.steps:
-        yield f"{hosts[0].plan.name} has a cluster already, so this run restores nothing"
+
+    first_plan = hosts[0].plan
+    cluster_overrides = parse_cluster_overrides(options.settings)
+    if cluster_overrides and Step.CREATE not in first_plan.steps:
+        yield f"the cluster exists and keeps its settings; to change them: {format_set_command(cluster_overrides)}"
+    if options.repository and Step.RESTORE not in first_plan.steps:
+        yield f"{first_plan.name} has a cluster already, so this run restores nothing"
     if release and any(Step.INSTALL in host.plan.steps for host in hosts):
         yield f"install: release {release.id}, and on supported systems Podman and other packages from the mirror"
     if any(Step.ALLOW_API in host.plan.steps for host in hosts):

@@ -9,7 +9,8 @@ from swarmlet.model.ids import describe_peer_ports
 from swarmlet.model.quantities import format_duration
 
 DAY_S = 86_400
-CLOCK_WARNING_S, CLOCK_FAILURE_S = 1.0, 60.0
+CLOCK_WARNING_S = 1.0
+CLOCK_FAILURE_S = 60.0
 """Clock skew thresholds. The first misorders merged logs; the second breaks tokens and schedules."""
 NAMES_MAX = PROBLEMS_MAX = 5
 
@@ -17,8 +18,9 @@ NAMES_MAX = PROBLEMS_MAX = 5
 def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
     """Run all cluster health checks on the collected facts."""
     nodes = cluster.nodes
-    alive, voters = [node for node in nodes if node.is_alive], [node for node in nodes if node.votes]
-    tried = sum(len(node.survey.links) for node in nodes)
+    alive = [node for node in nodes if node.is_alive]
+    voters = [node for node in nodes if node.votes]
+    tested_link_count = sum(len(node.survey.links) for node in nodes)
     return [
         *build_check_results(
             "quorum",
@@ -32,17 +34,18 @@ def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
         ),
         *build_check_results("clocks", _check_clocks(alive), f"none is more than {CLOCK_WARNING_S:g} s off"),
         *build_check_results("certificates", _check_certificates(cluster), "none expires soon"),
-        *build_check_results("links", _check_links(alive), f"TCP and UDP work in all {tried} tested directions"),
+        *build_check_results(
+            "links", _check_links(alive), f"TCP and UDP work in all {tested_link_count} tested directions"
+        ),
     ]
 
 
 def _check_quorum(voters: Sequence[ExaminedNode], leader: str | None) -> Iterator[CheckProblem]:
     away = [voter.name for voter in voters if not voter.is_alive or voter.health == "silent"]
-    present, needed = len(voters) - len(away), len(voters) // 2 + 1
-    message, fix = (
-        f"{present} of {len(voters)} voters are reachable, and {needed} are needed",
-        f"bring {_format_names(away)} back",
-    )
+    present = len(voters) - len(away)
+    needed = len(voters) // 2 + 1
+    message = f"{present} of {len(voters)} voters are reachable, and {needed} are needed"
+    fix = f"bring {_format_names(away)} back"
     if not voters:
         yield CheckProblem(
             "failure", "this node belongs to no cluster yet", "`swarmlet status` shows what it is waiting for"
@@ -96,36 +99,41 @@ def _check_versions(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
         if node.version:
             names[node.level, node.version].append(node.name)
     if len(names) > 1:
-        groups = (
-            f"{version} (level {level}) on {_format_names(names[level, version])}" for level, version in sorted(names)
-        )
+        groups = []
+        for level, version in sorted(names):
+            groups.append(f"{version} (level {level}) on {_format_names(names[level, version])}")
         yield CheckProblem("warning", f"releases differ: {'; '.join(groups)}", "upgrade the older nodes, one at a time")
 
 
 def _check_clocks(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     """Compare clocks with the voters' median, because the local clock may be wrong and workers are untrusted."""
     readings = [(node, node.survey.ahead_s) for node in alive if node.survey.ahead_s is not None]
-    if unknown := [node.name for node in alive if node.survey.ahead_s is None]:
-        yield CheckProblem("skipped", f"{_format_names(unknown)} did not report the time", "fix the links first")
+    silent_names = [node.name for node in alive if node.survey.ahead_s is None]
+    if silent_names:
+        yield CheckProblem("skipped", f"{_format_names(silent_names)} did not report the time", "fix the links first")
     if not readings:
         return
-    trusted = sorted([reading for reading in readings if reading[0].votes] or readings, key=lambda reading: reading[1])
-    reference, reference_s = trusted[len(trusted) // 2]
+
+    voter_readings = [(node, ahead_s) for node, ahead_s in readings if node.votes]
+    trusted_readings = sorted(voter_readings or readings, key=lambda reading: reading[1])
+    reference, reference_ahead_s = trusted_readings[len(trusted_readings) // 2]
+
     for node, ahead_s in readings:
-        off_s = abs(ahead_s - reference_s)
-        certain_s = off_s - node.survey.uncertainty_s - reference.survey.uncertainty_s
-        if certain_s > CLOCK_WARNING_S:
-            side = "ahead of" if ahead_s > reference_s else "behind"
+        offset_s = abs(ahead_s - reference_ahead_s)
+        certain_offset_s = offset_s - node.survey.uncertainty_s - reference.survey.uncertainty_s
+        if certain_offset_s > CLOCK_WARNING_S:
+            side = "ahead of" if ahead_s > reference_ahead_s else "behind"
             yield CheckProblem(
-                "failure" if certain_s > CLOCK_FAILURE_S else "warning",
-                f"the clock of {node.name} is {off_s:.0f} s {side} that of {reference.name}",
+                "failure" if certain_offset_s > CLOCK_FAILURE_S else "warning",
+                f"the clock of {node.name} is {offset_s:.0f} s {side} that of {reference.name}",
                 "enable NTP on both: timedatectl set-ntp true, or apt-get install chrony",
             )
 
 
 def _check_certificates(cluster: ExaminedCluster) -> Iterator[CheckProblem]:
     for node in cluster.nodes:
-        left_s, subject = node.certificate_left_s, f"the certificate of {node.name}"
+        left_s = node.certificate_left_s
+        subject = f"the certificate of {node.name}"
         if left_s is not None and left_s <= 0:
             fix = f"if the clocks are right, join {node.name} again (`swarmlet cluster join-token create`)"
             yield CheckProblem("failure", f"{subject} has expired", fix)
@@ -142,31 +150,38 @@ def _check_certificates(cluster: ExaminedCluster) -> Iterator[CheckProblem]:
 
 def _check_links(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     """Yield one problem per unreachable port, listing all nodes that cannot reach it."""
-    nodes, passes = {member.id: member for member in alive}, {}
-    if outbound_only := [node.name for node in alive if node.is_outbound_only]:
+    nodes = {member.id: member for member in alive}
+    outbound_only = [node.name for node in alive if node.is_outbound_only]
+    if outbound_only:
         message = f"{_format_names(outbound_only)} can be reached only over connections from there, and so never votes"
         yield CheckProblem("note", message, f"if that is not intended, allow {describe_peer_ports()} to it")
+
+    # The keys are source, target, protocol and the offset from the agent's port.
+    link_results = {}
     for node in alive:
         if node.survey.problem:
             message = f"{node.name} has not tested its links: {node.survey.problem}"
             yield CheckProblem("skipped", message, f"run `swarmlet status` on {node.name}")
         for other in node.survey.links.keys() & nodes.keys():
             trial = node.survey.links[other]
-            passes[node.id, other, "TCP", 0] = trial.reaches_agent
-            passes[node.id, other, "TCP", 1] = trial.reaches_data_plane
-            passes[other, node.id, "UDP", 0] = trial.hears
-    closed = defaultdict(list)
-    for (source, target, protocol, offset), has_passed in passes.items():
+            link_results[node.id, other, "TCP", 0] = trial.reaches_agent
+            link_results[node.id, other, "TCP", 1] = trial.reaches_data_plane
+            link_results[other, node.id, "UDP", 0] = trial.hears
+
+    sources_by_closed_port = defaultdict(list)
+    for (source, target, protocol, offset), has_passed in link_results.items():
         if not has_passed:
-            is_one_way = passes.get((target, source, protocol, offset), False)
-            closed[nodes[target].name, nodes[target].host, protocol, nodes[target].port, offset, is_one_way].append(
-                nodes[source].name
-            )
-    for (name, host, protocol, agent_port, offset, is_one_way), sources in sorted(closed.items()):
+            target_node = nodes[target]
+            is_one_way = link_results.get((target, source, protocol, offset), False)
+            closed_port = (target_node.name, target_node.host, protocol, target_node.port, offset, is_one_way)
+            sources_by_closed_port[closed_port].append(nodes[source].name)
+
+    for (name, host, protocol, agent_port, offset, is_one_way), sources in sorted(sources_by_closed_port.items()):
         port = agent_port + offset
         message = f"{_format_names(sources)} can't reach {name} at {protocol} port {port}"
+        if is_one_way:
+            message += ", though the other direction works"
         fix = f"allow {protocol} port {port} of {name} ({host}) in the host and network firewalls"
-        message += ", though the other direction works" if is_one_way else ""
         yield CheckProblem("failure", message, fix)
 
 

@@ -39,22 +39,30 @@ def check_podman(facts: PodmanFacts) -> list[CheckResult]:
 def check_known_escapes(facts: PodmanFacts) -> list[CheckResult]:
     """Name the known container escapes of these versions. They are notes, since distributions backport fixes."""
     versions = {"Podman": facts.version, "runc": facts.runc_version if facts.oci_runtime == "runc" else ""}
-    problems = (
-        CheckProblem(
-            "note",
-            f"with {program} {versions[program]}, {harm} ({advisory})",
-            f"before you run untrusted stacks, install {program} {' or '.join(fixed)} or later, "
-            "or check that your distribution has backported the fix",
-        )
-        for program, advisory, harm, fixed in KNOWN_ESCAPES
-        if versions[program] and _is_affected(versions[program], fixed)
-    )
+    problems = []
+    for program, advisory, harm, fixed in KNOWN_ESCAPES:
+        version = versions[program]
+        if version and _is_affected(version, fixed):
+            fix = (
+                f"before you run untrusted stacks, install {program} {' or '.join(fixed)} or later, "
+                "or check that your distribution has backported the fix"
+            )
+            problems.append(CheckProblem("note", f"with {program} {version}, {harm} ({advisory})", fix))
     return build_check_results("escapes", problems, "none that swarmlet knows of affects these versions")
 
 
 def _is_affected(version: str, fixed: tuple[str, ...]) -> bool:
-    installed, *fixes = (tuple(map(int, re.findall(r"\d+", text)[:3])) for text in (version, *fixed))
-    return installed < fixes[0] or any(installed[:2] == fix[:2] and installed < fix for fix in fixes)
+    """Return whether a version is older than the first fixed one, or than the fix in its own minor series."""
+    installed = _parse_version_numbers(version)
+    fixes = [_parse_version_numbers(text) for text in fixed]
+    if installed < fixes[0]:
+        return True
+    return any(installed[:2] == fix[:2] and installed < fix for fix in fixes)
+
+
+def _parse_version_numbers(text: str) -> tuple[int, ...]:
+    numbers = re.findall(r"\d+", text)
+    return tuple(map(int, numbers[:3]))
 
 
 def _check_version(facts: PodmanFacts) -> Iterator[CheckProblem]:

@@ -36,7 +36,8 @@ def _required_ports(config: Config) -> Iterator[RequiredPort]:
 
 
 def _bind_problem(config: Config, required: RequiredPort) -> str:
-    family, is_tcp = socket.AF_INET6 if ":" in required.host else socket.AF_INET, required.protocol == "tcp"
+    family = socket.AF_INET6 if ":" in required.host else socket.AF_INET
+    is_tcp = required.protocol == "tcp"
     try:
         with socket.socket(family, socket.SOCK_STREAM if is_tcp else socket.SOCK_DGRAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_tcp)
@@ -47,10 +48,9 @@ def _bind_problem(config: Config, required: RequiredPort) -> str:
         holders = _listening_processes(required)
         if not holders:
             return "" if is_agent_running(config) else "is in use"
-        return next(
-            (f"is in use by {name}" for name, command_line in holders.items() if OWN_PROCESS not in command_line),
-            "",
-        )
+        for name, command_line in holders.items():
+            if OWN_PROCESS not in command_line:
+                return f"is in use by {name}"
     return ""
 
 
@@ -62,6 +62,9 @@ def _listening_processes(required: RequiredPort) -> dict[str, bytes]:
             argv, env={"PATH": program_search_path()}, capture_output=True, timeout=LIST_TIMEOUT_S, check=True
         )
         processes = re.findall(r'\("([^"]*)",pid=(\d+)', done.stdout.decode(errors="replace"))
-        return {f"{name} (process {pid})": Path("/proc", pid, "cmdline").read_bytes() for name, pid in processes}
+        command_lines = {}
+        for name, pid in processes:
+            command_lines[f"{name} (process {pid})"] = Path("/proc", pid, "cmdline").read_bytes()
+        return command_lines
     except (OSError, subprocess.SubprocessError):
         return {}
