@@ -5,13 +5,17 @@ import pytest
 from dense_code import Rule, Violation, describe_violations, find_violations
 from lab.cluster import ROOT
 
-CHECKED_PACKAGES = ("workloads/controllers",)
-"""The other packages still have dense code. Add each one here once it has been rewritten."""
+EXEMPT_PACKAGES = ("features/clones", "features/git", "features/revisions", "features/stacks/deploy")
+"""Stored deployments will replace most of their code. Do not add to this list."""
 
 
-@pytest.mark.parametrize("package", CHECKED_PACKAGES)
-def test_the_product_has_no_dense_code(package: str) -> None:
-    assert describe_violations(ROOT / "swarmlet" / package) == []
+def test_the_product_has_no_dense_code() -> None:
+    package = ROOT / "swarmlet"
+    exempt_prefixes = tuple(f"{package / name}/" for name in EXEMPT_PACKAGES)
+
+    violations = describe_violations(package)
+
+    assert [line for line in violations if not line.startswith(exempt_prefixes)] == []
 
 
 @pytest.mark.parametrize(

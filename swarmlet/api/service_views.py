@@ -42,8 +42,9 @@ from swarmlet.workloads.seeds import find_desired_seed
 VIEWER_VISIBLE_KEYS = ("image", "deploy.", "ports", "networks")
 """The Compose keys whose values viewers may see. Any other value may contain a password."""
 SLOW_CRASH_S_MIN = 10.0
+"""The shortest run whose crash causes a warning. Faster crashes soon become a crash loop."""
 CRASH_NOTED_S_MAX = 600.0
-"""The shortest run whose crash causes a warning, and how long that lasts. Faster crashes soon become a crash loop."""
+"""How long that warning lasts at most."""
 
 
 async def service_views(snapshot: ClusterSnapshot, includes_stack: Callable[[str], bool] = bool) -> list[ServiceView]:

@@ -21,9 +21,9 @@ from swarmlet.workloads.admission.limits import check_stored_bytes
 from swarmlet.workloads.controllers.nodes.feature_level import outdated_node_names
 
 BuildTransaction = Callable[[ClusterState], Transaction | Awaitable[Transaction]]
+# All deploys with secrets write the data key, so one wins each round and the others back off randomly.
 CONFLICT_ATTEMPTS_MAX = 20
 CONFLICT_BACKOFF = Backoff(0.01, 0.5)
-"""All deploys with secrets write the data key, so one wins each round and the others back off randomly."""
 SALT_BYTES = 8
 FEATURE_LEVEL_WAIT_S = 3.0
 """How long to wait for the leader to raise the feature level after an upgrade or cluster creation."""

@@ -256,8 +256,8 @@ class DutyRunner:
             await import_in_thread(module)
         await self._retry_interruptions(self._consensus.read_barrier)
 
-        self._refusals = term.refusals
         step = duty.begin(term)
+        self._refusals = term.refusals
         with subscribe_to_signals(changed, term.woken, *duty.signals) as woken:
             while True:
                 woken.clear()

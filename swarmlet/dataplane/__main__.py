@@ -23,7 +23,7 @@ def main() -> None:
     """Read the start parameters from stdin, drop privileges and run the main or a worker process."""
     start = StartupState.unpack(sys.stdin.buffer.read())
 
-    # Opening the raw socket needs a capability that is dropped below. A successor inherits it.
+    # Opening the raw socket needs a capability that is dropped below. A successor inherits the socket.
     is_worker = start.helps is not None
     if start.setup.virtual and not is_worker and not any(row[:2] == RAW_SOCKET for row in start.listeners):
         with suppress(OSError):  # `HandshakeGate` tries again and logs the error

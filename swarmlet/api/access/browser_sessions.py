@@ -37,9 +37,9 @@ from swarmlet.outbound.rules import OutboundRules
 
 SESSIONS_FILE = "dashboard-sessions"
 CSRF_HEADER = "Swarmlet-Csrf"
+# Prefixes of secrets, so that a link cannot be used as a session.
 LINK_PREFIX = "link "
 SESSION_PREFIX = "session "
-"""Prefixes of secrets, so that a link cannot be used as a session."""
 SECRET_BYTES = 32
 NONCE_BYTES = 12
 RECORDS_MAX = 512

@@ -31,6 +31,7 @@ from swarmlet.model.ids import Address, NodeId
 # Initial and maximum delay between rejoin attempts while there is no leader.
 PAUSE_FIRST_S = 2.0
 PAUSE_MAX_S = 15.0
+
 REJOIN_PEERS_MAX = 3
 
 log = structlog.get_logger()

@@ -28,9 +28,9 @@ from swarmlet.workloads.controllers.nodes.records import DOWNS_KEPT_MAX
 
 HOUR_S = 3600.0
 KEPT_S = 30 * 86_400.0
+# In the whole feed, and of one kind in one stack.
 ENTRIES_MAX = 3000
 ENTRIES_PER_KIND_MAX = 200
-"""In the whole feed, and of one kind in one stack."""
 CHANGES_PER_TRANSACTION_MAX = 100
 OUTCOMES = {
     RevisionOutcome.HEALTHY: "is healthy",

@@ -27,9 +27,9 @@ CHANGES_PER_PASS_MAX = 8
 CONCURRENT_SENDS_MAX = 4
 """The limit is per receiver, so a slow receiver does not delay the others."""
 VERDICT_TIMEOUT_S = 2.0
+# Without a leader each attempt takes five seconds, so an outcome survives an hour without a quorum.
 RECORD_ATTEMPTS_MAX = 1000
 RECORD_RETRY_S = 0.2
-"""Without a leader each attempt takes five seconds, so an outcome survives an hour without a quorum."""
 
 VerdictProvider = Callable[[ServiceId], Awaitable[str]]
 SenderStarter = Callable[[Coroutine[Any, Any, None]], object]

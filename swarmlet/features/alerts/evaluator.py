@@ -25,9 +25,9 @@ from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.state import ClusterState
 from swarmlet.outbound.rules import OutboundRules
 
+# While nothing is wrong, no timer is running, and changes of the state or of gossip start an evaluation.
 INTERVAL_S = 1.0
 HEALTHY_INTERVAL_S = 10.0
-"""While nothing is wrong, no timer is running, and changes of the state or of gossip start an evaluation."""
 RULES = (
     evaluate_cluster_rules,
     evaluate_service_rules,

@@ -34,10 +34,10 @@ DUMP_FILE = "dump"
 RECORD = "record"
 SEQUENCE = "sequence"
 """The tag that orders saved states. By time, a state from a leader whose clock was ahead would stay the newest."""
+# A state has the tag `images=ID`, and the complete snapshot of its image files `holds=ID`.
 IMAGES_FILE = "images"
 NEEDS_IMAGES = "images"
 HOLDS_IMAGES = "holds"
-"""A state has the tag `images=ID`, and the complete snapshot of its image files `holds=ID`."""
 
 
 @asynccontextmanager

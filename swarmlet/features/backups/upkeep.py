@@ -21,9 +21,10 @@ from swarmlet.model.transaction import Versioned, build_write, merge_all
 from swarmlet.outbound.rules import OutboundRules
 
 CHECK_INTERVAL_S = 900.0
+"""How often a stack's backups are checked."""
 CHECK_INTERVAL_MAX_S = 24 * 3600.0
 CHECK_INTERVAL_BYTES = 5 << 30
-"""A stack's backups are checked this often, or less often in proportion to their size beyond that."""
+"""Larger backups are checked less often, in proportion to their size."""
 RECHECK_S = 60.0
 """The time until the first check of a new leader, and until the next one after a failure."""
 PRUNE_RETRY_S = 600.0

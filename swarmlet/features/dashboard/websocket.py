@@ -31,8 +31,9 @@ from swarmlet.features.nodes.schema.cluster import EVENTS_TYPE
 from swarmlet.model.access import Permission
 
 HEARTBEAT_S = 5.0
+"""Scripts cannot see pings, so the tab gets heartbeat messages."""
 PING_S = 40.0
-"""Scripts cannot see pings, so the tab gets heartbeat messages. Pings detect a dead tab."""
+"""Pings detect a dead tab."""
 CHANNELS_MAX = 1024
 """The limit for one principal, over all its tabs."""
 MESSAGE_BYTES_MAX = 32 * 1024

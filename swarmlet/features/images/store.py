@@ -274,8 +274,8 @@ class Upload:
             TransferFailed: If the stream stalls, or the upload would exceed `size_bytes_max`.
         """
         self._check_available()
-        self.is_busy = True
         source = aiter(chunks)
+        self.is_busy = True
         self._store.writer_count += 1
         try:
             while True:

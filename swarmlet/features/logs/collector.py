@@ -23,9 +23,9 @@ from swarmlet.node.runtime.interface import ContainerId, Runtime
 from swarmlet.node.tasks.state import LocalTaskState
 
 FLUSH_S = 5.0
+# How long a search, and the removal of a container, wait for unread lines.
 CATCH_UP_S = 2.0
 LAST_LINES_S = 30.0
-"""How long a search, and the removal of a container, wait for unread lines."""
 BYTES_PER_S_MAX = 8 << 20
 """Limits the processor time that a flood of output can take from the node."""
 

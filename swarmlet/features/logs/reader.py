@@ -25,9 +25,9 @@ from swarmlet.node.tasks.state import LocalTaskState
 
 POLL_S = 1.0
 RETRY_S = 5.0
+# The size of a reader's buffer, and what each line counts besides its text.
 BLOCK_BYTES = 512 << 10
 LINE_BYTES = 100
-"""The size of a reader's buffer, and what each line counts besides its text."""
 UNREAD = "its last lines may be missing: its container was removed before they were archived"
 ROTATED = "earlier lines may be missing: the log was rotated while it was not being read"
 WITHHELD = "lines were not archived, because this node cannot redact the task's secrets"

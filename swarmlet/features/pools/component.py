@@ -10,9 +10,9 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty, Step, Term
 
+# Changes of resource usage start no round.
 PAUSE_S = 0.5
 RESYNC_S = 10.0
-"""Changes of resource usage start no round."""
 RETRY = Backoff(initial_s=30.0, max_s=30.0)
 """A new autoscaler lists the servers of all pools, and providers limit the rate of requests."""
 

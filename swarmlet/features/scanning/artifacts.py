@@ -11,9 +11,9 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 DATABASE_REPOSITORY = f"{SYSTEM_NAMESPACE}/vulnerability-database"
+# They protect the archives from garbage collection.
 CURRENT_TAG = "current"
 CANDIDATE_TAG = "candidate"
-"""They protect the archives from garbage collection."""
 SYFT_JSON = "application/vnd.syft+json"
 REPORT = "application/vnd.swarmlet.vulnerabilities.v1+json"
 DATABASE = "application/vnd.swarmlet.grype-database.v6"

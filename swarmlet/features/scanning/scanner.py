@@ -54,8 +54,8 @@ from swarmlet.workloads.admission.policies.vulnerabilities import get_scanner_st
 PLANNING_PAUSE_S = 0.5
 """Limits the cost of planning in a busy cluster."""
 IDLE_S = 60.0
+"""Bounds the time to take over from a scanner that has failed."""
 INTERRUPTED_PAUSE_S = 10.0
-"""`IDLE_S` bounds the time to take over from a scanner that has failed."""
 COMMIT_ATTEMPTS_MAX = 10
 PLATFORMS_MAX = 8
 UNPACKED_FACTOR = 2

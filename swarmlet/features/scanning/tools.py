@@ -28,8 +28,9 @@ FREE_BYTES_MIN = 512 << 20
 DATABASE_BYTES = 2 << 30
 """An unpacked database with its archive and temporary files, and some growth."""
 MEMORY_BYTES_MIN = 320 << 20
+"""The least memory with which a tool starts."""
 HEADROOM_BYTES = 64 << 20
-"""The least memory with which a tool starts, and the free memory that its limit leaves to the node."""
+"""The free memory that a tool's limit leaves to the node."""
 POLL_S = 0.25
 ARCHIVE_SUFFIXES = {b"\x28\xb5\x2f\xfd": ".tar.zst", b"\x1f\x8b": ".tar.gz", b"\xfd7zXZ": ".tar.xz", b"SQLite": ".db"}
 """By magic number. grype selects the format by the file's name."""

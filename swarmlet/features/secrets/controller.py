@@ -25,9 +25,9 @@ from swarmlet.workloads.seeds import find_seeds_in_use
 
 PAUSE_S = 1.0
 INTERVAL_S = 60.0
+# Limits for one transaction: values of each secret, and secrets.
 VALUES_AT_ONCE = 8
 FORGOTTEN_AT_ONCE = 100
-"""Limits for one transaction: values of each secret, and secrets."""
 
 log = structlog.get_logger()
 

@@ -30,8 +30,9 @@ UNMOUNT_POLL_S = 1.0
 PROGRESS_INTERVAL_S = 1.0
 FIRST_START_POLL_S = 1.0
 MEASURE_INTERVAL_S = 60.0
+"""A copy is measured at most this often."""
 MEASURE_SHARE = 0.002
-"""A copy is measured at most this often, and for at most this share of the time."""
+"""A copy is measured for at most this share of the time."""
 USAGE_TOLERANCE = 0.05
 EXPORT_KEPT_S = 600.0
 """The time that a client has to begin the download of an export's snapshot."""

@@ -143,7 +143,7 @@ def parse_config_file(model: type[ModelT], source: ConfigFile) -> ModelT:
         return model.model_validate(document, context={"directory": source.file.absolute().parent})
     except ValidationError as error:
         details = error.errors(include_url=False)
-        # A misspelt key also causes a "missing" error, and is the more helpful of the two.
+        # A misspelt required key also causes a "missing" error, and is the more helpful of the two.
         first = next((detail for detail in details if detail["type"] == "extra_forbidden"), details[0])
         raise _config_error(model, source, first) from error
 

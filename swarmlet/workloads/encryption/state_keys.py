@@ -19,9 +19,9 @@ from swarmlet.model.secrets import STATE_KEYS, StateKey
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 
+# A ciphertext starts with its key's random id, which distinguishes it from older plaintext values.
 KEY_BYTES = 64
 ID_BYTES = 16
-"""A ciphertext starts with its key's random id, which distinguishes it from older plaintext values."""
 
 _cipher = lru_cache(maxsize=16)(AESSIV)
 

@@ -160,7 +160,7 @@ class UnauthorizedGossipFilter(GossipComponent):
         known_version = copy.version if generation == copy.generation else 0
         top = max([known_version, *(entry.version for entry in proven)])
 
-        # The spans are accepted only if every new write is signed and they claim no version beyond those.
+        # The spans are accepted only if every new write is signed and they claim no version that is unproven here.
         is_complete = len(proven) == len(new_writes) and all(last <= top for _, last in delta.spans)
         if is_complete and not delta.reset and not copy.has_diverged:
             return NodeDelta(owner, generation, delta.spans, proven) if top else None

@@ -17,12 +17,10 @@ TURNOVER_S = 0.5
 
 IDLE_PER_PEER_MAX = 256
 IDLE_S = 30.0
+# Connections to a nearby peer beyond the reserve idle only briefly. Closing them at once would make each burst pay for
+# handshakes, fall behind and so cause the next burst.
 RESERVE_PER_PEER = 16
 SURPLUS_IDLE_S = 3.0
-"""Connections to a nearby peer beyond the reserve idle only briefly.
-
-Closing them at once would make each burst pay for handshakes, fall behind and so cause the next burst.
-"""
 
 # The connections that are dialled in advance. They are few, because each sends a keepalive probe every second.
 WARM_PER_PEER = 4

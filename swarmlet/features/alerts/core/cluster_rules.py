@@ -24,10 +24,10 @@ from swarmlet.model.voting import majority
 from swarmlet.network.certificate_hosts import select_certificates
 
 CLUSTER = "cluster"
+# Hold times for conditions that are certain, that often heal at once, and that another rule may soon explain.
 SHORT_HOLD_S = 1.5
 MEDIUM_HOLD_S = 4.5
 LONG_HOLD_S = 30.0
-"""Hold times for conditions that are certain, that often heal at once, and that another rule may soon explain."""
 NO_QUORUM_S = 15.0
 """A voter cannot distinguish a lost majority from its own network fault, so it ignores short outages."""
 CLOCK_JUMP_HOLD_S = 300.0

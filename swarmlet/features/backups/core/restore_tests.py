@@ -32,12 +32,13 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal, services_of_stack
 
 TESTS_MAX = 2
+"""Tests at once, one for each stack."""
 SLOT_HELD_S = 300.0
-"""Tests at once, one for each stack. A step that has lasted longer no longer keeps other stacks waiting."""
+"""A step that has lasted longer no longer keeps other stacks waiting."""
 RESTORE_TIMEOUT_S = 24 * 3600.0
 START_TIMEOUT_S = 600.0
+"""Added to the start period of a service's health check."""
 PULL_TIMEOUT_S = 3600.0
-"""The first is added to the start period of a service's health check."""
 
 
 def choose_test_mode(volumes: Sequence[Volume]) -> RestoreTestMode:

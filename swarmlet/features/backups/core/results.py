@@ -26,8 +26,9 @@ from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import writes_to
 
 SHRINK_FACTOR = 3
+"""A backup is suspect if the previous one was this many times as large."""
 SHRINK_BYTES_MIN = 16 << 10
-"""A backup is suspect if the previous one was this many times as large, unless that one was tiny too."""
+"""A previous backup below this size raises no suspicion."""
 
 Parts = Sequence[tuple[Versioned[VolumeBackups], BackupRun]]
 """The records that take part in one run, each with its part."""

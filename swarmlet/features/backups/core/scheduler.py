@@ -56,12 +56,13 @@ from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 RETRIES = 3
-RETRY_DELAY_S = 600.0
 """Few, because each attempt may copy the volumes."""
+RETRY_DELAY_S = 600.0
 RUN_TIMEOUT_S = 24 * 3600.0
 NODE_RUNS_MAX = 2
+"""Runs at once on a node, one for each stack."""
 SLOT_HELD_S = 300.0
-"""Runs at once on a node, one for each stack. A run that has lasted longer no longer keeps other stacks waiting."""
+"""A run that has lasted longer no longer keeps other stacks waiting."""
 CLOCK_SKEW_MAX_S = 3600.0
 """A recorded time further in the future came from a wrong clock, and must not postpone backups or tests."""
 TEST_POLL_S = 1.0

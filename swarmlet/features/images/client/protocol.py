@@ -20,9 +20,9 @@ from swarmlet.model.images import CLUSTER_REGISTRY
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 DOCKER_INDEX = "application/vnd.docker.distribution.manifest.list.v2+json"
 CHUNK_BYTES = 8 * 1024 * 1024
+# Together they outlast an election or an agent's restart.
 ATTEMPTS_MAX = 7
 BACKOFF = Backoff(0.25, 5.0)
-"""Together they outlast an election or an agent's restart."""
 SILENCE_S = 60.0
 TRANSFER_BYTES_PER_S_MIN = 1024 * 1024
 T = TypeVar("T")

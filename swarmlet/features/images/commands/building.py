@@ -44,9 +44,9 @@ from swarmlet.model.service.placement import split_platform
 
 SOURCE_TAG_PREFIX = "source-"
 SOURCE_TAG_DIGITS = 24
+# Older Podman services kill a step if the thread that started it ends (containers/podman#17918).
 KILLED_BY_PODMAN = "while running runtime: signal: killed"
 KILLED_RETRIES_MAX = 2
-"""Older Podman services kill a step if the thread that started it ends (containers/podman#17918)."""
 
 
 class StackBuilder:

@@ -100,8 +100,9 @@ class BlobMaintenance:
         cache_s = CACHE_S
         self.problems = []
         try:
-            files = await store.list_blobs()
+            listed_files = await store.list_blobs()
             has_leftovers = await store.delete_leftovers()
+            files = listed_files  # only now: if either call fails, every copy on this disk counts as lost
             if (files or has_leftovers) and (free_fraction := await store.free_fraction()) < PRESSURE_FREE_FRACTION:
                 cache_s = CACHE_UNDER_PRESSURE_S
                 if not free_fraction:

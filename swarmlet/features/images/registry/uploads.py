@@ -39,9 +39,9 @@ from swarmlet.workloads.admission.policies.enforcement import effective_policy
 
 UPLOADS_PATH = REPOSITORY_PATH + "/blobs/uploads/"
 UPLOAD_PATH = UPLOADS_PATH + "{upload_node:[^/_]+}{upload:[^/]*}"
+# The limits on a node's open uploads, for one stack and for all. They leave room for the node's own downloads.
 STACK_UPLOADS_MAX = 64
 CLIENT_UPLOADS_MAX = 256
-"""The limits on a node's open uploads, for one stack and for all. They leave room for the node's own downloads."""
 SHARE_CHECK_BYTES = 16 << 20
 
 routes = web.RouteTableDef()

@@ -46,9 +46,9 @@ REDIRECTS_MAX = 10
 RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
 RETRY_WAIT_S_MAX = 20.0
 """A rate limit that lasts longer is reported, since a user is waiting."""
+# How long a rate limit is assumed to last if the registry does not say, and at most.
 RATE_LIMIT_S = 60.0
 RATE_LIMIT_S_MAX = 3600.0
-"""How long a rate limit is assumed to last if the registry does not say, and at most."""
 DOCKER_HUB_API = "registry-1.docker.io"
 HEADERS = {"Accept": ", ".join(MANIFEST_TYPES), "Accept-Encoding": "identity"}
 _PARAMETER = re.compile(r'(\w+)\s*=\s*(?:"([^"]*)"|([^\s,]*))')

@@ -93,7 +93,7 @@ class IngressCertificates:
     ) -> Iterator[tuple[Any, ...]]:
         """Yield the control messages that bring the data plane's certificates and challenges up to date.
 
-        `hosts` are the host names in ingress rules. `is_up_to_date` means that the agent has caught up.
+        `hosts` are the host names in ingress rules. `is_certain` means that the agent has caught up.
         """
         self._refresh(state, hosts)
         has_all_certificates = is_certain and not self._missing

@@ -13,9 +13,9 @@ from typing import NamedTuple
 from swarmlet.features.machines.ssh.facts import IpAddress
 from swarmlet.model.ids import PEER_PORT, describe_peer_ports, is_private_address
 
+# A pair is tested if one of the two is a hub, so the number of probes grows linearly.
 HUBS_MAX = 8
 ADDRESSES_MAX = 6
-"""A pair is tested if one of the two is a hub, so the number of probes grows linearly."""
 CLUSTER = "the cluster"
 """The source of the probes that a voter sends."""
 

@@ -29,9 +29,9 @@ from swarmlet.workloads.controllers.nodes.records import LINUX, WORKER, build_sc
 from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest, SchedulerNode, Unplaceable, filters
 from swarmlet.workloads.scheduler.rules import SchedulerRules
 
+# An offer waits longer than its pool, so that the next attempt tries another.
 POOL_BACKOFF = Backoff(30.0, 1800.0)
 OFFER_BACKOFF = Backoff(120.0, 3600.0)
-"""An offer waits longer than its pool, so that the next attempt tries another."""
 # Firmware and the kernel keep a share of a server's advertised memory, and a fixed amount on top.
 SYSTEM_MEMORY_SHARE = 0.06
 SYSTEM_MEMORY_BYTES = 64 << 20

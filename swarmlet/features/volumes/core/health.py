@@ -35,9 +35,9 @@ from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 
 NEARLY_FULL_SHARE = 0.1
 NEARLY_FULL_BYTES = 5 << 30
+# A disk is (nearly) full if its free space is below both the share and the size.
 FULL_SHARE = 0.02
 FULL_BYTES = 256 << 20
-"""A disk is (nearly) full if its free space is below both the share and the size."""
 LOSS_SHOWN_S = 24 * 3600.0
 
 

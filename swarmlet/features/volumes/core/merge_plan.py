@@ -77,7 +77,7 @@ class MergePlanner:
     def _list_replaceable(self, path: str, is_rollback: bool) -> list[str]:
         last = self._last.get(path)
         replaceable = sorted(add_time(*version) for version in self._sent.get(path, ()))
-        # The last version may be replaced whatever its time, except for a file in a rollback.
+        # The last version may be replaced whatever its time. In a rollback, that holds only for a directory.
         if last is not None and (last.signature == DIRECTORY or not is_rollback):
             replaceable.append(last.signature)
         return replaceable

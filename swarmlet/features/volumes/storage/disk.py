@@ -37,9 +37,9 @@ from swarmlet.model.ids import VolumeId
 log = structlog.get_logger()
 T = TypeVar("T")
 MARKER_NAME = "marker.json"
+# Space that is released when the disk is full, so that a volume can still be moved away or deleted.
 RESERVE_NAME = "marker.reserve"
 RESERVE_BYTES = 256 * 1024
-"""Space that is released when the disk is full, so that a volume can still be moved away or deleted."""
 TREE_PATTERN = r"[0-9a-f]{12}"
 
 

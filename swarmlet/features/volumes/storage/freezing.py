@@ -12,8 +12,8 @@ from swarmlet.features.volumes.storage.helper import FROZEN_NAME
 from swarmlet.features.volumes.storage.jobs import STOP_TIMEOUT_S, HelperClient, Job
 
 EXTENSION_S = 5.0
+"""If the agent hangs, its containers are thawed after this time."""
 EXTEND_EVERY_S = 0.5
-"""If the agent hangs, its containers are thawed after the first of these times."""
 
 Work = Callable[[], Awaitable[object]]
 

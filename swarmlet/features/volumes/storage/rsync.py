@@ -19,9 +19,9 @@ from swarmlet.model.frozen import FrozenModel
 
 Progress = Callable[[int, int], None]
 """Receives the bytes transferred so far and the size of the source, which is 0 if it was not measured."""
+# The copy made while tasks run is repeated until a pass is quick, so that little is left for the final one.
 PASSES_MAX = 3
 QUICK_PASS_S = 2.0
-"""The copy made while tasks run is repeated until a pass is quick, so that little is left for the final one."""
 CHANGED_WHILE_READ = (23, 24)
 """rsync's exit statuses for files that changed or vanished. They are normal while tasks run."""
 

@@ -12,9 +12,9 @@ from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.image_reference import REFERENCE_CHARS_MAX
 from swarmlet.model.images import ImageDescriptor
 
+# Names in the packed context. Podman's remote client sends an ignored Dockerfile only under a standard name.
 PACKED_DOCKERFILE = "Containerfile"
 PACKED_SECRET = ".swarmlet-secret-{}"
-"""Names in the packed context. Podman's remote client sends an ignored Dockerfile only under a standard name."""
 CACHE_LABEL = "io.swarmlet.build-cache"
 """Marks the images that builds leave in a node's Podman. Its value is the stack."""
 NODE_ARG = "SWARMLET_BUILD_NODE"

@@ -28,10 +28,10 @@ from swarmlet.model.image_reference import CHECK_IMAGE
 
 STACK = "swarmlet-setup-check"
 PORT = 8080
+# A new node needs a moment to learn the addresses of the other nodes and services.
 ATTEMPTS = 5
 PAUSE_S = 2.0
 DOWNLOAD_TIMEOUT_S = 20
-"""A new node needs a moment to learn the addresses of the other nodes and services."""
 PARALLEL_SESSIONS_MAX = 4
 """sshd allows only ten sessions on a connection."""
 

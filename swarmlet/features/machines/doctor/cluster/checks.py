@@ -9,9 +9,9 @@ from swarmlet.model.ids import describe_peer_ports
 from swarmlet.model.quantities import format_duration
 
 DAY_S = 86_400
+# Clock skew thresholds. The first misorders merged logs; the second breaks tokens and schedules.
 CLOCK_WARNING_S = 1.0
 CLOCK_FAILURE_S = 60.0
-"""Clock skew thresholds. The first misorders merged logs; the second breaks tokens and schedules."""
 NAMES_MAX = PROBLEMS_MAX = 5
 
 

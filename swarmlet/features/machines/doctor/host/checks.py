@@ -18,21 +18,21 @@ from swarmlet.model.settings import SET_COMMAND
 
 MIB = 1 << 20
 GIB = 1 << 30
+# A disk is low if it cannot fit a large image, or if its free share is small and below `AMPLE_BYTES`.
 FULL_BYTES = 64 * MIB
 LOW_BYTES = GIB
 AMPLE_BYTES = 20 * GIB
 LOW_SHARE = 0.05
-"""A disk is low if it cannot fit a large image, or if its free share is small and below `AMPLE_BYTES`."""
 LOW_INODES = 10_000
 VOLATILE = ("tmpfs", "ramfs")
 REMOTE = ("nfs", "nfs4", "cifs", "smb3", "fuse.sshfs")
 SLOW_SYNC_S = 0.025
 """Every cluster write waits for an fsync. An SSD takes about 1 ms and a spinning disk 10 ms."""
 DESCRIPTORS_MIN = 8_192
+# The MTUs needed by agent TCP connections and by the largest gossip datagram over IPv6, and that of containers.
 STREAM_MTU = 1_280
 DATAGRAM_MTU = 1_448
 CONTAINER_MTU = 1_500
-"""The MTUs needed by agent TCP connections and by the largest gossip datagram over IPv6, and that of containers."""
 CONNTRACK_USED_MAX = 0.8
 PROGRAMS = {
     "nft": ("nftables", "service discovery and network policy"),

@@ -34,9 +34,9 @@ PROBE_TIMEOUT_S = 20.0
 SYNCS = 50
 SYNCS_WITHIN_S = 1.0
 PAGE_BYTES = 4_096
+# See adjtimex(2).
 TIME_ERROR = 5
 TIMEX_BYTES_MAX = 512
-"""See adjtimex(2)."""
 PODMAN_DEFAULT_RANGE = "10.88.0.0/16"
 SUBNET = "10.88.1.0/24"
 NFT = "nft --file -"

@@ -18,12 +18,12 @@ from typing import BinaryIO, NamedTuple
 
 from swarmlet.features.volumes.storage.helper import Refused
 
+# The signatures of `model.bundles`, which the helper does not import.
 ABSENT = ""
 DIRECTORY = "directory"
 FILE = "file:"
 LINK = "link:"
 OTHER = "other"
-"""The signatures of `model.bundles`, which the helper does not import."""
 INCOMING = ".swarmlet-incoming"
 BLOCK_BYTES = 1 << 20
 SENT_FILE_BYTES_MAX = 100 << 20
