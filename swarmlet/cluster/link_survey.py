@@ -28,7 +28,7 @@ NEIGHBOURS_PER_SIDE = 4
 LINK_TEST_TIMEOUT_S = 2.0
 RESPONSE_TIMEOUT_S = 5.0
 PROBE_INTERVAL_S = 0.1
-# A link is reported once it has failed this often in a row, which outlasts a restart of the peer's data plane.
+# A link is reported after `CONFIRMATIONS` failures in a row, which outlast a restart of the peer's data plane.
 MONITOR_EVERY_S = 30.0
 CONFIRM_EVERY_S = 5.0
 CONFIRMATIONS = 3

@@ -73,7 +73,7 @@ class HandshakeLimiter:
         evicted = None
         is_full = len(own_pool) >= (MEMBER_HANDSHAKES_MAX if is_member else self._unknown_hosts_max)
 
-        # Make room by evicting a handshake that is silent or slow.
+        # Make room by evicting a silent or slow handshake, or else a member's oldest one if its pool is full.
         if is_full or not has_descriptor:
             pool = own_pool if is_full else self._fullest_pool(is_member)
             for pending in pool:

@@ -104,8 +104,8 @@ class Balancer:
         self._first_turn = first_turn
         self._loads: dict[EndpointKey, EndpointLoad] = {}
         self._selections = self._connected_to_removed = 0
-        # `_is_initialized` is set by the first update. Endpoints that appear later get slow start.
         self._choice = DEFAULT_BALANCING
+        # `_is_initialized` is set by the first update. Endpoints that appear later get slow start.
         self._is_initialized = False
 
     def __len__(self) -> int:

@@ -43,9 +43,9 @@ SYNS_PER_CHECK_MAX = 512
 READ_BATCH_SIZE = 64
 LOG_BUFFER_BYTES = 8 << 20
 """The kernel charges about 8 kB for each logged packet."""
+# linux/netfilter/nfnetlink_log.h
 LOG_PACKET = 4 << 8
 LOG_CONFIG = 4 << 8 | 1
-# linux/netfilter/nfnetlink_log.h
 CONFIG_COMMAND = 1
 CONFIG_MODE = 2
 BIND = 1

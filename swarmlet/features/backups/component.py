@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 LEADERSHIP_SETTLE_S = 3.0
 """A new leader may not have heard from the other nodes yet."""
-# Gossip alone starts no round.
+# Gossip alone starts no round, so `INTERVAL_S` bounds the delay.
 PAUSE_S = 0.2
 REFUSAL_PAUSE_S = 5.0
 INTERVAL_S = 60.0

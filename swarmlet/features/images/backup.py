@@ -77,7 +77,7 @@ class FileStreamParser:
         return pieces
 
     def _start_file(self) -> None:
-        (digest, _, size) = self._line[:LINE_BYTES_MAX].decode(errors="replace").partition(" ")
+        digest, _, size = self._line[:LINE_BYTES_MAX].decode(errors="replace").partition(" ")
         self._line = b""
         if size == "-1":
             self.missing.append(digest)

@@ -91,7 +91,7 @@ class LogsComponent(AgentComponent):
 
         await asyncio.gather(*(ask(node, stored.value.name) for node, stored in cluster.state.nodes.items()))
 
-        # A removed node is a gap only if it was a member during the period that the reply covers.
+        # A node that was removed before the reply's period began leaves no gap.
         period_start, _ = findings.trim(query)
         since = max(period_start, cluster.clocks.now() - RETENTION_S)
         removed = []

@@ -114,7 +114,7 @@ async def get_sbom(snapshot: ClusterSnapshot, call: Call[None, SbomQuery]) -> we
     """Return the CycloneDX SBOM of a scanned image."""
     query = call.query
     state = snapshot.state
-    (image, _) = _resolve(call, snapshot, query.image, Permission.INSPECT)
+    image, _ = _resolve(call, snapshot, query.image, Permission.INSPECT)
     scan = vulnerabilities.get_scan(state, image)
     parts = [part for part in (scan.platforms if scan else ()) if query.platform in ("", part.platform)]
     if len({part.platform for part in parts}) > 1:

@@ -203,7 +203,7 @@ class Connection:
         if not stream.read_window.record_received(cost_bytes):
             raise ProtocolViolation(f"data exceeds the flow control window of stream {number}")
 
-        # A failure's payload and an empty frame reach no reader, so they count as consumed at once.
+        # A failure's payload and an empty frame are not delivered as data, so they count as consumed at once.
         stream.has_ended_remotely = bool(flags & (frames.ENDS | frames.FAILS))
         if flags & frames.FAILS or not (payload or flags & frames.ENDS_MESSAGE):
             self.mark_consumed(stream, cost_bytes)

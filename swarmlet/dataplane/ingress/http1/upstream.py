@@ -45,8 +45,8 @@ class Http1Upstream(TaskConnection, Http1Connection):
         self._is_reusable = self._is_ended_by_close = False
         self._bytes_since_progress = 0
         """Bytes received since the parser last completed an element."""
-        # The bytes from the start of the current head, to be repaired if the strict parser rejects them.
         self._unparsed_head = b""
+        """The bytes from the start of the current head, to be repaired if the strict parser rejects them."""
         self._is_lenient = False
 
     def upstream(self) -> "Http1Upstream":

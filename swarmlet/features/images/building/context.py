@@ -112,7 +112,7 @@ class BuildContext:
     def render_dockerfile(self, platforms: Platforms, replace: Replace, *, is_podman: bool = False) -> str:
         """Return the Dockerfile for an engine, with its images replaced."""
         spec = self.spec
-        (target, native) = platforms
+        target, native = platforms
         replacer = ImageReplacer(platforms, replace, spec.contexts, pins_platforms=is_podman and target != native)
         dockerfile = replacer.rewrite(self.dockerfile, self.args, spec.target)
         if not is_podman:

@@ -224,7 +224,7 @@ class Downloads:
         stored = state.image_blobs.get(digest)
         sources = []
 
-        # `first`, then the holders: the nearest first, and equally near ones in random order.
+        # After `first` come the holders: the nearest first, and equally near ones in random order.
         if self.may_use_stored(repository, digest):
             holders = [node for node in (stored.value.holders if stored else ()) if node in reachable]
             SystemRandom().shuffle(holders)

@@ -378,7 +378,7 @@ class AcmeOrderManager:
     async def _update_renewal_time(self, authority: AcmeCa, stored: Versioned[Certificate]) -> None:
         """Move a renewal into the CA's suggested window, which may be early because of a revocation."""
         certificate = stored.value
-        (interval_s_min, interval_s_max) = RENEWAL_POLL_BOUNDS_S
+        interval_s_min, interval_s_max = RENEWAL_POLL_BOUNDS_S
         info = None
         with suppress(CaRejectedRequest):  # the CA may no longer know this certificate
             info = await authority.fetch_renewal_info(acme_renewal_id(certificate.chain))

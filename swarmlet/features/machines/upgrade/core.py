@@ -126,7 +126,7 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
         if member.report.release != upgrade.release.id or is_settling:
             pending.append(node)
 
-    # Once every node runs the release, all of them are told to keep it.
+    # Once every node runs the release, those with an order are told to keep it.
     if not pending:
         ordered_nodes = members.keys() & orders.keys()
         if all(members[node].report.phase is Phase.KEPT for node in ordered_nodes):

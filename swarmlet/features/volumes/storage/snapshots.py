@@ -24,7 +24,7 @@ from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Pr
 from swarmlet.features.volumes.storage.space import watch_space
 from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, VolumeRef
 
-# A freeze may last this many times as long as the last pass before it.
+# Within these bounds, a freeze may last `FREEZE_LIMIT_FACTOR` times as long as the last pass before it.
 FREEZE_LIMIT_MIN_S = 30.0
 FREEZE_LIMIT_MAX_S = 600.0
 FREEZE_LIMIT_FACTOR = 3

@@ -21,9 +21,10 @@ class LogCursor:
     """A position in a task's log, for resuming a stream without losing or repeating lines."""
 
     def __init__(self, tail: int | None, since: float | None) -> None:
+        # The parameters of the next log request.
         self.tail = tail
         self.since = since
-        """The parameters of the next log request."""
+
         self.at: float | None = None
         self._seen = Counter[tuple[str, str]]()
 
