@@ -4,12 +4,13 @@ import re
 import shutil
 import subprocess
 import sys
+from datetime import date, timedelta
 from pathlib import Path
 
 import pytest
 
 from lab.cluster import ROOT
-from tests.tiers import AGENT_DIRECTORIES, AREAS, TESTS, areas_of
+from tests.tiers import AGENT_DIRECTORIES, AREAS, SLICE_COUNT, TESTS, areas_of, is_in_slice
 
 SAMPLE = """
 import pytest
@@ -37,6 +38,16 @@ def test_unexpected_skip(): pytest.skip("there is no browser")
 
 @pytest.mark.timeout(1, func_only=True)
 def test_hang(): time.sleep(600)
+"""
+SLOW = """
+import time
+import pytest
+
+pytestmark = pytest.mark.timeout(600)
+
+def test_broken(): assert False
+def test_slow(): time.sleep(600)
+def test_late(): ...
 """
 PLAIN = "def test_plain(): ..."
 UNIMPORTABLE = "raise RuntimeError"
@@ -77,6 +88,27 @@ def test_an_unexpected_skip_and_a_hang_fail(tmp_path: Path) -> None:
     found = outcomes(tmp_path, TROUBLE, "--strict-skips")
 
     assert found == {"expected_skip": "SKIPPED", "unexpected_skip": "FAILED", "hang": "FAILED"}
+
+
+def test_time_limit_skips_unfinished_tests_and_hides_no_earlier_failure(tmp_path: Path) -> None:
+    found = outcomes(tmp_path, SLOW, "--strict-skips", "--time-limit=8")
+
+    assert found == {"broken": "FAILED", "slow": "SKIPPED", "late": "SKIPPED"}
+
+
+def test_each_module_is_in_the_slice_of_one_day_of_the_rotation() -> None:
+    days = [date(2030, 1, 1) + timedelta(days=offset) for offset in range(SLICE_COUNT)]
+
+    for module in TESTS.rglob("test_*.py"):
+        assert sum(is_in_slice(module, day) for day in days) == 1
+
+
+def test_slice_imports_only_its_own_modules(tmp_path: Path) -> None:
+    days = [date(2030, 1, 1) + timedelta(days=offset) for offset in range(SLICE_COUNT)]
+    (day,) = [day for day in days if is_in_slice(TESTS / "node/test_one.py", day)]
+    sources = {"node/test_one.py": PLAIN, "node/test_other.py": UNIMPORTABLE}
+
+    assert "= 1 passed in" in run_suite(tmp_path, sources, f"--slice={day}")
 
 
 def test_every_module_of_real_agents_has_an_area() -> None:

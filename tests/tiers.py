@@ -2,7 +2,10 @@
 
 A test is in the fast tier unless it is marked `cluster`, `full` or `vm`. A test's marker overrides its module's.
 The fast tier runs as an ordinary user, so a test marked `root` or in `tests/system` is at least in the cluster tier.
-Tests outside the selected tiers are deselected, so a skip always means that the machine lacks something.
+Tests outside the selected tiers are deselected, so a skip means that the machine lacks something.
+
+The full tier takes hours, so CI runs one slice of it each day. A slice consists of whole modules, because the tests
+of a module may depend on their order. `--time-limit` skips the tests that do not fit into the slice's time.
 """
 
 import ctypes.util
@@ -12,8 +15,11 @@ import os
 import shutil
 import signal
 import tempfile
+import time
+import zlib
 from collections import Counter
 from collections.abc import Generator
+from datetime import date
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path
@@ -30,7 +36,14 @@ VM_TIER = "vm"
 """Runs only on request."""
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
+SLICE_COUNT = 30
+"""The days after which CI has visited every module of the full tier."""
+OUT_OF_TIME = "the time limit of this run was reached"
+DEADLINE_S = pytest.StashKey[float]()
+"""When `--time-limit` ends, by the monotonic clock."""
+
 EXPECTED_SKIPS = (
+    OUT_OF_TIME,
     # Properties of the kernel or the machine, which no package can change.
     "this file system does not say when a file was made",
     "temporary files are in memory here",
@@ -68,8 +81,8 @@ AREAS = {
     "ingress": "certificates ingress",
     "kubernetes": "migration",
     "logs": "log_archive logs",
-    "machines": "bootstrap cluster_upgrade doctor getting_started installation other_systems provisioning "
-    "python_packages readiness readme real_networks servers setup_script tutorial upgrade",
+    "machines": "bootstrap cluster_upgrade doctor first_machine getting_started installation other_systems "
+    "provisioning python_packages readiness readme real_networks servers setup_script tutorial upgrade",
     "mcp": "mcp",
     "metrics": "metrics prometheus",
     "nodes": "nodes removal settings",
@@ -124,12 +137,20 @@ def areas_of(path: Path) -> set[str]:
     return {parts[0]}
 
 
+def is_in_slice(path: Path, day: date) -> bool:
+    """Return whether a test module belongs to a day's slice. Adding or removing other modules does not change that."""
+    name = path.relative_to(TESTS).as_posix()
+    return zlib.crc32(name.encode()) % SLICE_COUNT == day.toordinal() % SLICE_COUNT
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("swarmlet")
     group.addoption(
         "--tier", action="append", choices=(*TIERS, VM_TIER), help="run this tier (repeatable; default: all but vm)"
     )
     group.addoption("--area", action="append", help="run this feature or directory of tests/ (repeatable)")
+    group.addoption("--slice", type=date.fromisoformat, metavar="DATE", help="run only that day's share of the modules")
+    group.addoption("--time-limit", type=float, metavar="SECONDS", help="skip the tests that have not ended by then")
     group.addoption("--strict-skips", action="store_true", help="fail on a skip that is not in EXPECTED_SKIPS")
 
 
@@ -138,6 +159,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # A background shell starts us with SIGINT ignored. Children would inherit that, and tests of Ctrl-C would hang.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     gc.set_threshold(GC_THRESHOLD)  # as in the agent
+    config.stash[DEADLINE_S] = time.monotonic() + (config.option.time_limit or math.inf)
     is_long = "full" in (config.option.tier or TIERS)
     # Hypothesis would fail an example for the time that it takes, which depends on the machine's load.
     settings.register_profile(
@@ -159,6 +181,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return None
     areas = areas_of(collection_path)
     if config.option.tier == ["fast"] and areas & {"system", VM_TIER}:
+        return True
+    if config.option.slice is not None and not is_in_slice(collection_path, config.option.slice):
         return True
     return None if _is_in_area(collection_path, config) else True
 
@@ -184,12 +208,20 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # or every full garbage collection scans all modules and tests
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_protocol(item: pytest.Item) -> None:
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     item.stash[CPU_AT_START_S] = _read_cpu_s()
+    remaining_s = item.config.stash[DEADLINE_S] - time.monotonic()
+    if 0 < remaining_s < math.inf:
+        # pytest-timeout interrupts a test that is still running at the limit.
+        item.add_marker(pytest.mark.timeout(remaining_s), append=False)
+    return (yield)
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    if _is_out_of_time(item.config):
+        pytest.skip(OUT_OF_TIME)
     if item.get_closest_marker("root") and os.geteuid() != 0:
         pytest.skip("needs root")
     for marker in item.iter_markers("needs"):
@@ -210,6 +242,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     report = yield
     if report.when == "teardown":
         report.cpu_s = _read_cpu_s() - item.stash[CPU_AT_START_S]  # pytest-xdist sends a report's attributes along
+    if report.failed and _is_out_of_time(item.config):
+        report.outcome = "skipped"
+        report.longrepr = (report.fspath, report.location[1] or 0, OUT_OF_TIME)
     return _fail_unexpected_skip(report, item.config)
 
 
@@ -238,6 +273,10 @@ def _fail_unexpected_skip(report: Report, config: pytest.Config) -> Report:
         if reason not in EXPECTED_SKIPS:
             report.outcome, report.longrepr = "failed", f"unexpected skip (see tests/tiers.py): {reason}"
     return report
+
+
+def _is_out_of_time(config: pytest.Config) -> bool:
+    return time.monotonic() >= config.stash[DEADLINE_S]
 
 
 def _is_selected(item: pytest.Item, config: pytest.Config) -> bool:

@@ -159,7 +159,7 @@ def test_rehearsal_quotes_no_secret_from_a_log_or_a_check(shop: Stack) -> None:
     assert "web | bad ${LICENCE}" in crashed.stdout and "has ${LICENCE}" in checked.stderr
 
 
-@pytest.mark.full
+@pytest.mark.cluster
 def test_rehearsal_with_a_check_applies_a_release_that_is_safe(shop: Stack) -> None:
     shop.deploy(release(1), data=BTRFS)
     check = ("--rehearse", "--check", "worker sh -c 'busybox grep -qx $VERSION /data/schema'")
