@@ -27,10 +27,10 @@ class CertificateRequest(Struct, frozen=True):
     """A worker's request for a certificate. The response is the root and the chain."""
 
     point: bytes
-    """The public key, as an X9.62 point."""
+    """The worker's public key, as an elliptic curve point in X9.62 encoding."""
 
 
-# A member gets a certificate only for its own address.
+# Any member may call this RPC, because the certificate that it gets is valid only for the caller's own address.
 API_CERTIFICATE = Rpc("api.certificate", CertificateRequest, tuple[str, str], TrustLevel.MEMBER, timeout_s=2.0)
 
 
@@ -69,17 +69,21 @@ class ApiCertificates:
         if self._trust.current.role_of(consensus.node_id) is NodeRole.VOTER:
             await consensus.catch_up_after_restart()
             return self._sign(key, self._own_names())
+
+        # A worker has no CA key, so it asks the voters. The sort puts the leader first.
         request = CertificateRequest(key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint))
         voters = sorted(consensus.raft.membership.voters, key=lambda node: node != consensus.leader_id)
         return await self._network.call_any(voters, API_CERTIFICATE, request)
 
     async def _on_certificate_request(self, worker: NodeId, request: CertificateRequest) -> tuple[str, str]:
+        """Issue an API certificate to a worker, and return (root, chain). Raises `CaOperationRefused`."""
         try:
             key = ec.EllipticCurvePublicKey.from_encoded_point(CURVE, request.point)
         except ValueError as error:
             raise CaOperationRefused("the key is not a P-256 key") from error
 
-        # The certificate names only hosts that the worker connects from and that no other node has.
+        # Certify only the addresses that the worker connects from and that belong to no other node. Otherwise the
+        # worker could impersonate that node's API and collect its clients' tokens.
         identities = self._trust.current.identities
         other_nodes = (node for node, identity in identities.items() if node != worker and not identity.is_removed)
         taken_hosts = set(self._own_names())

@@ -1,8 +1,8 @@
 """Cluster bootstrap: writes the initial state for `swarmlet init` and `bootstrap = true`.
 
 The state contains the first node's identity, a data key, the root CA, the first join tokens and the cluster's settings.
-The Raft log is written last, in one transaction, so after an earlier crash the directory still counts as empty and
-bootstrap starts again.
+The Raft log is written last, in one transaction. If bootstrap crashes before that write, the data directory still
+counts as empty, and bootstrap can simply run again.
 """
 
 import time
@@ -35,7 +35,7 @@ from swarmlet.model.transaction import Transaction, build_write, put
 
 FIRST_TERM = 1
 FIRST_TOKEN = JoinTokenOptions(NodeRole.VOTER, ttl_s=24 * 3_600, uses=2)
-"""Enough to complete a cluster of three voters."""
+"""The join token of a new cluster. It is valid for a day and admits two voters, which makes a cluster of three."""
 JOIN_TOKEN_FILE = "join-token"  # nosec B105 # a file name
 
 
@@ -50,54 +50,64 @@ class AlreadyMember(SwarmletError):
 
 
 class ClusterBootstrapper:
-    """Writes a new cluster's CA and tokens to an offline store, either empty or restored from a backup."""
+    """Writes the objects that a new cluster starts with: its first node, keys, CA, join tokens and settings.
+
+    Raft is not running yet, so changes are applied directly to an in-memory store, which is either empty or restored
+    from a backup. The caller then saves that store as the first snapshot of the Raft log.
+    """
 
     def __init__(self, store: Store, index: int) -> None:
         self._store = store
         self._replica = ClusterStateReplica(store)
         self.index = index
-        """Log index of the last change."""
+        """The Raft log index of the last applied change. Each change takes the next index, as a log entry would."""
 
     def create_ca(self, directory: DataDirectory, name: str, now: float) -> None:
         """Create the first voter's identity, the data key, the root CA and the node's trust file."""
         key = NodeKey.load_or_create(directory.path)
         state = self._replica.state
         vault = Vault(key)
-        # Rotating a restored data key rewrites objects, which would otherwise get placeholders for their texts.
+        # Let the state decrypt encrypted text fields. After a restore, the data key rotation below rewrites existing
+        # objects, and without the keys it would replace their encrypted fields with placeholders.
         state.use_text_keys(partial(StateKeyring.load, vault))
 
+        # Record this release's feature level, and register this node as the first voter.
         identity = NodeIdentity(
             node=directory.node_id, name=name, role=NodeRole.VOTER, keys=key.public, relay_key=key.public_relay
         )
-        first_objects = FeatureLevel(level=SUPPORTED_LEVEL), identity
-        self._apply(Transaction((), tuple(put(stored.key, stored) for stored in first_objects)))
+        first_objects = (FeatureLevel(level=SUPPORTED_LEVEL), identity)
+        writes = tuple(put(stored.key, stored) for stored in first_objects)
+        self._apply(Transaction(compares=(), operations=writes))
 
-        # The root's private key is stored encrypted, so the data key comes first.
+        # The root CA's private key is stored encrypted with the cluster's data key, so create the data key first. After
+        # a restore this loop also rotates the old data keys, one transaction at a time, until nothing is left to do.
         while change := vault.plan_missing_data_key(state) or vault.plan_key_maintenance(state):
             self._apply(change)
         self._apply(build_new_root_ca(state, vault, now))
 
+        # Issue this node's certificate, record it in the cluster state, and save it in the node's trust file.
         certificate = load_signing_ca(state, vault).sign_node(identity, now)
         parsed = parse_node_certificate(certificate)
         in_use = CertificateInUse(node=parsed.node, root=parsed.root, expires_at=parsed.expires_at)
         self._apply(build_write(in_use, None))
         save_trust_bundle(directory.path, TrustBundle(certificate=certificate).updated_from_state(state))
 
-    def create_token(self, terms: JoinTokenOptions, now: float) -> str:
-        """Store a new join token and return its text."""
-        text, stored = create_join_token(self._replica.state, terms, now)
-        self._apply(build_write(stored, None))
-        return text
+    def create_token(self, options: JoinTokenOptions, now: float) -> str:
+        """Store a new join token, and return the string that an operator passes to `swarmlet join`."""
+        token_string, token_record = create_join_token(self._replica.state, options, now)
+        self._apply(build_write(token_record, None))
+        return token_string
 
     def create_settings(self, values: Mapping[str, str]) -> None:
-        """Store the first values of cluster settings, which are in TOML syntax."""
+        """Store the initial cluster settings, given as a mapping from each name to its value in TOML syntax."""
         for name, value in values.items():
             self._apply(build_write(Setting(name=name, value=value), None))
 
-    def _apply(self, change: Transaction) -> None:
+    def _apply(self, transaction: Transaction) -> None:
+        """Encrypt a transaction's sensitive text fields, and apply it to the store as if Raft had committed it."""
         self.index += 1
-        encrypted_change = TransactionTexts(change).encrypt(self._replica.state.text_keys)
-        result = self._store.apply(self.index, encrypted_change)
+        encrypted_transaction = TransactionTexts(transaction).encrypt(self._replica.state.text_keys)
+        result = self._store.apply(self.index, encrypted_transaction)
         assert result.succeeded, "nobody else writes"
         self._replica.apply_changes(self._store.last_changes)
 
@@ -113,32 +123,37 @@ def bootstrap_cluster(
     """Create a cluster with this node as its only voter, and return one join token for each item of `tokens`.
 
     Args:
-        token_file: Where to save the tokens too, with mode 0600.
+        token_file: A file in which the tokens are also saved, with mode 0600.
         settings: The first values of cluster settings, in TOML syntax.
 
     Raises:
         AlreadyMember: If the data directory is not blank.
     """
-    with DataDirectory.open(data_dir, cluster, name) as directory, _blank_log(directory) as log:
+    with DataDirectory.open(data_dir, cluster, name) as directory, _open_empty_log(directory) as log:
         store = Store()
         now = time.time()
-        bootstrapper = ClusterBootstrapper(store, 0)
+        bootstrapper = ClusterBootstrapper(store, index=0)
         bootstrapper.create_ca(directory, name, now)
         bootstrapper.create_settings(settings or {})
-        token_texts = [bootstrapper.create_token(terms, now) for terms in tokens]
+        token_strings = [bootstrapper.create_token(options, now) for options in tokens]
         if token_file is not None:
-            _save_tokens(token_file, token_texts)
+            _save_tokens(token_file, token_strings)
 
-        # The log begins with a snapshot of this state, in which this node is the only voter.
+        # Start the Raft log with a snapshot of this state, in which this node is the only voter.
         membership = Membership(voters=frozenset({directory.node_id}))
         snapshot = Snapshot(bootstrapper.index, FIRST_TERM, membership, combine_chunks(store.view().snapshot_chunks()))
-        log.initialize(RestoredState(HardState(FIRST_TERM, None), snapshot, ()), new_lineage())
-    return token_texts
+        initial_state = RestoredState(HardState(FIRST_TERM, voted_for=None), snapshot, entries=())
+        log.initialize(initial_state, new_lineage())
+    return token_strings
 
 
 @contextmanager
-def _blank_log(directory: DataDirectory) -> Iterator[LogDatabase]:
-    """Open the log of a node that has never been a member. A member that has lost its log must not found a cluster."""
+def _open_empty_log(directory: DataDirectory) -> Iterator[LogDatabase]:
+    """Open the node's Raft log. Raises `AlreadyMember` if the node has ever belonged to a cluster.
+
+    An empty log alone is no proof: a member that has lost its log must not create a second cluster.
+    """
+    # One identity in the trust file may be left by an interrupted bootstrap. Several mean that the node has peers.
     if directory.has_run or len(load_trust_bundle(directory.path).identities) > 1:
         raise AlreadyMember(directory.path)
     with closing(LogDatabase.open(directory.raft_log)) as log:

@@ -45,9 +45,12 @@ from swarmlet.model.transaction import Transaction, build_write
 POLL_INTERVAL_S = 1.0
 ATTEMPTS_MAX = 20
 RETIREMENT_DELAY_MAX_S = 30.0
-"""How long live nodes can delay a root's retirement. A compromised node would otherwise delay it forever."""
+"""How long an old root CA's retirement waits for live nodes to renew their certificates.
+
+Without a limit, a compromised node could keep the old root trusted forever by never renewing.
+"""
 ROTATION_WAIT_S = 10.0
-"""How long a request waits for a rotation, which takes about 3 s. Clients give up after 15 s."""
+"""How long an API request waits for a CA rotation, which takes about 3 s. API clients give up after 15 s."""
 
 log = structlog.get_logger()
 
@@ -62,7 +65,8 @@ class RenewalRequest(FrozenModel):
     certificate: str
 
 
-RENEW = Rpc("identity.renew", RenewalRequest, str, TrustLevel.MEMBER, timeout_s=5.0)  # for its own certificate
+# Any member may call this RPC, because it can renew only the caller's own certificate.
+RENEW = Rpc("identity.renew", RenewalRequest, str, TrustLevel.MEMBER, timeout_s=5.0)
 
 
 class CaController:
@@ -90,48 +94,55 @@ class CaController:
         )
 
     def _begin_maintenance(self, term: Term, observed: Callable[[], ObservedState]) -> Step:
-        idle_at = time.monotonic()
+        """Return the step function that commits at most one CA maintenance transaction per round."""
+        # The last time at which maintenance committed a change or had nothing to do.
+        last_progress_at = time.monotonic()
 
         async def step() -> StepResult:
-            nonlocal idle_at
+            nonlocal last_progress_at
+            # First find out what is due if no node is waited for.
             change = plan_ca_maintenance(term.state, self._vault, (), term.now())
-            if change is not None and time.monotonic() < idle_at + RETIREMENT_DELAY_MAX_S:
+            if change is not None and time.monotonic() < last_progress_at + RETIREMENT_DELAY_MAX_S:
+                # Within the grace period, plan again and keep any root that a live node still uses.
                 change = plan_ca_maintenance(term.state, self._vault, self._find_live_members(observed()), term.now())
                 if change is None:
                     return StepResult()  # some nodes have yet to renew their certificates
             if change is None or await term.commit(change):
-                idle_at = time.monotonic()
+                last_progress_at = time.monotonic()
             return StepResult()
 
         return step
 
     def _find_live_members(self, observed: ObservedState) -> set[NodeId]:
+        """Return the cluster members that gossip has not declared dead or departed."""
         live = (node for node in observed.nodes if observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT))
         return {node for node in live if self._trust.current.role_of(node)}
 
     # Admin requests. Each raises `CaOperationRefused` or the errors of `Consensus.submit`. Dry runs store nothing.
 
-    async def create_token(self, terms: JoinTokenOptions, *, dry_run: bool = False) -> tuple[str, JoinToken]:
-        """Create and store a join token, and return its text and stored object."""
+    async def create_token(self, options: JoinTokenOptions, *, dry_run: bool = False) -> tuple[str, JoinToken]:
+        """Create and store a join token, and return the token string and the stored record."""
         await self._catch_up()
-        text, stored = create_join_token(self._state, terms, await self._now())
+        token_string, stored = create_join_token(self._state, options, await self._now())
         await self._submit_with_retry(
             lambda _state, _now: build_write(stored, None, f"create join token {stored.id}"), dry_run=dry_run
         )
-        return text, stored
+        return token_string, stored
 
     async def revoke_token(self, id_: str) -> bool:
         """Revoke a join token, and return whether it exists."""
 
-        def revoked(state: ClusterState, _now: float) -> Transaction | None:
+        def plan_revocation(state: ClusterState, _now: float) -> Transaction | None:
             token = state.tables[JOIN_TOKENS].objects.get(id_)
             return token.build_update(f"revoke join token {id_}", is_revoked=True) if token else None
 
-        return await self._submit_with_retry(revoked)
+        return await self._submit_with_retry(plan_revocation)
 
     async def rotate_root(self, overlap_s: float, *, dry_run: bool = False) -> None:
         """Create a new root CA, keeping older roots trusted for `overlap_s`."""
         await self._catch_up()
+        # A certificate chain holds at most `CROSS_SIGNED_MAX` cross-signatures, which limits the number of active
+        # roots. A rotation without overlap makes the older roots due for retirement at once, and is allowed one more.
         roots_max = CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1
         if len(list_root_cas(self._state)) >= roots_max:
             raise CaOperationRefused(
@@ -142,7 +153,11 @@ class CaController:
         )
 
     async def wait_for_rotation(self, observed: Callable[[], ObservedState]) -> bool:
-        """Wait until credentials that pin the signing root would work and last, and return whether that happened."""
+        """Wait for a CA rotation in progress to finish, and return whether it finished in time.
+
+        Credentials such as join tokens pin the signing root. If they were issued during a rotation, they would not work
+        yet or would soon become invalid.
+        """
         deadline = time.monotonic() + ROTATION_WAIT_S
         with subscribe_to_signals(self._consensus.replica.changed) as changed:
             while self._is_rotating(observed()) and (left_s := deadline - time.monotonic()) > 0:
@@ -151,6 +166,7 @@ class CaController:
         return not self._is_rotating(observed())
 
     def _is_rotating(self, observed: ObservedState) -> bool:
+        """Return whether the signing root is about to be replaced, or a live voter still uses an older root."""
         state = self._state
         root = signing_root(self._state)
         if is_root_compromised(state, root):
@@ -168,19 +184,20 @@ class CaController:
     async def admit_node(self, request: joining.JoinRequest) -> str:
         """Admit a joining node and return its certificate chain. Raises `JoinRefused` for a final refusal."""
 
-        def admitted(state: ClusterState, now: float) -> Transaction | None:
+        def plan_admission(state: ClusterState, now: float) -> Transaction | None:
             return (
                 None
-                if self._is_member(request, now)
+                if self._is_already_admitted(request, now)
                 else joining.build_join_transaction(state, self._vault, request, now)
             )
 
-        if not self._is_member(request, self._clocks.now()):
+        if not self._is_already_admitted(request, self._clocks.now()):
             if find_join_token(self._state, request.secret) is None:
-                # Validate outside the lock, so that unauthenticated clients cannot block other writes.
+                # The token is unknown here. Catch up, and plan once without the write lock: that raises `JoinRefused`
+                # for a bad token, so unauthenticated clients cannot hold the lock and block other writes.
                 await self._catch_up()
-                admitted(self._state, self._clocks.now())
-            await self._submit_with_retry(admitted)
+                plan_admission(self._state, self._clocks.now())
+            await self._submit_with_retry(plan_admission)
         identity = self._trust.current.identities[request.node]
         return load_signing_ca(self._state, self._vault).sign_node(identity, self._clocks.now())
 
@@ -197,23 +214,25 @@ class CaController:
         ):
             return load_signing_ca(self._state, self._vault).sign_node(identity, now)
 
-        # No renewal is due: the node reports the certificate that it uses.
+        # No renewal is due. The node is reporting the certificate that it uses, so verify and record it.
         certificate = verify_node_certificate(request.certificate, [root.certificate])
         if certificate.node != sender:
             raise CaOperationRefused("that is the certificate of another node")
         in_use = CertificateInUse(node=sender, root=certificate.root, expires_at=certificate.expires_at)
         recorded = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
         if recorded is not None and certificate.expires_at < recorded.value.expires_at <= now + CERTIFICATE_LIFETIME_S:
-            # The recorded expiry never decreases, or a node could flood the log by alternating two certificates.
+            # The node reports an older certificate than the recorded one, so give it a new certificate instead. If the
+            # recorded expiry could decrease, a node could flood the Raft log by alternating between two certificates.
             return load_signing_ca(self._state, self._vault).sign_node(identity, now)
         if recorded is None or recorded.value != in_use:
             await self._consensus.submit(build_write(in_use, recorded, f"node {identity.name} uses a new certificate"))
         return ""
 
-    def _is_member(self, request: joining.JoinRequest, now: float) -> bool:
-        is_current = self._state.revision >= self._trust.bundle.revision
+    def _is_already_admitted(self, request: joining.JoinRequest, now: float) -> bool:
+        """Return whether the requester is a member with an unexpired certificate, which needs no join token."""
+        is_state_current = self._state.revision >= self._trust.bundle.revision
         member = joining.find_rejoining_member(request, self._trust.current)
-        return is_current and member is not None and joining.has_valid_certificate(self._state, request.node, now)
+        return is_state_current and member is not None and joining.has_valid_certificate(self._state, request.node, now)
 
     # Writing
 
@@ -236,10 +255,12 @@ class CaController:
         raise CaOperationRefused("too many concurrent changes: try again")
 
     async def _catch_up(self) -> None:
+        """Wait until the local state has all committed writes, and update the trusted nodes and roots from it."""
         await self._consensus.read_barrier()
         self._trust.update_from_state(self._state)
 
     async def _now(self) -> float:
+        """Return the Unix time that a majority of voters confirms. Raises `CaOperationRefused` if too few respond."""
         try:
             await self._clocks.compare()
         except TimeoutError as error:

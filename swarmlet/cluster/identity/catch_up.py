@@ -1,7 +1,10 @@
 """Fetching of the trust bundle from known voters while this node has no leader.
 
-The node may have been offline when the current leader joined or was promoted, and it rejects log entries from nodes
-that it believes are workers. Or it may have been removed and disconnected before it received that entry.
+The trust bundle lists the cluster's nodes, their roles and the root CAs. It normally follows the Raft log, which fails
+in two cases:
+
+- This node was offline when the current leader joined or became a voter, so it rejects that leader's log entries.
+- This node was removed and disconnected before it received the log entry that records its removal.
 """
 
 import asyncio
@@ -26,6 +29,8 @@ log = structlog.get_logger()
 
 
 class _TrustRequest(Struct, frozen=True):
+    """The identity of the requester's Raft log, and the newest store revision that the requester knows."""
+
     lineage: LogLineage
     revision: int
 
@@ -55,7 +60,8 @@ class TrustBundleSync:
             await asyncio.sleep(POLL_INTERVAL_S)
             trusted = self._trust.current
             if self._consensus.has_recent_leader_contact:
-                self._trust.set_reported_removed(False)  # a recovery from a survivor can undo a removal
+                # A leader treats this node as a member. A disaster recovery may have undone an earlier removal.
+                self._trust.set_reported_removed(False)
             elif not self._trust.is_removed(self._network.node_id):
                 others = sorted(trusted.identities.keys() - {self._network.node_id})
                 if voters := [node for node in others if trusted.role_of(node) is NodeRole.VOTER]:
@@ -71,6 +77,7 @@ class TrustBundleSync:
         ]
 
     async def _fetch_from(self, voter: NodeId) -> None:
+        """Ask a voter for a newer trust bundle and adopt it, or record that the voter reports this node as removed."""
         known_revision = max(self._trust.bundle.revision, self._consensus.store.revision)
         request = _TrustRequest(self._lineage(), known_revision)
         try:
@@ -85,7 +92,11 @@ class TrustBundleSync:
                 log.debug("trust_not_fetched", voter=voter, problem=str(error))
 
     async def _on_trust_request(self, _sender: NodeId, request: _TrustRequest) -> _TrustResponse:
-        """Return the trust bundle if it is newer. Revisions from different log lineages are not comparable."""
+        """Return this node's trust bundle if it is newer than the requester's.
+
+        Revisions are comparable only within one Raft log (lineage), so a requester with another log gets nothing.
+        """
         if request.lineage not in (NO_LINEAGE, self._lineage()) or request.revision >= self._trust.bundle.revision:
             return _TrustResponse()
-        return _TrustResponse(self._trust.bundle.model_copy(update={"recovery": None}))  # it holds the root's key
+        # The `recovery` field holds the root CA's private key, so it must not leave this node.
+        return _TrustResponse(self._trust.bundle.model_copy(update={"recovery": None}))

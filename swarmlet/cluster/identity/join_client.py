@@ -36,6 +36,7 @@ RESPONSE_TIMEOUT_S = 10.0
 GREETING_BYTES_MAX = 64 * 1024
 RESPONSE_BYTES_MAX = 8 * 1024 * 1024
 REFERRALS_MAX = 7
+"""Maximum number of extra addresses to try. A worker cannot admit nodes, so it refers the client to voters."""
 T = TypeVar("T")
 
 
@@ -56,18 +57,22 @@ class JoinClient:
 
     async def cluster_name(self) -> str:
         """Fetch the cluster's name from a voter. Raises `JoinRefused` or `JoinUnanswered`."""
-        return await self._try_addresses(self._name_at)
+        return await self._try_addresses(self._fetch_cluster_name_from)
 
     async def join(self, cluster: str, request: JoinRequest, key: NodeKey) -> TrustBundle:
         """Send a join request and return the trust bundle. Raises `JoinRefused` or `JoinUnanswered`."""
-        return await self._try_addresses(partial(self._join_at, cluster, request, key))
+        return await self._try_addresses(partial(self._join_through, cluster, request, key))
 
-    async def _try_addresses(self, ask: Callable[[Address], Awaitable[T]]) -> T:
+    async def _try_addresses(self, attempt: Callable[[Address], Awaitable[T]]) -> T:
+        """Call `attempt` with each address until one succeeds, and return its result.
+
+        If all fail, an explicit refusal is raised in preference to the connection errors.
+        """
         refusals = []
         failures = []
         for address in self._addresses:  # referrals extend the list during iteration
             try:
-                return await ask(address)
+                return await attempt(address)
             except NodeRemoved:
                 raise
             except JoinRefused as error:
@@ -84,11 +89,12 @@ class JoinClient:
             raise JoinRefused(refusals[0])
         raise JoinUnanswered(f"no voter responded ({'; '.join(failures)})")
 
-    async def _name_at(self, address: Address) -> str:
+    async def _fetch_cluster_name_from(self, address: Address) -> str:
         async with self._connect_to_voter(address) as (_, greeting):
             return greeting.cluster
 
-    async def _join_at(self, cluster: str, request: JoinRequest, key: NodeKey, address: Address) -> TrustBundle:
+    async def _join_through(self, cluster: str, request: JoinRequest, key: NodeKey, address: Address) -> TrustBundle:
+        """Send the signed join request to the voter at `address`, and return the trust bundle from its response."""
         async with self._connect_to_voter(address) as (stream, greeting):
             if greeting.cluster != cluster:
                 raise JoinRefused(f'its cluster has another name: set cluster = "{greeting.cluster}"')
@@ -105,6 +111,7 @@ class JoinClient:
 
     @asynccontextmanager
     async def _connect_to_voter(self, address: Address) -> AsyncIterator[tuple[JoinStream, JoinGreeting]]:
+        """Connect to an address and verify its greeting. Raises `JoinUnanswered` if the server is not a voter."""
         async with (
             asyncio.timeout(GREETING_TIMEOUT_S) as deadline,
             join_stream(address, create_join_tls_context()) as stream,
@@ -126,11 +133,14 @@ class JoinClient:
             yield stream, greeting
 
     def _verify_greeting(self, greeting: JoinGreeting, tls_key: str) -> NodeCertificate:
+        """Check that the server belongs to the expected cluster, and return its certificate. Raises `JoinRefused`."""
         anchor = self._anchor
         if isinstance(anchor, ParsedJoinToken):
+            # A new host trusts only the root CA whose hash is in its join token.
             roots = [root for root in greeting.roots if fingerprint(root) == anchor.root_hash]
             return verify_join_greeting(greeting, tls_key, roots, time.time())
 
+        # A returning member checks the server against the roots and node keys in its saved trust bundle.
         certificate = verify_join_greeting(greeting, tls_key, anchor.roots, time.time())
         identity = anchor.trusted_nodes.identities.get(certificate.node)
         if identity is not None and (identity.is_removed or identity.keys.signing != tls_key):
@@ -138,7 +148,8 @@ class JoinClient:
 
         is_known_voter = anchor.trusted_nodes.role_of(certificate.node) is NodeRole.VOTER
         if not is_known_voter and anchor.trusted_nodes.has_exposed_root(anchor.roots):
-            # Treat it as a worker, because its response would replace this node's whole trust bundle.
+            # A former voter knows a trusted root's key and could have forged this certificate. Treat the server as a
+            # worker, because a voter's response would replace this node's whole trust bundle.
             return replace(certificate, role=NodeRole.NODE)
         return certificate
 
@@ -149,6 +160,8 @@ def _port_advice(address: Address, *, speaks_tls: bool = False) -> str:
     The port number alone is enough, because an API that listens on loopback never responds to other hosts.
     """
     if address.port == API_PORT or (speaks_tls and address.port != PEER_PORT):
-        meant = f"{Address(address.host, PEER_PORT)}, or the address that `swarmlet cluster join-token create` prints"
-        return f"; that looks like the API port, but joining uses the peer port: use {meant}"
+        suggestion = (
+            f"{Address(address.host, PEER_PORT)}, or the address that `swarmlet cluster join-token create` prints"
+        )
+        return f"; that looks like the API port, but joining uses the peer port: use {suggestion}"
     return ""

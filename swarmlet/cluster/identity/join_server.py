@@ -57,15 +57,20 @@ class JoinServer:
         self._authority = authority
         self._audit = audit
         self._address_of = address_of
-        self._context = lru_cache(maxsize=1)(create_join_tls_context)
+        self._get_tls_context = lru_cache(maxsize=1)(create_join_tls_context)
+        """Returns the TLS context for a certificate and key, cached until the certificate is renewed."""
         self.on_download: Callable[[JoinStream, bytes, bytes, str], Awaitable[None]] | None = None
-        """Handler for a release download, given the request, the greeting and the source. It sets its deadline."""
+        """The handler for clients that download a swarmlet release instead of joining.
+
+        Its arguments are the stream, the request, the encoded greeting and the client's address. It must enforce its
+        own timeout.
+        """
 
     async def serve(self, accepted: socket.socket, source: str) -> None:
         """Run the join protocol on an accepted connection. Raises `OSError`."""
-        context = self._context(self._trust.certificate.encode() + key_pem(self._key.signing))
+        context = self._get_tls_context(self._trust.certificate.encode() + key_pem(self._key.signing))
         async with asyncio.timeout(GREETING_TIMEOUT_S) as deadline, join_stream(accepted, context) as stream:
-            greeting = self._greeting()
+            greeting = self._build_greeting()
             encoded_greeting = encode(greeting)
             stream.send(encoded_greeting)
             try:
@@ -73,6 +78,7 @@ class JoinServer:
             except ConnectionResetError:
                 return  # the client only wanted the greeting
 
+            # The same port also serves release downloads.
             if self.on_download is not None and message.startswith(DOWNLOAD_PREFIX):
                 deadline.reschedule(None)
                 await self.on_download(stream, message, encoded_greeting, source)
@@ -88,7 +94,8 @@ class JoinServer:
             stream.send(encode(response))
             await stream.wait_closed()
 
-    def _greeting(self) -> JoinGreeting:
+    def _build_greeting(self) -> JoinGreeting:
+        """Build the first message to a client, with which the client verifies that it has reached the right cluster."""
         trust = self._trust
         trusted = self._trust.current
         # A worker admits nobody, so it refers the client to the voters.
@@ -105,6 +112,7 @@ class JoinServer:
         )
 
     async def _handle_request(self, request: JoinRequest, nonce: str, source: str) -> JoinResponse:
+        """Admit a node or refuse it, and record the outcome in the audit log."""
         try:
             request.check(nonce)
             certificate = self._sign_for_recovery(request) or await self._authority.admit_node(request)
@@ -114,7 +122,7 @@ class JoinServer:
         except (SwarmletError, TimeoutError) as error:
             return JoinResponse(problem=str(error))
 
-        # The node gets this voter's bundle, without the fields that describe the voter itself.
+        # Send a copy of this voter's trust bundle, with the new certificate and without the voter's own fields.
         node_fields = {
             "certificate": certificate,
             "former_certificate": "",
@@ -122,13 +130,16 @@ class JoinServer:
             "is_reported_removed": False,
         }
         bundle = self._trust.bundle.model_copy(update=node_fields)
-        if request.secret:
+        if request.secret:  # a member that only refreshes its certificate sends no token, and is not audited
             actor = f"node:{request.name}"
             self._audit.record(actor, "node.join", request.name, "done", source=source, revision=bundle.revision)
         return JoinResponse(bundle=bundle)
 
     def _sign_for_recovery(self, request: JoinRequest) -> str:
-        """Issue a member's certificate after `cluster ca recover`, however long ago its old one expired."""
+        """Issue a member's certificate after `cluster ca recover`, however long ago its old one expired.
+
+        Return an empty string if the node is not a member or no CA recovery is in progress.
+        """
         recovery = self._trust.bundle.recovery
         member = find_rejoining_member(request, self._trust.current)
         if member is None or recovery is None:

@@ -55,53 +55,59 @@ class CertificateRenewer:
         self._consensus = consensus
         self._network = network
         self._peers = peers
-        self._read = lru_cache(maxsize=1)(parse_node_certificate)
-        self._is_certain = False
-        self._failure = self._refusal = ""
+        self._parse_cached = lru_cache(maxsize=1)(parse_node_certificate)
+        self._is_bundle_confirmed = False
+        """Whether the trust bundle was checked against a leader-confirmed state since the start or the last rejoin."""
+        self._failure = ""
+        """Why the last renewal attempt failed, or empty."""
+        self._refusal = ""
+        """The status message about a voter's refusal to let this node rejoin, or empty."""
 
     @property
     def current_certificate(self) -> NodeCertificate:
         """The certificate that this node currently presents."""
-        return self._read(self._trust.certificate)
+        return self._parse_cached(self._trust.certificate)
 
     async def run(self) -> None:
         """Renew the certificate when due, and rejoin when out of contact, until cancelled."""
-        asked_at = time.monotonic()
+        backoff_started_at = time.monotonic()
         pause_s = PAUSE_FIRST_S
         while True:
             await sleep_until_next_interval(POLL_INTERVAL_S)
-            is_in_touch = await self._renew()
+            has_leader = await self._renew()
             certificate = self.current_certificate
-            if is_in_touch and certificate.is_valid_at(time.time()):
-                asked_at = time.monotonic()
+            if has_leader and certificate.is_valid_at(time.time()):
+                backoff_started_at = time.monotonic()
                 pause_s = PAUSE_FIRST_S
                 self._refusal = ""
-            elif time.monotonic() >= asked_at + pause_s:
+            elif time.monotonic() >= backoff_started_at + pause_s:
+                # Peers may be rejecting this node's certificate, so use the join protocol, with exponential backoff.
                 await self._rejoin(certificate)
-                asked_at = time.monotonic()
+                backoff_started_at = time.monotonic()
                 pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
     def problems(self) -> list[str]:
         """Return status messages about a refused or overdue renewal."""
         if self._refusal:
             return [self._refusal]
-        alarm = local_certificate_warning(self.current_certificate, time.time())
-        if self._failure and alarm:
-            return [f"{alarm} ({self._failure})"]
-        return [alarm] if alarm else []
+        expiry_warning = local_certificate_warning(self.current_certificate, time.time())
+        if self._failure and expiry_warning:
+            return [f"{expiry_warning} ({self._failure})"]
+        return [expiry_warning] if expiry_warning else []
 
     async def _renew(self) -> bool:
         """Renew the certificate if due, and return whether a leader is reachable."""
         try:
             if (leader := self._consensus.leader_id) is None:
-                self._fall_back()
+                self._revert_to_former_certificate()
                 return False
-            if not self._is_certain:
-                before = self._trust.bundle
+            if not self._is_bundle_confirmed:
+                bundle_before = self._trust.bundle
                 await self._consensus.read_barrier()
-                self._is_certain = self._trust.bundle is before  # otherwise the bundle may be newer than the barrier
-                self._trust.update_from_state(self._consensus.replica.state, is_certain=self._is_certain)
-            if self._needs_request():
+                # A bundle that was replaced during the wait may be newer than the state that the barrier confirmed.
+                self._is_bundle_confirmed = self._trust.bundle is bundle_before
+                self._trust.update_from_state(self._consensus.replica.state, is_certain=self._is_bundle_confirmed)
+            if self._needs_renewal_request():
                 await self._request_renewal(leader)
         except SwarmletError as error:
             self._failure = str(error)
@@ -110,17 +116,19 @@ class CertificateRenewer:
         self._failure = ""
         return True
 
-    def _fall_back(self) -> None:
-        """Revert to the previous certificate if only that one is valid now.
+    def _revert_to_former_certificate(self) -> None:
+        """Revert to the previous certificate if it is valid now and the current certificate is not.
 
-        After most clocks were far ahead for a while, all new certificates are not yet valid and no node can connect.
+        Certificates that were issued while most clocks were far ahead are "not yet valid" once the clocks are
+        corrected, and no node could connect with them.
         """
         former = self._trust.bundle.former_certificate
         now = time.time()
         if former and not self.current_certificate.is_valid_at(now) and parse_node_certificate(former).is_valid_at(now):
             self._install_certificate(former)
 
-    def _needs_request(self) -> bool:
+    def _needs_renewal_request(self) -> bool:
+        """Return whether the certificate is due for renewal, or the cluster state does not record it as in use yet."""
         state = self._consensus.replica.state
         certificate = self.current_certificate
         if is_renewal_due(certificate, self._trust.current, signing_root(state).id, time.time()):
@@ -130,11 +138,13 @@ class CertificateRenewer:
         return recorded is None or recorded.value != in_use
 
     async def _request_renewal(self, leader: NodeId) -> None:
+        """Send the current certificate to the leader, and install the new certificate if the leader issues one."""
         request = RenewalRequest(keys=self._key.public, certificate=self._trust.certificate)
         if certificate := await self._network.call(leader, RENEW, request):
             self._install_certificate(certificate)
 
     async def _rejoin(self, certificate: NodeCertificate) -> None:
+        """Fetch a current trust bundle and certificate through the join protocol, using this node's key as proof."""
         peers = list(set(self._peers()))
         chosen_peers = SystemRandom().sample(peers, min(len(peers), REJOIN_PEERS_MAX))
         client = JoinClient(chosen_peers, self._trust.bundle)
@@ -143,13 +153,14 @@ class CertificateRenewer:
         try:
             bundle = await client.join(self._cluster, request, self._key)
             self._refusal = ""
-            self._is_certain = False
+            self._is_bundle_confirmed = False
             self._trust.adopt_newer_bundle(bundle)
             current_root = parse_node_certificate(bundle.certificate).root
             if is_renewal_due(certificate, bundle.trusted_nodes, current_root, time.time()):
                 self._install_certificate(bundle.certificate)
         except NodeRemoved:
-            # After a CA rotation no peer accepts this node's certificate, so only this protocol can tell it.
+            # After a CA rotation, peers reject a removed node's certificate in the TLS handshake. The join protocol is
+            # then the only way for this node to learn of its removal.
             self._refusal = ""
             self._trust.set_reported_removed(True)
             log.error("node_removed")
@@ -161,9 +172,10 @@ class CertificateRenewer:
             log.warning("certificate_refused", problem=str(error))
 
     def _install_certificate(self, certificate: str) -> None:
-        new = verify_node_certificate(certificate, self._trust.roots)
-        if (new.node, new.signing_key) != (self._consensus.node_id, self._key.public.signing):
+        """Verify a certificate and start using it. The replaced certificate is kept as a fallback."""
+        verified = verify_node_certificate(certificate, self._trust.roots)
+        if (verified.node, verified.signing_key) != (self._consensus.node_id, self._key.public.signing):
             raise JoinRefused("it was given the certificate of another node")
-        both = {"certificate": certificate, "former_certificate": self._trust.certificate}
-        self._trust.replace_bundle(self._trust.bundle.model_copy(update=both))
-        log.info("certificate_renewed", root=new.root, expires_at=new.expires_at)
+        certificates = {"certificate": certificate, "former_certificate": self._trust.certificate}
+        self._trust.replace_bundle(self._trust.bundle.model_copy(update=certificates))
+        log.info("certificate_renewed", root=verified.root, expires_at=verified.expires_at)

@@ -15,6 +15,7 @@ from swarmlet.model.state import ClusterState
 
 SAVE_RETRY_S = 2.0
 LOCAL_FIELDS = ("certificate", "former_certificate", "recovery", "is_reported_removed")
+"""The bundle fields that describe this node itself. They are never copied from another node's bundle."""
 
 
 class TrustStore:
@@ -23,10 +24,11 @@ class TrustStore:
     def __init__(self, data_dir: Path) -> None:
         """Load the trust file. Raises `BadTrustFile`."""
         self._data_dir = data_dir
-        self.bundle = self._saved = load_trust_bundle(data_dir)
+        self.bundle = load_trust_bundle(data_dir)
+        self._last_saved = self.bundle
         self.current = self.bundle.trusted_nodes
         self.changed = ChangeSignal()
-        """`current`, `roots` or `certificate` has changed."""
+        """Fires when the trusted nodes (`current`), the `roots` or the `certificate` have changed."""
         self._failure = ""
 
     @property
@@ -64,7 +66,8 @@ class TrustStore:
     def update_from_state(self, state: ClusterState, *, is_certain: bool = False) -> None:
         """Update the bundle from the cluster state, unless that state is older.
 
-        Set `is_up_to_date` if a leader has confirmed the state; after a recovery its revision may be lower than before.
+        Set `is_certain` if a leader has confirmed that the state is current. The state is then used even if its
+        revision is lower than the bundle's, which can happen after a disaster recovery.
         """
         old = self.bundle
         is_behind = state.revision < old.revision
@@ -91,15 +94,16 @@ class TrustStore:
         return [self._failure] if self._failure else []
 
     async def _keep_saved(self) -> None:
+        """Write the bundle to disk whenever it changes, retrying failed writes, until cancelled."""
         with subscribe_to_signals(self.changed) as changed:
             while True:
                 changed.clear()
-                if self.bundle is self._saved:
+                if self.bundle is self._last_saved:
                     await changed.wait()
                 bundle = self.bundle
                 try:
                     await asyncio.to_thread(save_trust_bundle, self._data_dir, bundle)
-                    self._saved = bundle
+                    self._last_saved = bundle
                     self._failure = ""
                 except BadTrustFile as error:
                     self._failure = str(error)

@@ -34,7 +34,9 @@ VALID_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
 DAY_S = 86_400.0
 CERTIFICATE_LIFETIME_S = 30 * DAY_S
 RENEW_AFTER_S = CERTIFICATE_LIFETIME_S / 3
+"""The age at which a node renews its certificate."""
 ALARM_AFTER_S = 2 * CERTIFICATE_LIFETIME_S / 3
+"""The age at which a certificate that has not been renewed causes a warning."""
 CLOCK_SKEW_S = 2 * DAY_S
 """Certificates are backdated by this much to tolerate clock skew."""
 CLIENT_URI_PREFIX = "swarmlet:client:"
@@ -60,6 +62,7 @@ class NodeCertificate(Struct, frozen=True):
     signing_key: str
     """In the format of `PublicKeys.signing`."""
     root: str
+    """The ID of the root CA that issued the certificate."""
     expires_at: float
 
     @property
@@ -90,40 +93,42 @@ class ClusterCa:
         key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
         name = _name(ROOT_NAME_PREFIX + key_id.digest.hex()[:ROOT_ID_DIGITS])
         root = (
-            _builder(name, key.public_key(), VALID_FROM, VALID_UNTIL)
-            .add_extension(x509.BasicConstraints(ca=True, path_length=None), True)
-            .add_extension(_usage(is_ca=True), True)
-            .add_extension(key_id, False)
+            _certificate_builder(name, key.public_key(), VALID_FROM, VALID_UNTIL)
+            .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+            .add_extension(_key_usage(is_ca=True), critical=True)
+            .add_extension(key_id, critical=False)
         )
+        # The predecessor signs the new root too, so that nodes that trust only older roots accept new certificates.
         cross_signed = (predecessor._sign(root), *predecessor.cross_signed) if predecessor else ()
         self_signed = root.issuer_name(name).sign(key, SHA256())
         return cls(_pem(self_signed), key_pem(key), cross_signed[:CROSS_SIGNED_MAX])
 
     def sign_node(self, identity: NodeIdentity, now: float) -> str:
         """Issue a node's certificate chain, followed by its data plane certificate if it has a relay key."""
-        chain = self._node_leaf(identity, identity.role.value, identity.keys.signing, now)
+        chain = self._issue_node_chain(identity, identity.role.value, identity.keys.signing, now)
         if identity.relay_key:
-            chain += self._node_leaf(identity, RELAY_ROLE, identity.relay_key, now).removesuffix(
-                "".join(self.cross_signed)
-            )
+            relay_chain = self._issue_node_chain(identity, RELAY_ROLE, identity.relay_key, now)
+            # The first chain already contains the cross-signed roots, so append only the relay certificate.
+            chain += relay_chain.removesuffix("".join(self.cross_signed))
         return chain
 
-    def _node_leaf(self, identity: NodeIdentity, role: str, key: str, now: float) -> str:
+    def _issue_node_chain(self, identity: NodeIdentity, role: str, key: str, now: float) -> str:
+        """Issue a certificate for one of a node's keys, valid as both TLS server and TLS client."""
         name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, role), *_name(identity.name)])
-        names = x509.SubjectAlternativeName([*_uri(NODE_URI_PREFIX + identity.node), x509.DNSName(NO_HOST)])
-        return self._leaf(name, parse_p256_public_key(key), names, (SERVER, CLIENT), now, CERTIFICATE_LIFETIME_S)
+        names = x509.SubjectAlternativeName([*_uri_alt_name(NODE_URI_PREFIX + identity.node), x509.DNSName(NO_HOST)])
+        return self._issue_chain(name, parse_p256_public_key(key), names, (SERVER, CLIENT), now, CERTIFICATE_LIFETIME_S)
 
     def sign_server(self, key: ec.EllipticCurvePublicKey, hosts: Sequence[str], now: float) -> str:
         """Issue an API server certificate for the given host names and IP addresses."""
-        return self._leaf(
+        return self._issue_chain(
             _name("swarmlet API"), key, build_subject_alt_names(hosts), (SERVER,), now, CERTIFICATE_LIFETIME_S
         )
 
     def sign_client(self, key: ec.EllipticCurvePublicKey, name: str, now: float, life_s: float) -> str:
         """Issue an API client certificate, with the name as common name and in a `CLIENT_URI_PREFIX` URI."""
-        return self._leaf(_name(name), key, _uri(CLIENT_URI_PREFIX + name), (CLIENT,), now, life_s)
+        return self._issue_chain(_name(name), key, _uri_alt_name(CLIENT_URI_PREFIX + name), (CLIENT,), now, life_s)
 
-    def _leaf(
+    def _issue_chain(
         self,
         subject: x509.Name,
         key: ec.EllipticCurvePublicKey,
@@ -132,20 +137,26 @@ class ClusterCa:
         now: float,
         life_s: float,
     ) -> str:
+        """Issue an end-entity certificate, and return it in PEM followed by the cross-signed roots."""
         valid_from = datetime.datetime.fromtimestamp(now - CLOCK_SKEW_S, datetime.UTC)
         valid_until = datetime.datetime.fromtimestamp(now + life_s, datetime.UTC)
         leaf = (
-            _builder(subject, key, valid_from, valid_until)
-            .add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
-            .add_extension(_usage(is_ca=False), True)
-            .add_extension(x509.ExtendedKeyUsage(purposes), False)
-            .add_extension(names, False)
+            _certificate_builder(subject, key, valid_from, valid_until)
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(_key_usage(is_ca=False), critical=True)
+            .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+            .add_extension(names, critical=False)
         )
         return "".join((self._sign(leaf), *self.cross_signed))
 
     def _sign(self, builder: x509.CertificateBuilder) -> str:
-        by = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
-        return _pem(builder.issuer_name(self._root.subject).add_extension(by, False).sign(self._key, SHA256()))
+        """Sign a certificate with this CA as its issuer, and return it in PEM."""
+        issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        return _pem(
+            builder.issuer_name(self._root.subject)
+            .add_extension(issuer_key_id, critical=False)
+            .sign(self._key, SHA256())
+        )
 
 
 def fingerprint(certificate: str) -> bytes:
@@ -164,14 +175,14 @@ def verify_node_certificate(chain: str, roots: Sequence[str]) -> NodeCertificate
         trusted = {root.subject: root for root in root_certificates}
 
         # Walk up the chain until a trusted root has issued a certificate. Every issuer must be a CA.
-        for certificate, following in zip(certificates, [*certificates[1:], None], strict=True):
-            issuer = trusted.get(certificate.issuer, following)
+        for certificate, next_in_chain in zip(certificates, [*certificates[1:], None], strict=True):
+            issuer = trusted.get(certificate.issuer, next_in_chain)
             if issuer is None or not issuer.extensions.get_extension_for_class(x509.BasicConstraints).value.ca:
                 break
             certificate.verify_directly_issued_by(issuer)
             if certificate.issuer in trusted:
                 return parse_node_certificate(chain)
-    except _MALFORMED as error:
+    except _MALFORMED_CERTIFICATE_ERRORS as error:
         raise UntrustedCertificate("the certificate is malformed or forged") from error
     raise UntrustedCertificate("the certificate was issued by another CA")
 
@@ -191,45 +202,61 @@ def parse_node_certificate(chain: str) -> NodeCertificate:
             _root_id(leaf.issuer),
             leaf.not_valid_after_utc.timestamp(),
         )
-    except _MALFORMED as error:
+    except _MALFORMED_CERTIFICATE_ERRORS as error:
         raise UntrustedCertificate("the certificate is not a node certificate") from error
 
 
 def split_node_chain(chain: str) -> tuple[str, str]:
-    """Split a node's chain into the agent's and the data plane's, which may be empty. Raises `ValueError`."""
-    own, *others = x509.load_pem_x509_certificates(chain.encode())
+    """Split a node's PEM chain into the agent's chain and the data plane's chain. Raises `ValueError`.
+
+    The input holds the agent's certificate, the cross-signed roots, and optionally the data plane's certificate.
+    Without that last certificate, the second result is empty.
+    """
+    agent_certificate, *others = x509.load_pem_x509_certificates(chain.encode())
     if not others or x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, RELAY_ROLE) not in others[-1].subject:
         return chain, ""
     cross_signed = "".join(map(_pem, others[:-1]))
-    return _pem(own) + cross_signed, _pem(others[-1]) + cross_signed
+    return _pem(agent_certificate) + cross_signed, _pem(others[-1]) + cross_signed
 
 
-_MALFORMED = (
+_MALFORMED_CERTIFICATE_ERRORS = (
     ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm,
     x509.ExtensionNotFound, x509.DuplicateExtension, x509.InvalidVersion, x509.UnsupportedGeneralNameType,
 )  # fmt: skip
 
 
-def _builder(
-    subject: x509.Name, key: ec.EllipticCurvePublicKey, begins: datetime.datetime, ends: datetime.datetime
+def _certificate_builder(
+    subject: x509.Name, key: ec.EllipticCurvePublicKey, not_before: datetime.datetime, not_after: datetime.datetime
 ) -> x509.CertificateBuilder:
     builder = x509.CertificateBuilder().subject_name(subject).public_key(key)
-    return builder.serial_number(x509.random_serial_number()).not_valid_before(begins).not_valid_after(ends)
+    return builder.serial_number(x509.random_serial_number()).not_valid_before(not_before).not_valid_after(not_after)
 
 
-def _usage(*, is_ca: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(not is_ca, False, False, False, False, is_ca, is_ca, False, False)
+def _key_usage(*, is_ca: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not is_ca,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
+        encipher_only=False,
+        decipher_only=False,
+    )
 
 
 def _name(text: str) -> x509.Name:
+    """Return an X.509 name that consists only of a common name."""
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
-def _uri(text: str) -> x509.SubjectAlternativeName:
+def _uri_alt_name(text: str) -> x509.SubjectAlternativeName:
     return x509.SubjectAlternativeName([x509.UniformResourceIdentifier(text)])
 
 
 def _attribute(name: x509.Name, oid: x509.ObjectIdentifier) -> str:
+    """Return the value of an attribute that must occur exactly once in an X.509 name. Raises `ValueError`."""
     (attribute,) = name.get_attributes_for_oid(oid)
     return str(attribute.value)
 

@@ -32,6 +32,7 @@ class NodeCredentials(PeerTlsContexts):
         return self._pem(for_relays=True)
 
     def _pem(self, *, for_relays: bool = False) -> tuple[bytes, bytes]:
+        """Return (certificate chain with private key, trusted roots) in PEM, for the agent or for the data plane."""
         agent_chain, relay_chain = split_node_chain(self._bundle.certificate)
         chain, key = (relay_chain, self._key.relay) if for_relays else (agent_chain, self._key.signing)
         return chain.encode() + key_pem(key), "".join(self._bundle.roots).encode()

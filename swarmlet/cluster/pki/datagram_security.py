@@ -10,9 +10,9 @@ NONCE_SIZE_BYTES = 12
 TAG_SIZE_BYTES = 16
 COUNTER_MAX = (1 << 32) - 1
 SESSION_S = 86_400.0
-"""Session lifetime. In milliseconds it fits easily in four bytes."""
+"""The lifetime of a session's keys. A session's age in milliseconds therefore fits easily in four bytes."""
 DATAGRAM_AGE_MAX_S = 10.0
-"""Maximum datagram age, which limits the replay of a recorded datagram that never arrived."""
+"""Maximum age of an accepted datagram. It limits how long an attacker can hold back a datagram and deliver it later."""
 RESEND_PAYLOADS_MAX = 4
 """Maximum payloads kept for resending to one address: a probe and the updates right after it."""
 RESEND_WINDOW_S = 1.0
@@ -54,9 +54,11 @@ class ReplayWindow:
         """Return whether a counter is new, and mark it as seen."""
         ahead = counter - self._highest
         if ahead > 0:
+            # The counter is the newest so far. Slide the window forward and set bit 0 for it.
             self._seen = ((self._seen << ahead) | 1) & WINDOW_MASK if ahead < WINDOW_SIZE else 1
             self._highest = counter
             return True
+        # Reject a counter that is older than the window, or whose bit is already set.
         if -ahead >= WINDOW_SIZE or (self._seen >> -ahead) & 1:
             return False
         self._seen |= 1 << -ahead

@@ -37,7 +37,7 @@ class SecretEnvelope:
     text: str = field(repr=False)
     """The encrypted value, in base64."""
     value_key: bytes = field(repr=False)
-    """The encryption key, followed by the fingerprint."""
+    """The AES key of the value (`KEY_BYTES`), followed by the fingerprint of the plaintext."""
 
     @classmethod
     def encrypt(cls, value: bytes) -> Self:
@@ -46,10 +46,10 @@ class SecretEnvelope:
         return cls(aes_gcm_encrypt(key, value), key + hmac.digest(b"swarmlet fingerprint", value, "sha256"))
 
     @classmethod
-    def from_wrapped_key(cls, text: str, wrapped: str, private: X25519PrivateKey, secret: str) -> Self:
+    def from_wrapped_key(cls, text: str, wrapped: str, private_key: X25519PrivateKey, secret: str) -> Self:
         """Build an envelope from a ciphertext and a key wrapped by `wrap_key_for`. Raises `BadEnvelope`."""
         try:
-            value_key = HPKE_SUITE.decrypt(b64decode(wrapped), private, _label(secret))
+            value_key = HPKE_SUITE.decrypt(b64decode(wrapped), private_key, _hpke_context(secret))
             size_bytes = len(b64decode(text, validate=True))
         except (InvalidTag, ValueError):
             raise BadEnvelope(f"the value of {secret} is damaged, or was encrypted for another object") from None
@@ -70,7 +70,7 @@ class SecretEnvelope:
         """Wrap the value key for an X25519 public key, bound to a secret ID. Raises `BadEnvelope`."""
         try:
             recipient = X25519PublicKey.from_public_bytes(b64decode(public))
-            return b64encode(HPKE_SUITE.encrypt(self.value_key, recipient, _label(secret))).decode()
+            return b64encode(HPKE_SUITE.encrypt(self.value_key, recipient, _hpke_context(secret))).decode()
         except ValueError:
             raise BadEnvelope("not a valid public key: use the 32 bytes of an X25519 key in base64") from None
 
@@ -87,10 +87,10 @@ def encode_public_key(private: X25519PrivateKey) -> str:
     return b64encode(private.public_key().public_bytes_raw()).decode()
 
 
-def aes_gcm_encrypt(key: bytes, text: bytes) -> str:
+def aes_gcm_encrypt(key: bytes, plaintext: bytes) -> str:
     """Encrypt with AES-GCM and a random nonce, and return nonce and ciphertext in base64."""
     nonce = secrets.token_bytes(NONCE_BYTES)
-    return b64encode(nonce + AESGCM(key).encrypt(nonce, text, None)).decode()
+    return b64encode(nonce + AESGCM(key).encrypt(nonce, plaintext, None)).decode()
 
 
 def aes_gcm_decrypt(key: bytes, text: str) -> bytes:
@@ -99,5 +99,6 @@ def aes_gcm_decrypt(key: bytes, text: str) -> bytes:
     return AESGCM(key).decrypt(ciphertext[:NONCE_BYTES], ciphertext[NONCE_BYTES:], None)
 
 
-def _label(secret: str) -> bytes:
+def _hpke_context(secret: str) -> bytes:
+    """Return the HPKE `info` value that binds a wrapped key to one secret, so that it cannot be used for another."""
     return f"swarmlet value key\0{secret}".encode()

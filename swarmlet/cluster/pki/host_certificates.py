@@ -75,7 +75,8 @@ def parse_certificate_chain(certificates_pem: bytes, key: ServerKey) -> Certific
     if not names:
         raise CertificateRefused("the certificate names no host (subjectAltName)")
 
-    # Load the chain as a server would, so that it is refused now and not when it is served.
+    # Load the chain as a TLS server would, so that an unusable chain is refused now instead of failing when it is first
+    # served.
     pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in _sort_chain(leaf, certificates))
     try:
         load_chain_from_memory(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem + key_pem(key))
@@ -88,6 +89,7 @@ def parse_certificate_chain(certificates_pem: bytes, key: ServerKey) -> Certific
 
 
 def _host_names(certificate: x509.Certificate) -> tuple[str, ...]:
+    """Return a certificate's DNS names in lower case, without duplicates."""
     try:
         alt_names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -125,7 +127,7 @@ def create_signing_request(hosts: Iterable[str], key: ServerKey) -> bytes:
     request = (
         x509.CertificateSigningRequestBuilder()
         .subject_name(x509.Name([]))
-        .add_extension(build_subject_alt_names(hosts), False)
+        .add_extension(build_subject_alt_names(hosts), critical=False)
     )
     return request.sign(key, SHA256()).public_bytes(Encoding.DER)
 
@@ -134,12 +136,12 @@ def acme_renewal_id(chain_pem: str) -> str:
     """Return a certificate's ID for ACME renewal information (RFC 9773, 4.1), or an empty string if it has none."""
     certificate = x509.load_pem_x509_certificate(chain_pem.encode())
     try:
-        issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
+        issuer_key_id = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
     except x509.ExtensionNotFound:
-        issuer = None
+        issuer_key_id = None
     number = certificate.serial_number
     serial = number.to_bytes(number.bit_length() // 8 + 1)  # DER integers need a sign bit
-    return f"{base64_url(issuer)}.{base64_url(serial)}" if issuer else ""
+    return f"{base64_url(issuer_key_id)}.{base64_url(serial)}" if issuer_key_id else ""
 
 
 def base64_url(data: bytes) -> str:

@@ -61,8 +61,8 @@ class JoinTokenOptions(NamedTuple):
     labels: Mapping[str, str] = {}
 
 
-def create_join_token(state: ClusterState, terms: JoinTokenOptions, now: float) -> tuple[str, JoinToken]:
-    """Create a join token, and return its text and the object to store. Raises `CaOperationRefused`."""
+def create_join_token(state: ClusterState, options: JoinTokenOptions, now: float) -> tuple[str, JoinToken]:
+    """Create a join token, and return the token string and the record to store. Raises `CaOperationRefused`."""
     if len(state.tables[JOIN_TOKENS].objects) >= TOKENS_MAX:
         raise CaOperationRefused(f"the cluster has {TOKENS_MAX} join tokens: create fewer, with more --uses each")
     root = signing_root(state)
@@ -74,16 +74,17 @@ def create_join_token(state: ClusterState, terms: JoinTokenOptions, now: float) 
         id=_hash_secret(secret)[:ID_DIGITS],
         secret_hash=_hash_secret(secret),
         root=root.id,
-        role=terms.role,
-        labels=dict(terms.labels),
-        expires_at=now + terms.ttl_s,
-        uses=terms.uses,
+        role=options.role,
+        labels=dict(options.labels),
+        expires_at=now + options.ttl_s,
+        uses=options.uses,
     )
     return f"{PREFIX}-{fingerprint(root.certificate).hex()}-{secret}", stored
 
 
 def find_join_token(state: ClusterState, secret: str) -> Versioned[JoinToken] | None:
     """Return the stored join token that matches a secret, or None."""
+    # A token's ID is the beginning of its secret's hash. The whole hash is then compared in constant time.
     token = state.tables[JOIN_TOKENS].objects.get(_hash_secret(secret)[:ID_DIGITS])
     return token if token and hmac.compare_digest(token.value.secret_hash, _hash_secret(secret)) else None
 
@@ -98,7 +99,7 @@ def token_rejection_reason(token: JoinToken, state: ClusterState, trusted: Trust
         "used up": len(token.used_by) >= token.uses,
         "from a retired root CA": root is None or is_root_compromised(state, root.value),
     }
-    return next((reason for reason, holds in reasons.items() if holds), "")
+    return next((reason for reason, applies in reasons.items() if applies), "")
 
 
 def list_valid_tokens(state: ClusterState, now: float) -> set[str]:

@@ -36,8 +36,8 @@ from swarmlet.model.quantities import format_duration, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 
-PURPOSE = "join"
-POINT_BYTES = 33
+SIGNATURE_PURPOSE = "join"
+COMPRESSED_POINT_BYTES = 33
 NEW_TOKEN_HINT = "`swarmlet cluster join-token create` on a voter creates a new one"
 REJOIN_HINT = "empty its data directory, and it can join as a new node"
 RECOVER_HINT = "if all nodes' certificates have expired, run `swarmlet cluster ca recover` on a voter"
@@ -58,7 +58,9 @@ class JoinGreeting(FrozenModel):
     certificate: str
     roots: tuple[str, ...]
     now: float = Field(ge=0, lt=2**36)
+    """The server's Unix time, with which the client detects a wrong clock."""
     nonce: str
+    """A random value that the client signs with its request, so that the request cannot be replayed."""
     voters: tuple[Address, ...] = ()
     """Set by a worker: the voters to contact instead."""
 
@@ -76,21 +78,26 @@ class JoinRequest(FrozenModel):
     signature: str = ""
 
     def sign_with(self, key: NodeKey, nonce: str) -> "JoinRequest":
-        """Return the request with the key's relay key and signature."""
+        """Return a copy of the request that includes the node's relay key and is signed together with the nonce."""
         request = self.model_copy(update={"relay_key": key.public_relay})
-        return request.model_copy(update={"signature": key.sign(PURPOSE, request._signed_payload(nonce)).hex()})
+        return request.model_copy(
+            update={"signature": key.sign(SIGNATURE_PURPOSE, request._signed_payload(nonce)).hex()}
+        )
 
     def check(self, nonce: str) -> None:
         """Validate the request's keys and signature. Raises `JoinRefused`."""
         validate_public_keys(self.keys, self.relay_key)
         try:
-            is_signed = is_signed_by(self.keys, PURPOSE, self._signed_payload(nonce), bytes.fromhex(self.signature))
+            is_signed = is_signed_by(
+                self.keys, SIGNATURE_PURPOSE, self._signed_payload(nonce), bytes.fromhex(self.signature)
+            )
         except ValueError:
             is_signed = False
         if not is_signed:
             raise JoinRefused("the request is not signed by the node's key for this connection")
 
     def _signed_payload(self, nonce: str) -> bytes:
+        """Return the bytes to sign: the encoded request, with the server's nonce in place of the signature."""
         return encode(self.model_copy(update={"signature": nonce}))
 
 
@@ -100,6 +107,7 @@ class JoinResponse(FrozenModel):
     bundle: TrustBundle | None = None
     problem: str = ""
     is_final: bool = False
+    """Whether the refusal is permanent, so that the client should not retry."""
     is_removed: bool = False
 
 
@@ -139,9 +147,11 @@ def validate_public_keys(keys: PublicKeys, relay_key: str) -> None:
     try:
         parse_p256_public_key(keys.signing)
         parse_p256_public_key(relay_key)
-        wrap_for_node(keys, PURPOSE, b"")
+        # Encrypting an empty message tests the wrapping key.
+        wrap_for_node(keys, SIGNATURE_PURPOSE, b"")
+        # Keys are compared as strings, so each must have only one spelling: the base64 of at most a compressed point.
         if any(
-            b64encode(b64decode(encoded)[:POINT_BYTES]).decode() != encoded
+            b64encode(b64decode(encoded)[:COMPRESSED_POINT_BYTES]).decode() != encoded
             for encoded in (*dict(keys).values(), relay_key)
         ):
             raise ValueError("the key is not canonically encoded")
@@ -219,8 +229,10 @@ def build_node_registration(state: ClusterState, vault: Vault, new: NodeIdentity
         if not set(other.keys).isdisjoint(new.keys):
             raise JoinRefused(f"the keys of {new.name} are those of another node: {REJOIN_HINT}")
 
+    # Every registration also writes one shared lock object. Two concurrent joins therefore conflict, and cannot both
+    # pass the checks above with the same name or keys.
     lock = build_write(RegistrationLock(), state.tables[REGISTRATION_LOCK].objects.get("cluster"))
-    steps = [build_write(new, None, f"node {new.name} gets its identity"), lock]
+    transactions = [build_write(new, None, f"node {new.name} gets its identity"), lock]
     if new.role is NodeRole.VOTER and (key_sharing := vault.plan_data_key_sharing(state, new.keys)):
-        steps.append(key_sharing)
-    return reduce(Transaction.merge, steps)
+        transactions.append(key_sharing)
+    return reduce(Transaction.merge, transactions)

@@ -35,7 +35,10 @@ class KeyCache:
             log.warning("key_cache_ignored", file=str(path), error=str(error))
 
     async def update(self, added: Mapping[str, bytes], list_desired: Callable[[], Container[str]]) -> None:
-        """Add entries, drop those that are no longer wanted, and save the result. A full disk only causes a warning."""
+        """Add entries, drop the entries whose names `list_desired` does not return, and save the file.
+
+        If the file cannot be written, a warning is logged and the previous entries stay in effect.
+        """
         async with self._saving:
             desired = list_desired()
             entries = {name: value for name, value in {**self.entries, **added}.items() if name in desired}

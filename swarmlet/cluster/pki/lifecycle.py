@@ -14,7 +14,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 TOKEN_RETENTION_S = DAY_S
-"""How long an expired token is kept, so that late users get a specific error."""
+"""How long an expired join token is kept, so that a host that uses it is told "expired" instead of "unknown"."""
 
 
 def is_renewal_due(certificate: NodeCertificate, trusted: TrustedNodes, signing_root: str, now: float) -> bool:
@@ -59,17 +59,17 @@ def peer_certificate_warnings(state: ClusterState, trusted: TrustedNodes, local_
 
 
 def plan_ca_maintenance(
-    state: ClusterState, vault: Vault, awaited: Collection[NodeId], now: float
+    state: ClusterState, vault: Vault, live_nodes: Collection[NodeId], now: float
 ) -> Transaction | None:
     """Return the next CA maintenance transaction: rotate an exposed root, retire an old one, or delete a token.
 
-    `awaited` holds the nodes that must renew before a root is retired.
+    An old root is not retired while one of `live_nodes` still uses a certificate that it issued.
     """
     if not (roots := list_root_cas(state)):
         return None
     if is_root_key_exposed(roots[0].value):
         return build_new_root_ca(state, vault, now)
-    if retirement := build_root_retirement(state, awaited, now):
+    if retirement := build_root_retirement(state, live_nodes, now):
         return retirement
     for token in state.tables[JOIN_TOKENS].objects.values():
         if now > token.value.expires_at + TOKEN_RETENTION_S:

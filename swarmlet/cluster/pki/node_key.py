@@ -41,9 +41,11 @@ class NodeKey:
     def __init__(self, signing: ec.EllipticCurvePrivateKey, wrapping: X25519PrivateKey) -> None:
         self.signing = signing
         self.wrapping = wrapping
+        # Derive the data plane's TLS key from the wrapping key, so that it need not be stored. The modulo maps the seed
+        # to a valid private scalar, from 1 to the group order - 1.
         seed = hmac.digest(wrapping.private_bytes_raw(), _label("relays"), "sha512")
         self.relay = ec.derive_private_key(int.from_bytes(seed) % (CURVE.group_order - 1) + 1, CURVE)
-        """The derived TLS key for relays (FIPS 186-5, A.2.1)."""
+        """The TLS key with which the data plane authenticates its relay connections (FIPS 186-5, A.2.1)."""
         self.public_relay = _encode_public_point(self.relay)
         self.public = PublicKeys(
             signing=_encode_public_point(signing),
@@ -84,6 +86,7 @@ class NodeKey:
             raise KeyUnwrapError(f"this node's key does not decrypt the {purpose}") from error
 
     def _encoded(self) -> bytes:
+        """Return the content of the key file: the signing key followed by the wrapping key, in base64."""
         scalar = self.signing.private_numbers().private_value.to_bytes(KEY_BYTES)
         return b64encode(scalar + self.wrapping.private_bytes_raw()) + b"\n"
 
@@ -112,4 +115,5 @@ def _encode_public_point(key: ec.EllipticCurvePrivateKey) -> str:
 
 
 def _label(purpose: str) -> bytes:
+    """Return the prefix that binds a signature or ciphertext to one purpose, so that it is invalid for all others."""
     return f"swarmlet {purpose}\0".encode()

@@ -1,7 +1,8 @@
 """Authorization of peers that present a valid certificate. Pure, and also used by the data plane.
 
 - Removed nodes are rejected.
-- A known node must present its registered key. A former voter can sign any certificate, but has no other node's key.
+- A known node must present its registered key. A former voter may still know the CA's key and so forge a certificate
+  for any node, but it does not have that node's private key.
 - Unknown nodes are accepted, because the local log may lag, unless a former voter can still sign certificates.
 - The same rules apply to a data plane and its node's relay key.
 """
@@ -36,11 +37,13 @@ class PeerAuthorizer(NamedTuple):
     keys: Mapping[NodeId, str] = {}
     """`PublicKeys.signing` of all members, and their relay keys."""
     accepts_unknown: bool = True
+    """Whether to accept a node that is not in `keys`. It may have joined before this node's log has caught up."""
 
     def check_agent(self, node: NodeId, signing_key: str) -> PeerRejection | None:
         """Return why an agent with this certificate key is rejected, or None if it is allowed."""
         if node in self.removed:
             return PeerRejection.REMOVED
+        # Relay keys are listed under IDs with this suffix, so an agent must not be able to claim such an ID.
         return PeerRejection.UNKNOWN if node.endswith(RELAY_SUFFIX) else self._check_key(node, signing_key)
 
     def check_relay(self, node: NodeId, relay_key: str) -> PeerRejection | None:
@@ -48,6 +51,7 @@ class PeerAuthorizer(NamedTuple):
         return PeerRejection.REMOVED if node in self.removed else self._check_key(relay_key_entry_name(node), relay_key)
 
     def _check_key(self, node: NodeId, signing_key: str) -> PeerRejection | None:
+        """Return why a key is rejected for an entry of `keys`, or None if it is allowed."""
         if node in self.keys:
             return None if signing_key == self.keys[node] else PeerRejection.OTHER_KEY
         return None if self.accepts_unknown and signing_key else PeerRejection.UNKNOWN

@@ -19,7 +19,7 @@ from swarmlet.model.ids import NodeId
 ALPN_RPC = "swarmlet-calls"
 ALPN_RELAY = "swarmlet-relays"
 OFFERED = "-offered"
-"""Appended to either name if the dialling side serves (`transport.offers`)."""
+"""The ALPN suffix of a reverse connection, on which the dialling node serves the requests (`transport.offers`)."""
 ALPN_JOIN = "swarmlet-join"
 """ALPN name used by a host that has no certificate yet (`transport.join_stream`)."""
 RELAY_ROLE = "relay"
@@ -27,8 +27,9 @@ RELAY_ROLE = "relay"
 NODE_URI_PREFIX = "swarmlet:node:"
 P256_KEY_INFO = bytes.fromhex("301306072a8648ce3d020106082a8648ce3d03010703420004")
 """DER prefix of a public key that is an uncompressed P-256 point (RFC 5480, 2)."""
+P256_COORDINATE_BYTES = 32
 FIELDS_BEFORE_KEY = 6
-"""Version, serial number, algorithm, issuer, validity, subject (RFC 5280, 4.1)."""
+"""The certificate fields before the public key: version, serial, algorithm, issuer, validity, subject (RFC 5280)."""
 
 
 class UnknownPeer(SwarmletError):
@@ -46,34 +47,35 @@ class AuthenticatedPeer(NamedTuple):
     signing_key: str = ""
     """The certificate's public key, in the format of `PublicKeys.signing`."""
     is_offered: bool = False
-    """Whether the dialling side serves."""
+    """Whether this is a reverse connection, on which the dialling node serves the requests."""
 
 
 class PeerTlsContexts:
     """The SSL contexts for peer connections. Read them for each connection, because renewal replaces them."""
 
     gate = PeerAuthorizer()
+    """Decides which peers with a valid certificate may connect. It is replaced when the cluster's members change."""
 
     def __init__(self, chain_pem: bytes, trusted_pem: bytes) -> None:
         """Build contexts from a certificate chain with its key, and the trusted CA certificates."""
         self.load_certificates(chain_pem, trusted_pem)
 
-    def check_peer(self, proof: AuthenticatedPeer) -> PeerRejection | None:
+    def check_peer(self, peer: AuthenticatedPeer) -> PeerRejection | None:
         """Return why a peer is rejected for its negotiated protocol, or None if it is allowed."""
-        if proof.role != RELAY_ROLE:
-            return self.gate.check_agent(proof.node, proof.signing_key)
+        if peer.role != RELAY_ROLE:
+            return self.gate.check_agent(peer.node, peer.signing_key)
         return (
             PeerRejection.RELAYS_ONLY
-            if proof.protocol == ALPN_RPC
-            else self.gate.check_relay(proof.node, proof.signing_key)
+            if peer.protocol == ALPN_RPC
+            else self.gate.check_relay(peer.node, peer.signing_key)
         )
 
-    def check_rpc_peer(self, proof: AuthenticatedPeer) -> PeerRejection | None:
+    def check_rpc_peer(self, peer: AuthenticatedPeer) -> PeerRejection | None:
         """Return why a peer is rejected for RPC, or None if it is allowed.
 
         The negotiated protocol is ignored, because older OpenSSL versions accept one that the client did not offer.
         """
-        return self.check_peer(proof._replace(protocol=ALPN_RPC))
+        return self.check_peer(peer._replace(protocol=ALPN_RPC))
 
     @property
     def relay_pem(self) -> tuple[bytes, bytes]:
@@ -124,17 +126,25 @@ def negotiated_protocol(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
 
 def extract_signing_key(certificate_der: bytes) -> str:
     """Extract a well-formed certificate's key as a compressed point in base64; empty if it is not P-256."""
-    fields, _ = _der_value(_der_value(certificate_der)[0])
+    # Descend into the certificate's signed part (tbsCertificate), and skip to its public key.
+    certificate, _ = _split_der_value(certificate_der)
+    fields, _ = _split_der_value(certificate)
     for _field in range(FIELDS_BEFORE_KEY):
-        _, fields = _der_value(fields)
-    key, _ = _der_value(fields)
+        _, fields = _split_der_value(fields)
+    key, _ = _split_der_value(fields)
     if not key.startswith(P256_KEY_INFO):
         return ""
-    return b64encode(bytes([2 + key[-1] % 2]) + key[len(P256_KEY_INFO) :][:32]).decode()
+
+    # The key ends with the coordinates x and y. A compressed point is 2 (even y) or 3 (odd y), followed by x.
+    parity_byte = 2 + key[-1] % 2
+    x_coordinate = key[len(P256_KEY_INFO) :][:P256_COORDINATE_BYTES]
+    return b64encode(bytes([parity_byte]) + x_coordinate).decode()
 
 
-def _der_value(der: bytes) -> tuple[bytes, bytes]:
+def _split_der_value(der: bytes) -> tuple[bytes, bytes]:
     """Split DER data into the content of its first value and the remaining bytes."""
+    # A value is a tag byte, a length byte and the content. If the length byte has its high bit set, its other bits
+    # count the following bytes that hold the real length.
     length = int.from_bytes(der[1:2])
     start = 2
     if length & 0x80:
@@ -144,6 +154,7 @@ def _der_value(der: bytes) -> tuple[bytes, bytes]:
 
 
 def _subject_attribute(connection: ssl.SSLObject | ssl.SSLSocket, attribute: str) -> str:
+    """Return an attribute of the subject of the peer's certificate, or an empty string if it is absent."""
     certificate = connection.getpeercert() or {}
     for relative_name in certificate.get("subject", ()):
         for name_and_value in relative_name:
@@ -153,6 +164,7 @@ def _subject_attribute(connection: ssl.SSLObject | ssl.SSLSocket, attribute: str
 
 
 def _context(protocol: int, chain_pem: bytes, trusted_pem: bytes) -> ssl.SSLContext:
+    """Build a TLS 1.3 context that presents this node's chain and requires a peer certificate from `trusted_pem`."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # The dialer compares node IDs; host names and addresses are irrelevant.

@@ -59,7 +59,7 @@ def build_new_root_ca(state: ClusterState, vault: Vault, now: float, overlap_s: 
         created_at=now,
     )
 
-    # An older root that is due to retire sooner keeps its date.
+    # Schedule each older root's retirement for the end of the overlap, unless it is already due earlier.
     overlap_ends_at = now + overlap_s
     transaction = build_write(root, None, f"create root CA {root.id}")
     for old_root in older:
@@ -69,19 +69,26 @@ def build_new_root_ca(state: ClusterState, vault: Vault, now: float, overlap_s: 
 
 
 def is_root_key_exposed(root: RootCa) -> bool:
-    """Return whether a former holder of the data key may know this root's private key."""
+    """Return whether a former voter or backup recipient may know this root's private key.
+
+    The private key is stored encrypted with a data key, which is rotated when one of its holders leaves. A root that
+    was re-encrypted with another data key was therefore readable to a former holder.
+    """
     return root.private_key.by != root.first_encrypted_by
 
 
 def is_root_compromised(state: ClusterState, root: RootCa) -> bool:
-    """Return whether a root is exposed or will be found so, which is known as soon as a key holder has left."""
+    """Return whether a former voter or backup recipient may know this root's private key.
+
+    Unlike `is_root_key_exposed`, this is true as soon as the holder has left, before the data key has been rotated.
+    """
     return is_root_key_exposed(root) or has_former_holder(state, root.private_key)
 
 
-def build_root_retirement(state: ClusterState, live: Collection[NodeId], now: float) -> Transaction | None:
-    """Build the transaction that deletes an old root that is due and unused, or return None."""
+def build_root_retirement(state: ClusterState, live_nodes: Collection[NodeId], now: float) -> Transaction | None:
+    """Build the transaction that deletes an old root whose overlap has ended and that no live node uses, if any."""
     certificates = state.tables[NODE_CERTIFICATES].objects
-    roots_in_use = {record.value.root for node, record in certificates.items() if node in live}
+    roots_in_use = {record.value.root for node, record in certificates.items() if node in live_nodes}
     for root in list_root_cas(state)[1:]:  # the first is the signing root
         is_due = (root.value.retires_at or now) <= now
         if is_due and root.value.id not in roots_in_use:

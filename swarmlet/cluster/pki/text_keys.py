@@ -1,4 +1,6 @@
-"""Encrypts the texts of a transaction before it enters the Raft log (`model.stored_texts`), and its reason.
+"""Encryption of a transaction's sensitive text fields and its reason, before the transaction enters the Raft log.
+
+`model.stored_texts` finds those fields, which are called texts here.
 
 The cipher is AES-256-SIV (RFC 5297) under a state key, as for templates (`workloads.encryption.state_keys`). A text is
 bound to the key of its object. State keys are never deleted, so a rotation of the data key rewrites no text.
@@ -21,11 +23,11 @@ from swarmlet.model.transaction import Put, Transaction
 
 KEY_ID_BYTES = 16
 REASON_PLACE = "reason"
-"""No object has this key."""
+"""The associated data for a transaction's reason. Text fields use their object's key, which is never this value."""
 
 
 class StateKeyring:
-    """The plaintext state keys that a node has."""
+    """The decrypted state keys that a node has. State keys encrypt the sensitive text fields of stored objects."""
 
     def __init__(self, secrets: Mapping[str, bytes]) -> None:
         """Take the keys by their ids in hexadecimal. The first one encrypts."""
@@ -33,8 +35,10 @@ class StateKeyring:
 
     @classmethod
     def load(cls, vault: Vault, state: ClusterState) -> "StateKeyring":
-        """Decrypt the state keys that a vault can. One that no former voter knows is preferred for encrypting."""
+        """Build a keyring from the stored state keys that a vault can decrypt."""
         keys = [stored.value for stored in state.tables[STATE_KEYS].objects.values()]
+        # The first key encrypts, so put the keys first that no former voter knows. Those are still encrypted with their
+        # original data key, since a data key is rotated when a voter leaves.
         keys.sort(key=lambda key: (key.secret.by != key.first_encrypted_by, key.id))
         readable_keys = [key for key in keys if not vault.is_data_key_missing(state, key.secret)]
         return cls({key.id: vault.decrypt(state, key.secret) for key in readable_keys})
@@ -45,7 +49,11 @@ class StateKeyring:
         return self._ciphers.keys()
 
     def encrypt(self, place: str, text: str) -> bytes:
-        """Encrypt a text deterministically, bound to a place. Raises `NoDataKey` if there is no key."""
+        """Encrypt a text deterministically, and return the key ID followed by the ciphertext.
+
+        `place` is the associated data, usually the store key of the text's object: the ciphertext decrypts only with
+        the same value. Raises `NoDataKey` if the keyring is empty.
+        """
         if not self._ciphers:
             raise NoDataKey
         id_, cipher = next(iter(self._ciphers.items()))
@@ -69,7 +77,7 @@ class TransactionTexts:
         """Find the plaintexts. Raises `PlaintextRefused`."""
         self._transaction = transaction
         self._objects: dict[int, ObjectTexts] = {}
-        """By the index of their operation. Only objects with plaintext are listed."""
+        """The objects that have text fields to encrypt, by the index of the operation that writes them."""
         for index, operation in enumerate(transaction.operations):
             kind = kind_of(operation.key)
             if kind is not None and isinstance(operation, Put):
@@ -83,9 +91,10 @@ class TransactionTexts:
         return bool(self._objects)
 
     def encrypt(self, keys: TextKeys) -> Transaction:
-        """Return the transaction in its stored form.
+        """Return the transaction with its text fields and its reason encrypted.
 
-        The reason stays readable only without any key. Then no stored text or spec exists that it could quote.
+        If the keyring is empty, the reason stays in plaintext. That leaks nothing: without a key, the cluster has no
+        encrypted text or spec that the reason could quote.
         """
         operations = list(self._transaction.operations)
         for index, texts in self._objects.items():

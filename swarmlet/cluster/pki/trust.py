@@ -38,6 +38,7 @@ class TrustedNodes(Struct, frozen=True):
 
         If so, only the registered keys prove a node's identity.
         """
+        # A former voter's identity lists the digests of the roots whose private keys it could read.
         exposed: set[str] = set()
         for identity in self.identities.values():
             exposed.update(identity.known_roots)

@@ -29,6 +29,7 @@ class CaRecovery(FrozenModel):
     """
 
     until: float
+    """The Unix time until which this voter reissues the expired certificates of other members."""
     root: str
     cross_signed: tuple[str, ...]
     wrapped_key: str
@@ -46,6 +47,7 @@ class TrustBundle(FrozenModel):
     certificate: str = ""
     """This node's chain, as PEM."""
     former_certificate: str = ""
+    """The certificate before the last renewal, as a fallback in case the new one turns out not to be valid yet."""
     recovery: CaRecovery | None = None
     is_reported_removed: bool = False
     """A voter has told this node that it was removed. The log entry that says so may never reach it."""

@@ -50,17 +50,21 @@ class NoDataKey(SwarmletError):
 
 
 class _Holders(NamedTuple):
+    """The parties for whom a data key is wrapped (encrypted), so that they can use it: voters and backup recipients."""
+
     nodes: tuple[PublicKeys, ...] = ()
     people: tuple[str, ...] = ()
+    """The age public keys of the backup recipients."""
 
     @property
-    def names(self) -> set[str]:
+    def public_keys(self) -> set[str]:
+        """The holders' public keys, in the form in which `DataKey.holders` lists them."""
         return {*(node.wrapping for node in self.nodes), *self.people}
 
     def wrap_key(self, stored: DataKey, key: bytes) -> DataKey:
         """Return the data key object with the key also wrapped for these holders."""
-        lacking = (node for node in self.nodes if node.wrapping not in stored.for_nodes)
-        for_nodes = {node.wrapping: b64encode(wrap_for_node(node, PURPOSE, key)).decode() for node in lacking}
+        nodes_without_key = (node for node in self.nodes if node.wrapping not in stored.for_nodes)
+        for_nodes = {node.wrapping: b64encode(wrap_for_node(node, PURPOSE, key)).decode() for node in nodes_without_key}
         for_recipients = dict(stored.for_recipients)
         for recipient in set(self.people) - for_recipients.keys():
             from swarmlet.cluster.pki.age import wrap_for_age_recipient
@@ -76,9 +80,9 @@ class _Holders(NamedTuple):
 class Vault:
     """Encrypts and decrypts stored secrets, and manages the cluster's data keys."""
 
-    def __init__(self, own: NodeKey | None = None) -> None:
+    def __init__(self, node_key: NodeKey | None = None) -> None:
         """Create a vault with this node's key. Without one, it can use only data keys passed to `add_data_key`."""
-        self._node_key = own
+        self._node_key = node_key
         self._plaintext_keys: dict[DataKeyId, bytes] = {}
 
     def decrypt(self, state: ClusterState, ciphertext: Ciphertext) -> bytes:
@@ -94,13 +98,15 @@ class Vault:
 
     def find_lost_data_keys(self, state: ClusterState) -> set[DataKeyId]:
         """Return the IDs of the data keys that no node can unwrap. This also works on a worker."""
-        names = _holders(state)._replace(people=()).names
-        unheld = (id_ for id_, stored in _keys(state).items() if names.isdisjoint(stored.value.holders))
-        return {id_ for id_ in unheld if self._get_key(state, id_) is None}
+        public_keys = _current_holders(state)._replace(people=()).public_keys
+        keys_without_holder = (
+            id_ for id_, stored in _stored_data_keys(state).items() if public_keys.isdisjoint(stored.value.holders)
+        )
+        return {id_ for id_ in keys_without_holder if self._get_key(state, id_) is None}
 
     def plan_missing_data_key(self, state: ClusterState) -> Transaction | None:
         """Return a transaction that creates a data key if none is usable, otherwise None."""
-        return None if self._usable_keys(state) else self._new_key(state)
+        return None if self._usable_keys(state) else self._plan_new_data_key(state)
 
     def encrypt(self, state: ClusterState, secret: bytes) -> Ciphertext:
         """Encrypt a secret with the current data key."""
@@ -112,20 +118,21 @@ class Vault:
     def prepare_encryption(self, state: ClusterState) -> tuple[Transaction, Callable[[bytes], Ciphertext]]:
         """Return a transaction to commit with new ciphertexts, and a function that encrypts them.
 
-        The transaction creates a new data key if a former holder knows the current one. Otherwise it rewrites the
-        current key, so that a concurrent deletion fails. Raises `NoDataKey`.
+        The transaction creates a new data key if a former voter or backup recipient knows the current key. Otherwise it
+        rewrites the current key, so that it conflicts with a concurrent deletion of that key. Raises `NoDataKey`.
         """
         if not self.is_ready(state):
             raise NoDataKey
-        usable = self._usable_keys(state)
-        holders = _holders(state)
-        if usable and usable[0].holders <= holders.names:
-            stored = usable[0]
-            key = self._plaintext_keys[usable[0].id]
+        usable_keys = self._usable_keys(state)
+        holders = _current_holders(state)
+        # Reuse the best key if it was only ever wrapped for current holders.
+        if usable_keys and usable_keys[0].holders <= holders.public_keys:
+            stored = usable_keys[0]
+            key = self._plaintext_keys[usable_keys[0].id]
         else:
             stored, key = _generate_data_key()
-        step = build_write(holders.wrap_key(stored, key), _keys(state).get(stored.id))
-        return step, lambda secret: Ciphertext(by=stored.id, text=aes_gcm_encrypt(key, secret))
+        key_write = build_write(holders.wrap_key(stored, key), _stored_data_keys(state).get(stored.id))
+        return key_write, lambda secret: Ciphertext(by=stored.id, text=aes_gcm_encrypt(key, secret))
 
     def load_envelope(self, state: ClusterState, value: SecretValue) -> SecretEnvelope:
         """Decrypt a stored secret's value key and return its envelope. Raises `SecretUndecryptable`."""
@@ -133,7 +140,7 @@ class Vault:
 
     def voter_wrapping_keys(self, state: ClusterState) -> list[str]:
         """Return the voters' wrapping keys. Clients wrap for all of them, since any voter may store the value."""
-        return [node.wrapping for node in _holders(state).nodes]
+        return [node.wrapping for node in _current_holders(state).nodes]
 
     def unwrap_client_secret(self, secret: str, text: str, keys: Mapping[str, str]) -> SecretEnvelope:
         """Unwrap a secret that a client encrypted for `voter_wrapping_keys`. Raises `BadEnvelope`."""
@@ -148,7 +155,7 @@ class Vault:
     def export_data_keys(self, state: ClusterState) -> dict[str, str]:
         """Return the data keys that this vault can unwrap, in plaintext hex by ID."""
         hex_keys: dict[str, str] = {}
-        for key_id in _keys(state):
+        for key_id in _stored_data_keys(state):
             key = self._get_key(state, key_id)
             if key is not None:
                 hex_keys[key_id] = key.hex()
@@ -168,16 +175,18 @@ class Vault:
 
     def is_data_key_holder(self, state: ClusterState) -> bool:
         """Return whether this node is entitled to the data keys. Workers are not."""
-        return self._node_key is not None and self._node_key.public in _holders(state).nodes
+        return self._node_key is not None and self._node_key.public in _current_holders(state).nodes
 
     def is_awaiting_data_key(self, state: ClusterState) -> bool:
         """Return whether another voter holds a data key that this node has not yet received."""
-        voters = {node.wrapping for node in _holders(state).nodes}
-        unavailable = (stored.value for id_, stored in _keys(state).items() if self._get_key(state, id_) is None)
+        voters = {node.wrapping for node in _current_holders(state).nodes}
+        unavailable = (
+            stored.value for id_, stored in _stored_data_keys(state).items() if self._get_key(state, id_) is None
+        )
         return any(not voters.isdisjoint(data_key.for_nodes) for data_key in unavailable)
 
     def is_ready(self, state: ClusterState) -> bool:
-        """Return whether this node can decrypt everything that any voter can."""
+        """Return whether this node is a voter and has received every data key that the other voters hold."""
         return self.is_data_key_holder(state) and not self.is_awaiting_data_key(state)
 
     def plan_data_key_sharing(self, state: ClusterState, *joining: PublicKeys) -> Transaction | None:
@@ -185,70 +194,86 @@ class Vault:
 
         `joining` nodes become voters in the same transaction.
         """
-        return self.wrap_data_keys_for(state, (*_holders(state).nodes, *joining))
+        return self.wrap_data_keys_for(state, (*_current_holders(state).nodes, *joining))
 
     def plan_key_maintenance(self, state: ClusterState) -> Transaction | None:
         """Return the leader's next data key maintenance step (rotate, wrap, re-encrypt or delete), or None."""
-        keys = _keys(state)
-        usable = self._usable_keys(state)
-        holders = _holders(state)
+        keys = _stored_data_keys(state)
+        usable_keys = self._usable_keys(state)
+        holders = _current_holders(state)
         if not keys or not self.is_data_key_holder(state):
             return None
-        if not usable and self.is_awaiting_data_key(state):
+        if not usable_keys and self.is_awaiting_data_key(state):
             return None
 
-        # Rotate if this vault has no key, or only keys that a former holder knows.
-        if not usable or not usable[0].holders <= holders.names:
-            return self._new_key(state)
+        # Create a new data key if this vault has none, or if even its best key was wrapped for a party that is no
+        # longer a voter or backup recipient.
+        if not usable_keys or not usable_keys[0].holders <= holders.public_keys:
+            return self._plan_new_data_key(state)
+
+        # Otherwise share the keys with new holders, and then phase out all keys but the best.
         if wrapping := self._wrap_for_holders(state, holders):
             return wrapping
-        return self._retire_old_keys(state, usable[0].id) if len(keys) > 1 else None
+        return self._retire_old_keys(state, usable_keys[0].id) if len(keys) > 1 else None
 
     def _retire_old_keys(self, state: ClusterState, current: DataKeyId) -> Transaction | None:
         """Re-encrypt a batch of secrets with the current key, or delete old keys that are no longer used."""
         outdated = [entry for entry in iter_encrypted_fields(state) if entry.ciphertext.by != current]
         readable = (entry for entry in outdated if not self.is_data_key_missing(state, entry.ciphertext))
-        steps = []
+        transactions = []
         for entry in islice(readable, REENCRYPT_BATCH_SIZE):
             ciphertext = self.encrypt(state, self.decrypt(state, entry.ciphertext))
-            steps.append(entry.stored.build_update(**{entry.field: ciphertext}))
+            transactions.append(entry.stored.build_update(**{entry.field: ciphertext}))
 
-        if not steps:
-            # A key that this vault lacks stays while something is encrypted with it.
+        if not transactions:
+            # Nothing is left to re-encrypt, so delete the unused keys. An old key that this vault cannot unwrap is kept
+            # as long as any field is encrypted with it.
             used_key_ids = {current, *(entry.ciphertext.by for entry in outdated)}
-            steps = [stored.build_delete() for key_id, stored in _keys(state).items() if key_id not in used_key_ids]
-        if not steps:
+            transactions = [
+                stored.build_delete()
+                for key_id, stored in _stored_data_keys(state).items()
+                if key_id not in used_key_ids
+            ]
+        if not transactions:
             return None
-        return replace(reduce(Transaction.merge, steps), reason="re-encrypt secrets")
+        return replace(reduce(Transaction.merge, transactions), reason="re-encrypt secrets")
 
     # Data keys
 
     def _usable_keys(self, state: ClusterState) -> list[DataKey]:
-        """Return the data keys that this vault can unwrap, with those unknown to former holders first."""
-        available = [stored.value for id_, stored in _keys(state).items() if self._get_key(state, id_) is not None]
-        names = _holders(state).names
-        return sorted(available, key=lambda data_key: (not data_key.holders <= names, data_key.id))
+        """Return the data keys that this vault can unwrap, best first: keys that no former holder knows come first."""
+        available = [
+            stored.value for id_, stored in _stored_data_keys(state).items() if self._get_key(state, id_) is not None
+        ]
+        public_keys = _current_holders(state).public_keys
+        return sorted(available, key=lambda data_key: (not data_key.holders <= public_keys, data_key.id))
 
-    def _new_key(self, state: ClusterState) -> Transaction:
+    def _plan_new_data_key(self, state: ClusterState) -> Transaction:
+        """Build the transaction that stores a new data key, wrapped for all current holders. Raises `NoDataKey`."""
         if not self.is_data_key_holder(state):
             raise NoDataKey
-        return build_write(self._generate_key(_holders(state)), None, "create a data key")
+        return build_write(self._generate_key(_current_holders(state)), None, "create a data key")
 
     def _generate_key(self, holders: _Holders) -> DataKey:
+        """Generate a data key, cache its plaintext, and return the record in which it is wrapped for `holders`."""
         stored, key = _generate_data_key()
         self._plaintext_keys[stored.id] = key
         return holders.wrap_key(stored, key)
 
     def _wrap_for_holders(self, state: ClusterState, holders: _Holders) -> Transaction | None:
-        steps = []
+        """Build the transaction that wraps each usable data key for the holders that lack it, or return None."""
+        transactions = []
         for data_key in self._usable_keys(state):
-            if not holders.names <= data_key.holders:
+            if not holders.public_keys <= data_key.holders:
                 wrapped = holders.wrap_key(data_key, self._plaintext_keys[data_key.id])
-                steps.append(build_write(wrapped, _keys(state)[data_key.id], "wrap the data key for all holders"))
-        return reduce(Transaction.merge, steps) if steps else None
+                transactions.append(
+                    build_write(wrapped, _stored_data_keys(state)[data_key.id], "wrap the data key for all holders")
+                )
+        return reduce(Transaction.merge, transactions) if transactions else None
 
     def _get_key(self, state: ClusterState, id_: DataKeyId) -> bytes | None:
-        stored = _keys(state).get(id_)
+        """Return a data key's plaintext, which is cached after the first use, or None if it cannot be unwrapped."""
+        stored = _stored_data_keys(state).get(id_)
         if (
             stored is not None
             and id_ not in self._plaintext_keys
@@ -258,6 +283,7 @@ class Vault:
         return self._plaintext_keys.get(id_)
 
     def _unwrap_key(self, stored: DataKey) -> bytes | None:
+        """Decrypt a data key with this node's private key, or return None if it is not wrapped for this node."""
         if self._node_key is not None and (wrapped := stored.for_nodes.get(self._node_key.public.wrapping)):
             return self._node_key.unwrap(PURPOSE, b64decode(wrapped))
         return None
@@ -271,7 +297,8 @@ def get_backup_recipients(state: ClusterState) -> tuple[str, ...]:
     return tuple(recipients)
 
 
-def _holders(state: ClusterState) -> _Holders:
+def _current_holders(state: ClusterState) -> _Holders:
+    """Return the parties that are entitled to the data keys now: the voters and the backup recipients."""
     identities = (stored.value for stored in state.identities.values())
     voters = tuple(
         identity.keys for identity in identities if identity.role is NodeRole.VOTER and not identity.is_removed
@@ -283,14 +310,14 @@ def _generate_data_key() -> tuple[DataKey, bytes]:
     return DataKey(id=DataKeyId(secrets.token_hex(ID_BYTES))), secrets.token_bytes(KEY_BYTES)
 
 
-def _keys(state: ClusterState) -> DataKeys:
+def _stored_data_keys(state: ClusterState) -> DataKeys:
     return state.tables[DATA_KEYS].objects
 
 
 def has_former_holder(state: ClusterState, ciphertext: Ciphertext) -> bool:
     """Return whether a former voter or backup recipient knows the data key of a ciphertext."""
-    stored = _keys(state).get(ciphertext.by)
-    return stored is not None and not stored.value.holders <= _holders(state).names
+    stored = _stored_data_keys(state).get(ciphertext.by)
+    return stored is not None and not stored.value.holders <= _current_holders(state).public_keys
 
 
 class EncryptedField(NamedTuple):
@@ -304,6 +331,7 @@ class EncryptedField(NamedTuple):
 def iter_encrypted_fields(state: ClusterState) -> Iterator[EncryptedField]:
     """Yield every field in the cluster state that is encrypted with a data key."""
     for kind in KINDS.values():
+        # `kind.encrypted` is the name of the kind's encrypted field, if it has one.
         for stored in state.tables[kind.prefix].objects.values() if kind.encrypted else ():
             if (encrypted := getattr(stored.value, kind.encrypted)) is not None:
                 yield EncryptedField(stored, kind.encrypted, encrypted)
