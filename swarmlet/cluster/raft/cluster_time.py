@@ -5,8 +5,8 @@
 - So the leader compares its clock with the other voters' at the start of its term, every `COMPARE_INTERVAL_S`, and as
   soon as its own clock jumps. Differences up to `TOLERANCE_S` are ignored. While it applies a correction it compares
   every `CORRECTED_COMPARE_INTERVAL_S`, since nothing signals when the other clocks change.
-- The time shown by most clocks wins. Ties go to the time that continues the previous one, which reveals whose clock
-  jumped, and then to the leader's.
+- The time shown by most clocks wins. In a tie, the time that matches the previous cluster time plus the elapsed
+  monotonic time wins, because those clocks have not jumped. A remaining tie goes to the leader's clock.
 - Nothing is decided until a majority has responded, since nothing could be committed either. After `MAJORITY_TIMEOUT_S`
   the previous time is extrapolated.
 - Every other node follows the leader's time on the same schedule, since the leader counts deadlines from the times that
@@ -38,10 +38,12 @@ class ClusterTime:
         """Seconds to add to the local wall clock."""
         self.clock_jumped_at = 0.0
         """The cluster time just after the last detected jump, or 0 if there was none."""
-        self._epoch = wall - monotonic
-        """The cluster time at which the monotonic clock was 0."""
-        self._compare_at = -inf
-        self._unheard_since: float | None = None
+        self._time_at_monotonic_zero = wall - monotonic
+        """The cluster time at which the monotonic clock was 0. It lets the time be extrapolated if the clock jumps."""
+        self._next_comparison_at = -inf
+        """The monotonic time of the next comparison, or -inf if there has been none under the current leader."""
+        self._without_majority_since: float | None = None
+        """The monotonic time since which too few voters have responded to comparisons, or None."""
 
     def from_local_time(self, wall: float) -> float:
         """Convert a local wall clock reading to cluster time."""
@@ -49,59 +51,68 @@ class ClusterTime:
 
     def is_comparison_due(self, wall: float, monotonic: float) -> bool:
         """Return whether a clock comparison is due or the local clock has jumped."""
-        return self.is_in_doubt(wall, monotonic) or monotonic >= self._compare_at
+        return self.needs_confirmation(wall, monotonic) or monotonic >= self._next_comparison_at
 
-    def is_in_doubt(self, wall: float, monotonic: float) -> bool:
-        """Return whether the local clock has jumped, or has not been compared in this term."""
-        has_jumped = not _agree(self.from_local_time(wall), self._epoch + monotonic)
-        return has_jumped or self._compare_at == -inf
+    def needs_confirmation(self, wall: float, monotonic: float) -> bool:
+        """Return whether the local clock has jumped, or has not been compared since the leader changed."""
+        has_jumped = not _agree(self.from_local_time(wall), self._time_at_monotonic_zero + monotonic)
+        return has_jumped or self._next_comparison_at == -inf
 
     def begin_term(self) -> None:
         """Force a new comparison because the leader has changed."""
-        self._compare_at = -inf
-        self._unheard_since = None
+        self._next_comparison_at = -inf
+        self._without_majority_since = None
 
     def compare(self, others_ahead_s: Collection[float], voters: int, wall: float, monotonic: float) -> bool:
         """Update the correction from the voters' clock offsets. Return False if too few have responded yet.
 
         `others_ahead_s` holds the offsets of the voters that responded. `voters` is the total, including this node.
         """
-        clocks = [0.0, *others_ahead_s]
-        extrapolated_s = self._epoch + monotonic - wall
+        # Each clock is represented by how far it is ahead of the local one. `extrapolated_s` is the offset of the
+        # previous cluster time, advanced by the monotonic clock.
+        offsets_s = [0.0, *others_ahead_s]
+        extrapolated_s = self._time_at_monotonic_zero + monotonic - wall
 
-        def weight(ahead_s: float) -> tuple[int, bool, bool]:
+        def rank(ahead_s: float) -> tuple[int, bool, bool]:
+            """Rank a clock by how many clocks agree with it, then by not having jumped, then by being local."""
             return (
-                sum(_agree(ahead_s, offset_s) for offset_s in clocks),
+                sum(_agree(ahead_s, offset_s) for offset_s in offsets_s),
                 _agree(ahead_s, extrapolated_s),
                 ahead_s == 0.0,
             )
 
-        if len(clocks) >= majority(voters):
-            chosen_s = max(clocks, key=weight)
-            self._unheard_since = None
+        if len(offsets_s) >= majority(voters):
+            chosen_s = max(offsets_s, key=rank)
+            self._without_majority_since = None
         else:
-            self._unheard_since = monotonic if self._unheard_since is None else self._unheard_since
-            if monotonic - self._unheard_since < MAJORITY_TIMEOUT_S:
+            # Too few voters have responded. Keep waiting for a while, then continue from the previous cluster time.
+            if self._without_majority_since is None:
+                self._without_majority_since = monotonic
+            if monotonic - self._without_majority_since < MAJORITY_TIMEOUT_S:
                 return False
             chosen_s = extrapolated_s
-        self._adopt(chosen_s, wall, monotonic)
+        self._apply_offset(chosen_s, wall, monotonic)
         return True
 
     def follow(self, leader_time: float | None, wall: float, monotonic: float) -> None:
         """Update the correction from the leader's cluster time, which is None if no leader has responded."""
         if leader_time is None:
-            self._adopt(self._epoch + monotonic - wall, wall, monotonic)
-            self._compare_at = monotonic + CORRECTED_COMPARE_INTERVAL_S
+            # Continue from the previous cluster time, and ask the leader again soon.
+            self._apply_offset(self._time_at_monotonic_zero + monotonic - wall, wall, monotonic)
+            self._next_comparison_at = monotonic + CORRECTED_COMPARE_INTERVAL_S
         else:
-            self._adopt(leader_time - wall, wall, monotonic)
+            self._apply_offset(leader_time - wall, wall, monotonic)
 
-    def _adopt(self, ahead_s: float, wall: float, monotonic: float) -> None:
-        extrapolated_s = self._epoch + monotonic - wall
+    def _apply_offset(self, ahead_s: float, wall: float, monotonic: float) -> None:
+        """Set the cluster time to `ahead_s` ahead of the local clock, note a jump, and plan the next comparison."""
+        extrapolated_s = self._time_at_monotonic_zero + monotonic - wall
         self.correction_s = 0.0 if _agree(ahead_s, 0.0) else ahead_s
         if not _agree(self.correction_s, extrapolated_s):
             self.clock_jumped_at = self.from_local_time(wall)
-        self._epoch = self.from_local_time(wall) - monotonic
-        self._compare_at = monotonic + (CORRECTED_COMPARE_INTERVAL_S if self.correction_s else COMPARE_INTERVAL_S)
+        self._time_at_monotonic_zero = self.from_local_time(wall) - monotonic
+        self._next_comparison_at = monotonic + (
+            CORRECTED_COMPARE_INTERVAL_S if self.correction_s else COMPARE_INTERVAL_S
+        )
 
 
 def majority_confirms_clock(others_ahead_s: Collection[float], voters: int) -> bool:
@@ -110,4 +121,5 @@ def majority_confirms_clock(others_ahead_s: Collection[float], voters: int) -> b
 
 
 def _agree(first_s: float, second_s: float) -> bool:
+    """Return whether two times or clock offsets are equal within `TOLERANCE_S`."""
     return abs(first_s - second_s) <= TOLERANCE_S

@@ -45,15 +45,19 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.model.voting import MembershipChange
 
 STARTUP_CATCH_UP_S = 3.0
-"""How long after a start reads wait for a leader; longer than an election. Without a quorum no more can be learned."""
+"""How long after a restart local reads wait for this node to catch up with a leader.
+
+It is longer than an election. If no leader appears in that time, the cluster has no quorum and waiting would not help.
+"""
 # Bounds of the exponential backoff between attempts to reopen a failed disk.
 FIRST_PAUSE_S = 0.25
 PAUSE_MAX_S = 5.0
 
 ROUND_TRIP_REFRESH_S = 0.25
 
-RAFT = Notification("raft", bytes, TrustLevel.CERTIFIED)  # only responses, unless the sender `may_lead`
-SUBMIT = Rpc("store.submit", bytes, bytes, TrustLevel.VOTER, timeout_s=5.0)  # the request is the log entry
+# Any node with a certificate may send Raft messages, but only follower responses are accepted from workers.
+RAFT = Notification("raft", bytes, TrustLevel.CERTIFIED)
+SUBMIT = Rpc("store.submit", bytes, bytes, TrustLevel.VOTER, timeout_s=5.0)  # sends an encoded transaction
 READ_INDEX = Rpc("store.read_index", EMPTY, int, TrustLevel.MEMBER, timeout_s=5.0)
 
 log = structlog.get_logger()
@@ -79,8 +83,9 @@ class Consensus:
         """Returns the seconds within which a peer usually responds. Election timeouts follow it."""
         self._round_trip_due_at = 0.0
         self.may_lead: Callable[[NodeId], bool] = lambda _: True
+        """Returns whether a node has the voter role. Other nodes (workers) may neither lead nor write."""
         self.encrypt_texts: Callable[[Transaction], Awaitable[Transaction]] | None = None
-        """Returns the stored form of each submitted transaction. An agent sets it (`workloads.encryption.commits`)."""
+        """Encrypts the sensitive fields of each submitted transaction. Set by `workloads.encryption.commits`."""
         self.quota = StoreQuota()
         self._settings = settings
         self._storage = storage
@@ -88,26 +93,29 @@ class Consensus:
         self._rng = rng
         self._failure: BaseException | None = None
         """The error that has stopped, or is about to stop, the core."""
-        self._alarm = DeadlineTimer()
+        self._tick_timer = DeadlineTimer()
         """Fires when the core needs a tick or has failed."""
         self._pending_writes = 0
-        self._awaiting_record: deque[list[Entry]] = deque()
-        """For each pending write of the commit index, the entries to apply when it is done."""
+        """The number of disk writes that the storage thread has not reported as done yet."""
+        self._awaiting_commit_record: deque[list[Entry]] = deque()
+        """Committed entries that wait until the disk has recorded their commit index, one list per pending write."""
         self._is_suspended = False
+        """Whether the Raft core is stopped after a disk failure, until the storage can be reopened."""
         self.disk_failures = 0
         self._unknown_version_peers: set[NodeId] = set()
         self._sessions = ClientSessionPool(f"{node_id}-{time.time_ns():x}")
         self._inbox: list[events.Event] = []
+        """The events that the next step of the Raft core will process."""
         self._requests = PendingRaftRequests(lambda: self.leader_id)
         restored = storage.load()
         self._catching_up_until = time.monotonic() + STARTUP_CATCH_UP_S if restored.entries else 0.0
-        """Until this time reads wait for the changes that were made while this node was down. 0 once it has them."""
-        self._logs = RaftMessageFilter(storage)
+        """The monotonic time until which local reads wait for changes missed during downtime. 0 once caught up."""
+        self._message_filter = RaftMessageFilter(storage)
         self.machine = StateMachine(restored.snapshot, self._requests.on_applied)
         self.machine.apply(entry for entry in restored.entries if entry.index <= restored.commit_index)
         self.replica = self.machine.replica
         self.applied = self.machine.applied
-        self.snapshots = SnapshotManager(self.machine, snapshot_every, self._stage, self._compact)
+        self.snapshots = SnapshotManager(self.machine, snapshot_every, self._stage_snapshot_chunks, self._compact)
         self.leader_calls = LeaderClient(node_id, network, lambda: self.leader_id)
         self.raft = Raft(node_id, settings, restored, rng, time.monotonic())
         network.serve(RAFT, self._on_raft_message)
@@ -149,20 +157,20 @@ class Consensus:
     @property
     def leader_id(self) -> NodeId | None:
         """The current leader's node ID, if known."""
-        return self._logs.recent_leader() if self._is_suspended else self.raft.leader_id
+        return self._message_filter.recent_leader() if self._is_suspended else self.raft.leader_id
 
     @property
     def has_recent_leader_contact(self) -> bool:
         """Whether this node is the leader or has recently received a message from one."""
-        return self.is_leader or self._logs.recent_leader() is not None
+        return self.is_leader or self._message_filter.recent_leader() is not None
 
     @property
     def counters(self) -> dict[str, int]:
         """Counts of disk failures and dropped Raft messages, by name."""
         return {
             "disk_failures": self.disk_failures,
-            "messages_of_other_logs": self._logs.dropped,
-            "messages_not_permitted": self._logs.not_permitted,
+            "messages_of_other_logs": self._message_filter.dropped,
+            "messages_not_permitted": self._message_filter.not_permitted,
         }
 
     @property
@@ -172,7 +180,7 @@ class Consensus:
 
     def problems(self) -> list[str]:
         """Return one line for each problem that keeps this node from participating in Raft."""
-        return [*self._logs.problems(), *self.disk_problems()]
+        return [*self._message_filter.problems(), *self.disk_problems()]
 
     def disk_problems(self) -> list[str]:
         """Return one line for each disk problem: failed writes, a stall or lost log entries."""
@@ -202,9 +210,10 @@ class Consensus:
             group.create_task(self.snapshots.run())
             group.create_task(self.leader_calls.run())
             while True:
+                # Tick the core until it fails. A disk failure is retried; every other failure is fatal.
                 while self._failure is None:
                     self._post(events.Tick())
-                    await self._alarm.wait()
+                    await self._tick_timer.wait()
                 if not isinstance(self._failure, StorageFailed):
                     raise self._failure
                 await self._recover_from_disk_failure(self._failure)
@@ -215,6 +224,7 @@ class Consensus:
         log.error("disk_failed", error=str(failure), role=self.raft.role)
         if self._is_sole_voter:
             await self._apply_own_log()
+        # Let a leader hand over to a successor, then stop the core and fail the requests that wait for it.
         for effect in self.raft.step(events.DiskFailed(), time.monotonic()):
             self._execute(effect)
         self._is_suspended = True
@@ -230,14 +240,18 @@ class Consensus:
         return members.voters == {self.node_id} and not members.outgoing and self.raft.lost_tail is None
 
     async def _apply_own_log(self) -> None:
-        """Apply the persisted log directly, since a sole voter can't elect itself without writing."""
+        """Apply the entries on disk directly, in batches, so that reads still see every committed write.
+
+        Raft itself cannot deliver them: even a sole voter must write to disk to elect itself.
+        """
         log = self.raft.log
-        step = self._settings.apply_entries_max
-        for first in range(max(self.applied_index, log.base_index) + 1, log.persisted_index + 1, step):
-            self.machine.apply(log.slice(first, min(first + step - 1, log.persisted_index)))
+        batch_size = self._settings.apply_entries_max
+        for first in range(max(self.applied_index, log.base_index) + 1, log.persisted_index + 1, batch_size):
+            self.machine.apply(log.slice(first, min(first + batch_size - 1, log.persisted_index)))
             await asyncio.sleep(0)
 
     async def _reopen_storage(self) -> RestoredState:
+        """Retry opening the log with exponential backoff until it works, and return the state read from disk."""
         pause_s = FIRST_PAUSE_S
         while True:
             await asyncio.sleep(pause_s)
@@ -251,11 +265,12 @@ class Consensus:
                 log.info("disk_still_failing", error=str(error), retry_s=pause_s)
 
     def _restart_core(self, restored: RestoredState) -> None:
+        """Create a new Raft core from the state on disk, as after a restart. The state machine is kept."""
         snapshot = restored.snapshot
         machine = self.machine
         if snapshot is not None and machine.received is None:
             machine.receive_snapshot(snapshot)
-        self._logs.reload_lineage()
+        self._message_filter.reload_lineage()
         self.raft = Raft(self.node_id, self._settings, restored, self._rng, time.monotonic())
         self._failure = None
         self._is_suspended = False
@@ -271,18 +286,19 @@ class Consensus:
     ) -> TransactionResult:
         """Commit a transaction through the leader and return once it is also applied locally.
 
-        A transaction without a request ID gets one here; one that has an ID is its client's to retry. The store's limit
-        errors are raised immediately. `fence` is called before each attempt, and raises to prevent it.
+        The request ID ensures that a retried transaction is applied only once. It is assigned here unless the caller
+        has set one for retries of its own. A transaction that exceeds a store limit fails immediately. `fence` is
+        called before each attempt, and can raise an exception to prevent that attempt.
 
         Raises:
             NoLeader: If no leader responded in time. The transaction may still be applied.
             NeedsUpgrade: If an older member could not read the transaction.
-            NoDataKey: If it has texts to encrypt, and this node has not received the keys yet.
+            NoDataKey: If the transaction has fields to encrypt, and this node has not received the keys yet.
         """
         if not self.may_lead(self.node_id):
             raise WorkerCannotWrite
 
-        began = time.monotonic()
+        started_at = time.monotonic()
         transaction = prepare_transaction(transaction, self.replica.state, self.store)
         if self.encrypt_texts is not None:
             transaction = await self.encrypt_texts(transaction)
@@ -297,10 +313,11 @@ class Consensus:
             finally:
                 self._sessions.release(request)
 
-        await self._wait_applied(self.machine.revision_reached, result.revision, began, timeout_s)
+        await self._wait_applied(self.machine.revision_reached, result.revision, started_at, timeout_s)
         return result
 
     async def _submit(self, transaction: Transaction, timeout_s: float, fence: Fence) -> TransactionResult:
+        """Check a transaction's limits and send it to the leader, or propose it directly if this node leads."""
         body = encode_transaction(transaction)
         check_transaction(transaction, len(body))
         response = await self.leader_calls.call(
@@ -315,9 +332,9 @@ class Consensus:
         """
         if self._is_suspended and self._is_sole_voter:
             return self.store.revision
-        began = time.monotonic()
+        started_at = time.monotonic()
         index = await self.leader_calls.call(READ_INDEX, None, timeout_s, self._read_index)
-        await self._wait_applied(self.machine.index_reached, index, began, timeout_s)
+        await self._wait_applied(self.machine.index_reached, index, started_at, timeout_s)
         self._catching_up_until = 0.0
         return self.store.revision
 
@@ -346,9 +363,8 @@ class Consensus:
         transaction = decode_transaction(body)
         check_transaction(transaction, len(body))
         if is_leader_only(transaction):
-            raise RaftRequestRejected(
-                events.RejectionReason.NOT_LEADER, self.leader_id
-            )  # its sender is a former leader
+            # Only a leader creates such transactions, so the sender has lost its leadership and its decision is stale.
+            raise RaftRequestRejected(events.RejectionReason.NOT_LEADER, self.leader_id)
         return self._propose(transaction, body)
 
     def _propose(self, transaction: Transaction, body: bytes) -> asyncio.Future[bytes]:
@@ -362,32 +378,38 @@ class Consensus:
         if growth_bytes:
             result.add_done_callback(lambda _: self.quota.release(growth_bytes))
         # Batch proposals while a disk write is in progress. A lone proposal is not delayed.
-        offer = self._requests.add_to_batch if self._pending_writes else self._post
-        offer(events.Propose(request, body))
+        enqueue = self._requests.add_to_batch if self._pending_writes else self._post
+        enqueue(events.Propose(request, body))
         return result
 
     def _check_participating(self) -> None:
+        """Raise `RaftRequestRejected` if the Raft core has failed, so that the caller tries another leader."""
         if self._failure is not None:
             raise RaftRequestRejected(events.RejectionReason.NOT_LEADER, self.leader_id)
 
     def _read_index(self) -> asyncio.Future[int]:
+        """Ask the core for the log index that a linearizable read must wait for, and return a future for it."""
         self._check_participating()
         request, ready = self._requests.read()
         self._post(events.ReadRequest(request))
         return ready
 
-    async def _wait_applied(self, mark: AwaitableCounter, value: int, began: float, timeout_s: float) -> None:
-        if mark.value < value and not await mark.wait_until_reached(value, began + timeout_s - time.monotonic()):
+    async def _wait_applied(self, counter: AwaitableCounter, value: int, started_at: float, timeout_s: float) -> None:
+        """Wait until the applied index or revision reaches `value`. Raises `NoLeader` when the timeout expires."""
+        if counter.value < value and not await counter.wait_until_reached(
+            value, started_at + timeout_s - time.monotonic()
+        ):
             raise NoLeader(timeout_s, "the write is committed, but this peer has not caught up with it")
 
     # Events and effects
 
     def _on_raft_message(self, sender: NodeId, body: bytes) -> None:
+        """Decode a peer's Raft message and queue it for the core, unless the message filter drops it."""
         try:
             if self.may_lead(sender):
-                message = self._logs.decode_message(sender, body, is_new=self.raft.last_index == 0)
+                message = self._message_filter.decode_message(sender, body, is_new=self.raft.last_index == 0)
             else:
-                message = self._logs.decode_worker_response(sender, body, self.raft.term)
+                message = self._message_filter.decode_worker_response(sender, body, self.raft.term)
         except LogSuperseded as superseded:
             self._fail(superseded)
             return
@@ -395,19 +417,22 @@ class Consensus:
             if sender not in self._unknown_version_peers:
                 self._unknown_version_peers.add(sender)
                 log.warning("raft_version_unknown", peer=sender, error=str(error))
-            self._network.notify(sender, RAFT, self._logs.wire.encode_version_notice())
+            # Tell the sender which versions this node understands, so that its next attempt uses one of them.
+            self._network.notify(sender, RAFT, self._message_filter.wire.encode_version_notice())
             return
         if message is not None and self._failure is None:
             self._post(events.MessageReceived(sender, message))
 
     def _post(self, event: events.Event) -> None:
+        """Queue an event for the Raft core. All events of one event loop iteration are processed in one step."""
         if self._failure is not None:
             return
         self._inbox.append(event)
         if len(self._inbox) == 1:
-            asyncio.get_running_loop().call_soon(self._step_posted)
+            asyncio.get_running_loop().call_soon(self._step_or_fail)
 
-    def _step_posted(self) -> None:
+    def _step_or_fail(self) -> None:
+        """Run one step of the Raft core, and stop the core if the step raises an exception."""
         try:
             self._step()
         except Exception as error:
@@ -416,27 +441,32 @@ class Consensus:
             self._fail(error)
 
     def _step(self) -> None:
+        """Pass all queued events to the Raft core, execute the resulting effects, and schedule the next tick."""
         posted, self._inbox = self._inbox, []
         if posted and self._failure is None:
             now = time.monotonic()
+            # Election timeouts grow with the round-trip time to the slowest voter, so report that periodically.
             if now >= self._round_trip_due_at:
                 self._round_trip_due_at = now + ROUND_TRIP_REFRESH_S
                 slowest_s = max(map(self.round_trip_to, self.raft.membership.voters), default=0.0)
                 posted.insert(0, events.RoundTripMeasured(slowest_s))
 
+            # `lost_tail` marks acknowledged entries that the disk has lost. The core clears it after catching up.
             had_lost_tail = self.raft.lost_tail is not None
             for effect in self.raft.step_batch(posted, now):
                 self._execute(effect)
             if had_lost_tail and self.raft.lost_tail is None:
                 log.info("log_tail_recovered", index=self.raft.applied_index)
                 self._storage.forget_lost_tail()
-            self._alarm.set(time.monotonic() + self.raft.next_tick_in_s)
+            self._tick_timer.set(time.monotonic() + self.raft.next_tick_in_s)
 
     def _fail(self, error: BaseException) -> None:
+        """Record the first error that stops the Raft core, and wake `run` to handle it."""
         self._failure = self._failure or error
-        self._alarm.fire()
+        self._tick_timer.fire()
 
     def _execute(self, effect: events.Effect) -> None:
+        """Carry out one effect of the Raft core, such as sending a message, writing to disk or applying entries."""
         match effect:  # most frequent first
             case events.ProposalAccepted(_, index, term):
                 if (transaction := self._requests.on_accepted(effect)) is not None:
@@ -445,9 +475,9 @@ class Consensus:
                 # Heartbeats need no ordering, so they may overtake entries and snapshots.
                 is_heartbeat = isinstance(message, Heartbeat | HeartbeatResponse)
                 urgency = StreamPriority.URGENT if is_heartbeat else StreamPriority.NORMAL
-                self._network.notify(to, RAFT, self._logs.wire.encode(to, message), urgency)
+                self._network.notify(to, RAFT, self._message_filter.wire.encode(to, message), urgency)
             case events.Persist():
-                self._persist(effect, self._persisted)
+                self._persist(effect, self._on_persisted)
             case events.ApplyEntries(entries):
                 self._apply(entries)
             case events.ApplySnapshot(snapshot):
@@ -464,20 +494,25 @@ class Consensus:
                 self._notify_role_change()
 
     def _apply(self, entries: Sequence[Entry]) -> None:
+        """Apply committed entries in log order, first saving the commit index if they change cluster objects.
+
+        A restart replays the log up to the saved commit index, so the node never forgets a change that it has acted on.
+        """
         if self._failure is not None:
             return  # earlier entries may have been dropped; the next core delivers all of them again
-        # Entries that change no object, such as a new leader's first, need no second sync.
         if self.machine.changes_cluster_objects(entries):
-            self._awaiting_record.append(list(entries))
-            self._persist(events.Persist(0, commit_index=entries[-1].index), self._commit_recorded)
-        elif self._awaiting_record:
-            self._awaiting_record[-1].extend(entries)
+            self._awaiting_commit_record.append(list(entries))
+            self._persist(events.Persist(0, commit_index=entries[-1].index), self._on_commit_recorded)
+        elif self._awaiting_commit_record:
+            # These entries need no disk write of their own, but must not overtake the waiting ones.
+            self._awaiting_commit_record[-1].extend(entries)
         else:
             self.machine.apply(entries)
 
-    def _commit_recorded(self, sequence: int, error: BaseException | None) -> None:
-        entries = self._awaiting_record.popleft()
-        self._persisted(sequence, error)
+    def _on_commit_recorded(self, sequence: int, error: BaseException | None) -> None:
+        """Apply the entries that waited for a write of the commit index, unless that write has failed."""
+        entries = self._awaiting_commit_record.popleft()
+        self._on_persisted(sequence, error)
         try:
             if self._failure is None:
                 self.machine.apply(entries)
@@ -486,12 +521,14 @@ class Consensus:
             self._fail(fault)
 
     def _persist(self, effect: events.Persist, on_done: OnDone) -> None:
-        # Bind everything that the writer thread needs here: a write that it could not report would block all later
-        # ones.
+        """Queue a write for the storage thread. `on_done` is called on the event loop when it is synced or fails."""
+        # Bind the loop and the callback here, so that reporting cannot fail in the writer thread. A write that was
+        # never reported would block all later writes.
         self._storage.write(effect, partial(_report_from_thread, asyncio.get_running_loop(), on_done))
         self._pending_writes += 1
 
-    def _persisted(self, sequence: int, error: BaseException | None) -> None:
+    def _on_persisted(self, sequence: int, error: BaseException | None) -> None:
+        """Tell the core that a disk write has finished, and release the proposals that were batched meanwhile."""
         self._pending_writes -= 1
         if error is not None:
             self._fail(error)
@@ -501,12 +538,12 @@ class Consensus:
             for proposal in self._requests.take_batch():
                 self._post(proposal)
 
-    async def _stage(self, index: int, position: int, pieces: Sequence[bytes]) -> None:
+    async def _stage_snapshot_chunks(self, index: int, position: int, chunks: Sequence[bytes]) -> None:
         """Write chunks of a future snapshot to disk. Raises the storage's errors."""
         loop = asyncio.get_running_loop()
         done: asyncio.Future[None] = loop.create_future()
         self._storage.stage_snapshot_chunks(
-            index, position, pieces, lambda error: loop.call_soon_threadsafe(_settle, done, error)
+            index, position, chunks, lambda error: loop.call_soon_threadsafe(_resolve_future, done, error)
         )
         await done
 
@@ -517,15 +554,16 @@ class Consensus:
 
 
 def _report_from_thread(
-    loop: asyncio.AbstractEventLoop, persisted: OnDone, sequence: int, error: BaseException | None
+    loop: asyncio.AbstractEventLoop, on_done: OnDone, sequence: int, error: BaseException | None
 ) -> None:
-    loop.call_soon_threadsafe(persisted, sequence, error)
+    loop.call_soon_threadsafe(on_done, sequence, error)
 
 
-def _settle(waiting: asyncio.Future[None], error: BaseException | None) -> None:
-    if waiting.done():
+def _resolve_future(future: asyncio.Future[None], error: BaseException | None) -> None:
+    """Complete a future with None or with an error, unless it has been cancelled."""
+    if future.done():
         return
     if error is None:
-        waiting.set_result(None)
+        future.set_result(None)
     else:
-        waiting.set_exception(error)
+        future.set_exception(error)

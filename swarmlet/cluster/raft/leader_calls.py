@@ -38,25 +38,26 @@ class ClientSessionPool:
         """Create an empty pool. `prefix` must be unique to this run of this agent."""
         self._prefix = prefix
         self._idle: list[str] = []
-        self._calls_made = 0
-        self._sequence: dict[str, int] = {}
+        self._session_count = 0
+        self._last_sequence_by_client: dict[str, int] = {}
 
     def acquire(self) -> RequestId:
         """Borrow an idle session and return its next request ID. Release it once the outcome is known."""
-        client = self._idle.pop() if self._idle else self._make()
-        self._sequence[client] += 1
-        return RequestId(client, self._sequence[client])
+        client = self._idle.pop() if self._idle else self._create_session()
+        self._last_sequence_by_client[client] += 1
+        return RequestId(client, self._last_sequence_by_client[client])
 
     def release(self, request: RequestId) -> None:
         """Return a finished request's session to the pool."""
         self._idle.append(request.client)
 
-    def _make(self) -> str:
-        if self._calls_made >= SESSIONS_MAX:
+    def _create_session(self) -> str:
+        """Create a new client ID and return it. Raises `TooManyWrites` at the limit."""
+        if self._session_count >= SESSIONS_MAX:
             raise TooManyWrites
-        self._calls_made += 1
-        client = f"{self._prefix}-{self._calls_made}"
-        self._sequence[client] = 0
+        self._session_count += 1
+        client = f"{self._prefix}-{self._session_count}"
+        self._last_sequence_by_client[client] = 0
         return client
 
 
@@ -78,7 +79,7 @@ class NoLeader(SwarmletError):
     """A write or linearizable read got no response from a leader in time."""
 
     def __init__(self, waited_s: float, last: str) -> None:
-        """Create the error. `last` is the last attempt's error, or empty if there was no leader to try."""
+        """Create the error. `last` is the last attempt's error message, or empty if there was no leader to try."""
         super().__init__(f"no leader responded within {waited_s:.1f} s ({last or 'none is elected'})")
         self.asked = bool(last)
         """Whether the request was sent to a leader, and so may have been or may still be executed."""
@@ -88,15 +89,15 @@ class _Interrupted(SwarmletError):
     """An attempt was abandoned because the leader changed or the deadline passed."""
 
 
-def _run_with_early_completion(answering: Coroutine[Any, Any, ResponseT]) -> asyncio.Future[ResponseT]:
+def _run_with_early_completion(coroutine: Coroutine[Any, Any, ResponseT]) -> asyncio.Future[ResponseT]:
     """Run a coroutine and return a future for its result. Completing the future early cancels the coroutine.
 
     A task would not do, since its result can't be set from outside.
     """
     result: asyncio.Future[ResponseT] = asyncio.get_running_loop().create_future()
-    work = asyncio.ensure_future(answering)
+    work = asyncio.ensure_future(coroutine)
 
-    def pass_on(work: asyncio.Task[ResponseT]) -> None:
+    def copy_outcome(work: asyncio.Task[ResponseT]) -> None:
         if work.cancelled():
             result.cancel()
             return
@@ -108,7 +109,7 @@ def _run_with_early_completion(answering: Coroutine[Any, Any, ResponseT]) -> asy
         else:
             result.set_exception(error)
 
-    work.add_done_callback(pass_on)
+    work.add_done_callback(copy_outcome)
     result.add_done_callback(lambda _: work.cancel())
     return result
 
@@ -127,8 +128,8 @@ class LeaderClient:
         self._changed = ChangeSignal()
         self._pending: dict[asyncio.Future[Any], float] = {}
         """The attempts in progress and their deadlines."""
-        self._begun = asyncio.Event()
-        """Set while attempts are in progress, or were at the last sweep."""
+        self._has_pending = asyncio.Event()
+        """Set when an attempt starts, so that `run` can sleep while there are none."""
 
     def leader_changed(self) -> None:
         """Abandon all attempts in progress, so that they are retried on the new leader."""
@@ -138,15 +139,18 @@ class LeaderClient:
         self._changed.notify()
 
     async def run(self) -> None:
-        """Expire overdue attempts until cancelled. A timer per call would add a tenth to the cost of a write."""
+        """Fail the attempts that are past their deadline, until cancelled.
+
+        One periodic sweep is used because a timer for each call would make a write about 10% more expensive.
+        """
         while True:
             if not self._pending:
-                self._begun.clear()
-                await self._begun.wait()
+                self._has_pending.clear()
+                await self._has_pending.wait()
             await asyncio.sleep(SWEEP_S)
-            self._expire(time.monotonic())
+            self._fail_overdue_attempts(time.monotonic())
 
-    def _expire(self, now: float) -> None:
+    def _fail_overdue_attempts(self, now: float) -> None:
         for response, deadline in self._pending.items():
             if now >= deadline and not response.done():
                 response.set_exception(_Interrupted("it did not respond in time"))
@@ -163,7 +167,8 @@ class LeaderClient:
 
         Args:
             timeout_s: The limit for all attempts together, instead of the declared timeout.
-            locally: Replaces the served handler while this node leads.
+            locally: Called instead of the RPC when this node is the leader itself.
+            fence: Called before each attempt. It raises an exception if the request must no longer be sent.
         """
         timeout_s = rpc.timeout_s if timeout_s is None else timeout_s
         deadline = time.monotonic() + timeout_s
@@ -196,8 +201,9 @@ class LeaderClient:
         raise NoLeader(timeout_s, last_error)
 
     async def _await_response(self, response: asyncio.Future[ResponseT], deadline: float) -> ResponseT:
+        """Wait for one attempt's response. Raises `_Interrupted` at the deadline or when the leader changes."""
         self._pending[response] = deadline
-        self._begun.set()
+        self._has_pending.set()
         try:
             return await response
         finally:
@@ -211,10 +217,10 @@ class LeaderClient:
 def _is_retryable(error: TooManyWrites | RemoteError, is_first: bool) -> bool:
     """Return whether an error is transient and the request should be retried.
 
-    Overload on the first attempt is passed to the caller, since nothing was executed. A leader that does not know this
-    node yet soon will.
+    Overload on the first attempt is passed to the caller, who can then be sure that nothing was executed. A permission
+    error is retried, because a leader that does not know this node yet will soon learn of it.
     """
     code = error.code if isinstance(error, RemoteError) else type(error).__name__
-    return code in (RaftRequestRejected.__name__, NoLeader.__name__, NOT_PERMITTED) or (
-        code in (TooManyWrites.__name__, BUSY) and not is_first
-    )
+    if code in (TooManyWrites.__name__, BUSY):
+        return not is_first
+    return code in (RaftRequestRejected.__name__, NoLeader.__name__, NOT_PERMITTED)

@@ -1,7 +1,7 @@
 """Filtering of Raft messages that belong to another log: a superseded epoch or another cluster.
 
-Terms and indices are meaningless across lineages (`storage.progress`), so every Raft message is prefixed with its
-sender's lineage.
+A log's lineage is its identity: a random log ID, and an epoch that each disaster recovery raises (`storage.progress`).
+Terms and indices are meaningless across lineages, so every Raft message is prefixed with its sender's lineage.
 
 - Same lineage: accepted. A node without a log adopts the lineage of the first leader that contacts it.
 - Older epoch: dropped. The sender learns of the new epoch when the leader adds it.
@@ -34,7 +34,8 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.releases.versions import SNAPSHOT_FORMAT, TRANSACTION_FORMAT
 
 PROBLEM_REPORT_S = 10.0
-FOREIGN_MAX = 100
+"""How long a dropped message stays in the status output."""
+FOREIGN_SENDERS_MAX = 100
 LEADER_CONTACT_TIMEOUT_S = 3.0
 
 _LINEAGE = Decoder(LogLineage)
@@ -55,17 +56,21 @@ class RaftMessageFilter:
 
     def __init__(self, storage: RaftStorage) -> None:
         self._storage = storage
-        self._foreign: dict[NodeId, float] = {}
-        self._leader: tuple[NodeId, float] | None = None
-        self._newer: tuple[str, float] | None = None
-        """The last problem with a newer format, and when it occurred."""
-        self.dropped = self.not_permitted = 0
+        self._foreign_senders: dict[NodeId, float] = {}
+        """The nodes that sent messages of another cluster's log, with the monotonic time of the last one."""
+        self._last_leader_contact: tuple[NodeId, float] | None = None
+        """The last node that sent a leader's message, and the monotonic time of that message."""
+        self._last_format_problem: tuple[str, float] | None = None
+        """The description of the last data in a format too new for this version, and its monotonic time."""
+        self.dropped = 0
+        self.not_permitted = 0
         self.reload_lineage()
 
     def reload_lineage(self) -> None:
         """Reload from storage the identity of this node's Raft log, which incoming messages must match."""
         self._lineage = self._storage.lineage
         encoded = encode(self._lineage)
+        # Every message starts with this envelope: one length byte, then the encoded identity of the log.
         self._envelope = bytes((len(encoded),)) + encoded
         self.wire = VersionedMessageCodec(envelope=self._envelope)
 
@@ -78,24 +83,24 @@ class RaftMessageFilter:
         if body.startswith(self._envelope):
             message = self.wire.decode(sender, body[len(self._envelope) :])
             if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
-                self._leader = (sender, time.monotonic())
-            return self._readable(message)
+                self._last_leader_contact = (sender, time.monotonic())
+            return self._drop_if_unreadable(message)
 
-        # The sender's lineage is not this log's. A node without a log adopts its leader's.
+        # The message belongs to another log. If this node has no log yet, it takes on the identity of the leader's log.
         lineage, rest = _split_envelope(body)
         message = self.wire.decode(sender, rest)
         is_from_leader = isinstance(message, FromLeader)
         if is_new and self._lineage == NO_LINEAGE and is_from_leader:
             self._storage.adopt_lineage(lineage)
             self.reload_lineage()
-            self._leader = (sender, time.monotonic())  # a node without leader contact gets no tasks
-            return self._readable(message)
+            self._last_leader_contact = (sender, time.monotonic())  # a node without leader contact gets no tasks
+            return self._drop_if_unreadable(message)
 
         match self._lineage.relation_of(lineage):
             case LineageRelation.NEWER if is_from_leader:
                 raise LogSuperseded(self._lineage, lineage)
             case LineageRelation.FOREIGN if self._lineage != NO_LINEAGE:
-                self._note_foreign(sender, lineage)
+                self._record_foreign_sender(sender, lineage)
         self.dropped += 1
         return None
 
@@ -109,41 +114,46 @@ class RaftMessageFilter:
 
     def recent_leader(self) -> NodeId | None:
         """Return the node that recently sent a leader's message, if any. Works while the core is suspended."""
-        if self._leader is None or time.monotonic() - self._leader[1] > LEADER_CONTACT_TIMEOUT_S:
+        if self._last_leader_contact is None:
             return None
-        return self._leader[0]
+        leader, heard_at = self._last_leader_contact
+        return None if time.monotonic() - heard_at > LEADER_CONTACT_TIMEOUT_S else leader
 
     def problems(self) -> list[str]:
         """Return one line for each recent sender of another cluster's log, and for an unreadable format."""
         since = time.monotonic() - PROBLEM_REPORT_S
         problems = []
-        for node, heard_at in sorted(self._foreign.items()):
+        for node, heard_at in sorted(self._foreign_senders.items()):
             if heard_at > since:
                 problems.append(
                     f"node {node} has the log of another cluster, or of another recovery of this one, and logs can't "
                     "be merged: move away the data directory of the node whose state should be discarded"
                 )
-        if self._newer is not None and self._newer[1] > since:
-            problems.append(
-                f"{self._newer[0]}, which this version can't read: replication is paused until this node is upgraded"
-            )
+        if self._last_format_problem is not None:
+            problem, occurred_at = self._last_format_problem
+            if occurred_at > since:
+                problems.append(
+                    f"{problem}, which this version can't read: replication is paused until this node is upgraded"
+                )
         return problems
 
-    def _readable(self, message: Message | None) -> Message | None:
+    def _drop_if_unreadable(self, message: Message | None) -> Message | None:
+        """Return the message, or record a problem and return None if its data needs a newer release to read."""
         problem = describe_unreadable_format(message) if message is not None else None
         if problem is None:
             return message
-        if self._newer is None:
+        if self._last_format_problem is None:
             log.error("newer_format", problem=problem)
-        self._newer = (problem, time.monotonic())
+        self._last_format_problem = (problem, time.monotonic())
         self.dropped += 1
         return None
 
-    def _note_foreign(self, sender: NodeId, lineage: LogLineage) -> None:
-        if sender not in self._foreign:
+    def _record_foreign_sender(self, sender: NodeId, lineage: LogLineage) -> None:
+        """Remember for the status output that a node has sent a message of another cluster's log."""
+        if sender not in self._foreign_senders:
             log.error("foreign_log", node=sender, own=self._lineage, other=lineage)
-        if sender in self._foreign or len(self._foreign) < FOREIGN_MAX:
-            self._foreign[sender] = time.monotonic()
+        if sender in self._foreign_senders or len(self._foreign_senders) < FOREIGN_SENDERS_MAX:
+            self._foreign_senders[sender] = time.monotonic()
 
 
 def _split_envelope(body: bytes) -> tuple[LogLineage, bytes]:

@@ -16,9 +16,11 @@ class LogPositions(Struct, frozen=True):
     last_index: int
     """The last index of the leader's log."""
     of: Mapping[NodeId, PeerProgress]
+    """The progress of each member. Empty if the responding node is no longer the leader."""
 
 
-# The timeout is short, since this only feeds status output, which is better prompt than complete.
+# The timeout is short, because the result only feeds status output, where a quick answer matters more than a complete
+# one.
 LOG_POSITIONS = Rpc("raft.positions", EMPTY, LogPositions, TrustLevel.MEMBER, timeout_s=1.0)
 
 
@@ -39,7 +41,7 @@ class ReplicationProgressRpc:
             positions = await self._network.call(leader, LOG_POSITIONS, None)
         except CallFailed:
             return None
-        return positions if positions.of else None  # a former leader has none
+        return positions if positions.of else None  # empty if the node has lost its leadership meanwhile
 
     async def _on_call(self, _sender: NodeId, _request: None) -> LogPositions:
         raft = self._consensus.raft

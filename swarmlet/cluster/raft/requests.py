@@ -36,47 +36,50 @@ class PendingRaftRequests:
     def __init__(self, leader: Callable[[], NodeId | None]) -> None:
         """Create an empty table. `leader` returns the current leader, which rejections name."""
         self._leader = leader
-        self._last = 0
+        self._last_request_number = 0
         self._proposed: dict[int, PendingProposal] = {}
         """Proposals not yet in the log, by request number."""
         self._in_log: dict[int, PendingProposal] = {}
         """Proposals in the log, by index."""
-        self._reading: dict[int, asyncio.Future[int]] = {}
-        self._gathered: list[Propose] = []
-        self._gathered_bytes = 0
+        self._pending_reads: dict[int, asyncio.Future[int]] = {}
+        self._batch: list[Propose] = []
+        """The proposals that arrived during the current disk write. They are passed to the core when it ends."""
+        self._batch_bytes = 0
 
     def add_proposal(self, transaction: Transaction | None) -> tuple[int, asyncio.Future[bytes]]:
         """Register a proposal and return its request number and result future."""
-        self._last += 1
+        self._last_request_number += 1
         proposal = PendingProposal(asyncio.get_running_loop().create_future(), transaction)
-        self._proposed[self._last] = proposal
-        return self._last, proposal.result
+        self._proposed[self._last_request_number] = proposal
+        return self._last_request_number, proposal.result
 
     def add_to_batch(self, proposal: Propose) -> None:
         """Add a proposal to the batch for the next disk write. Raises `TooManyWrites`."""
-        size_bytes = self._gathered_bytes + len(proposal.data)
-        if len(self._gathered) >= BATCH_MAX or size_bytes > BATCH_BYTES_MAX:
+        size_bytes = self._batch_bytes + len(proposal.data)
+        if len(self._batch) >= BATCH_MAX or size_bytes > BATCH_BYTES_MAX:
             self._proposed.pop(proposal.request).result.cancel()
             raise TooManyWrites
-        self._gathered.append(proposal)
-        self._gathered_bytes = size_bytes
+        self._batch.append(proposal)
+        self._batch_bytes = size_bytes
 
     def take_batch(self) -> list[Propose]:
         """Empty the batch and return the proposals that are still awaited."""
-        gathered = self._gathered
-        self._gathered = []
-        self._gathered_bytes = 0
+        batch = self._batch
+        self._batch = []
+        self._batch_bytes = 0
 
-        abandoned = [proposal.request for proposal in gathered if self._proposed[proposal.request].result.done()]
+        # A future that is already done means that its client has timed out or was cancelled.
+        abandoned = [proposal.request for proposal in batch if self._proposed[proposal.request].result.done()]
         for request in abandoned:
             del self._proposed[request]
         if not abandoned:
-            return gathered
-        return [proposal for proposal in gathered if proposal.request in self._proposed]
+            return batch
+        return [proposal for proposal in batch if proposal.request in self._proposed]
 
     def on_accepted(self, effect: ProposalAccepted) -> Transaction | None:
         """Record a proposal's log index and term, and return its transaction, if any."""
-        proposal = self._in_log[effect.index] = self._proposed.pop(effect.request)
+        proposal = self._proposed.pop(effect.request)
+        self._in_log[effect.index] = proposal
         proposal.term = effect.term
         return proposal.transaction
 
@@ -93,38 +96,42 @@ class PendingRaftRequests:
     def on_rejected(self, refusal: RequestRefused) -> None:
         """Fail a proposal or read that the core has rejected."""
         proposal = self._proposed.pop(refusal.request, None)
-        waiting = proposal.result if proposal else self._reading.pop(refusal.request)
-        _refuse(waiting, refusal.reason, refusal.leader_id)
+        future = proposal.result if proposal else self._pending_reads.pop(refusal.request)
+        _reject(future, refusal.reason, refusal.leader_id)
 
     def on_snapshot_installed(self, last_index: int) -> None:
         """Fail the proposals up to `last_index`, whose outcome is unknown because a snapshot replaced them."""
         for index in [index for index in self._in_log if index <= last_index]:
-            _refuse(self._in_log.pop(index).result, RejectionReason.NOT_LEADER, self._leader())
+            _reject(self._in_log.pop(index).result, RejectionReason.NOT_LEADER, self._leader())
 
     def read(self) -> tuple[int, asyncio.Future[int]]:
         """Register a ReadIndex request and return its request number and result future."""
-        self._last += 1
-        ready = self._reading[self._last] = asyncio.get_running_loop().create_future()
-        return self._last, ready
+        self._last_request_number += 1
+        ready: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._pending_reads[self._last_request_number] = ready
+        return self._last_request_number, ready
 
     def read_ready(self, request: int, index: int) -> None:
         """Resolve a read with the log index that it must wait for."""
-        ready = self._reading.pop(request)
+        ready = self._pending_reads.pop(request)
         if not ready.done():
             ready.set_result(index)
 
     def reject_all(self) -> None:
         """Fail all pending requests because the core has stopped."""
         proposals = (*self._proposed.values(), *self._in_log.values())
-        waiting: list[asyncio.Future[Any]] = [*(proposal.result for proposal in proposals), *self._reading.values()]
-        self._gathered = []
-        self._gathered_bytes = 0
-        for unanswered in (self._proposed, self._in_log, self._reading):
-            unanswered.clear()
-        for result in waiting:
-            _refuse(result, RejectionReason.NOT_LEADER, None)
+        futures: list[asyncio.Future[Any]] = [
+            *(proposal.result for proposal in proposals),
+            *self._pending_reads.values(),
+        ]
+        self._batch = []
+        self._batch_bytes = 0
+        for table in (self._proposed, self._in_log, self._pending_reads):
+            table.clear()
+        for result in futures:
+            _reject(result, RejectionReason.NOT_LEADER, None)
 
 
-def _refuse(waiting: asyncio.Future[Any], reason: RejectionReason, leader: NodeId | None) -> None:
-    if not waiting.done():
-        waiting.set_exception(RaftRequestRejected(reason, leader))
+def _reject(future: asyncio.Future[Any], reason: RejectionReason, leader: NodeId | None) -> None:
+    if not future.done():
+        future.set_exception(RaftRequestRejected(reason, leader))

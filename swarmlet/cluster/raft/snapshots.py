@@ -24,7 +24,7 @@ SNAPSHOT_AFTER_BYTES = 64 * 1024 * 1024
 STAGE_BYTES = 512 * 1024
 """The amount of snapshot data written at once between two log writes."""
 FAILED_PAUSE_S = 5.0
-PACKING_SHARE = 0.25
+ENCODING_TIME_SHARE = 0.25
 """Share of event loop time used for encoding. All nodes snapshot at the same index, so all must stay responsive."""
 RESTORE_STEP_BYTES = 128 * 1024
 """Bytes decoded per step. Decoding costs about twice as much as encoding."""
@@ -61,36 +61,43 @@ StageChunks = Callable[[int, int, Sequence[bytes]], Awaitable[None]]
 
 
 async def encode_snapshot_incrementally(
-    view: StoreView, index: int, stage: StageChunks, steps: EventLoopPacer
+    view: StoreView, index: int, stage: StageChunks, pacer: EventLoopPacer
 ) -> SnapshotData:
-    """Encode a snapshot incrementally, staging it on disk unless it is small. Raises the errors of `stage`."""
-    parts: list[bytes] = []
-    staged = waiting_bytes = 0
-    for piece in view.snapshot_chunks():
-        parts.append(piece)
-        waiting_bytes += len(piece)
-        if waiting_bytes >= STAGE_BYTES:
-            steps.end()
-            await stage(index, staged, parts[staged:])
-            steps.begin()
-            staged = len(parts)
-            waiting_bytes = 0
+    """Encode a snapshot chunk by chunk, yielding to the event loop in between. Raises the errors of `stage`.
+
+    Chunks are staged, that is, written to disk in advance, so that committing the snapshot later is quick. A snapshot
+    below `STAGE_BYTES` is not staged. Time spent waiting for the disk is not counted by `pacer`.
+    """
+    chunks: list[bytes] = []
+    staged_count = 0
+    unstaged_bytes = 0
+    for chunk in view.snapshot_chunks():
+        chunks.append(chunk)
+        unstaged_bytes += len(chunk)
+        if unstaged_bytes >= STAGE_BYTES:
+            pacer.end()
+            await stage(index, staged_count, chunks[staged_count:])
+            pacer.begin()
+            staged_count = len(chunks)
+            unstaged_bytes = 0
         else:
-            await steps.yield_to_loop(PACKING_SHARE)
-    if 0 < staged < len(parts):
-        steps.end()
-        await stage(index, staged, parts[staged:])
-        steps.begin()
-    return combine_chunks(parts)
+            await pacer.yield_to_loop(ENCODING_TIME_SHARE)
+
+    # If part of the snapshot was staged, stage the rest too.
+    if 0 < staged_count < len(chunks):
+        pacer.end()
+        await stage(index, staged_count, chunks[staged_count:])
+        pacer.begin()
+    return combine_chunks(chunks)
 
 
-async def restore_snapshot_incrementally(data: SnapshotData, steps: EventLoopPacer) -> Store:
+async def restore_snapshot_incrementally(data: SnapshotData, pacer: EventLoopPacer) -> Store:
     """Decode a snapshot into a store incrementally. Raises `UnreadableSnapshot`."""
-    restoring = SnapshotLoader()
-    for piece in iter_chunks(data, RESTORE_STEP_BYTES):
-        restoring.feed(piece)
-        await steps.yield_to_loop()
-    return restoring.finish()
+    loader = SnapshotLoader()
+    for chunk in iter_chunks(data, RESTORE_STEP_BYTES):
+        loader.feed(chunk)
+        await pacer.yield_to_loop()
+    return loader.finish()
 
 
 class SnapshotManager:
@@ -101,10 +108,11 @@ class SnapshotManager:
     ) -> None:
         """Create the manager. A snapshot is due after `every` entries; `compact` hands it to Raft."""
         self._machine = machine
-        self._every = every
+        self._entries_per_snapshot = every
         self._stage = stage
         self._compact = compact
-        self.taken = self.installed = 0
+        self.taken = 0
+        self.installed = 0
         self.longest_step_s = 0.0
         """The longest time that one step has blocked the event loop."""
 
@@ -114,10 +122,10 @@ class SnapshotManager:
             while True:
                 woken.clear()
                 if self._machine.received is not None:
-                    await self._install()
+                    await self._install_snapshot()
                 elif self._is_due():
                     try:
-                        await self._take()
+                        await self._take_snapshot()
                     except SwarmletError as error:
                         # A disk error, which the log writer reports in detail. The staged chunks are simply unused.
                         log.error("snapshot_not_taken", error=str(error), retry_s=FAILED_PAUSE_S)
@@ -126,38 +134,45 @@ class SnapshotManager:
                     await woken.wait()
 
     def _is_due(self) -> bool:
+        """Return whether to take a snapshot now. A state that has diverged from the majority's is never saved."""
         machine = self._machine
         entries = machine.applied_index - machine.snapshot_index
         if machine.is_diverged or entries == 0:
             return False
-        return entries >= self._every or machine.bytes_since_snapshot >= SNAPSHOT_AFTER_BYTES or machine.is_snapshot_due
+        return (
+            entries >= self._entries_per_snapshot
+            or machine.bytes_since_snapshot >= SNAPSHOT_AFTER_BYTES
+            or machine.is_snapshot_due
+        )
 
-    async def _take(self) -> None:
+    async def _take_snapshot(self) -> None:
+        """Encode the current state as a snapshot, and hand it to Raft to compact the log."""
         machine = self._machine
-        steps = EventLoopPacer()
+        pacer = EventLoopPacer()
         index = machine.applied_index
         view = machine.store.view()
         epoch = machine.epoch
-        data = await encode_snapshot_incrementally(view, index, self._stage, steps)
+        data = await encode_snapshot_incrementally(view, index, self._stage, pacer)
         if machine.epoch != epoch:
             return  # the state was replaced meanwhile, so this snapshot is obsolete
         machine.snapshot_taken(index)
         self.taken += 1
         self._compact(CompactLog(index, data))
-        self._log_completion(steps, "snapshot_taken", index, view.revision, len(data))
+        self._log_completion(pacer, "snapshot_taken", index, view.revision, len(data))
 
-    async def _install(self) -> None:
+    async def _install_snapshot(self) -> None:
+        """Decode the snapshot that the leader has sent, and replace the state machine's store with it."""
         snapshot = self._machine.received
         assert snapshot is not None
-        steps = EventLoopPacer()
-        store = await restore_snapshot_incrementally(snapshot.data, steps)
-        if self._machine.received is snapshot:
+        pacer = EventLoopPacer()
+        store = await restore_snapshot_incrementally(snapshot.data, pacer)
+        if self._machine.received is snapshot:  # otherwise a newer snapshot arrived during decoding
             self._machine.install_snapshot(snapshot, store)
             self.installed += 1
-            self._log_completion(steps, "snapshot_installed", snapshot.last_index, store.revision, len(snapshot.data))
+            self._log_completion(pacer, "snapshot_installed", snapshot.last_index, store.revision, len(snapshot.data))
 
-    def _log_completion(self, steps: EventLoopPacer, event: str, index: int, revision: int, size_bytes: int) -> None:
-        steps.end()
-        self.longest_step_s = max(self.longest_step_s, steps.longest_s)
-        longest_ms = round(steps.longest_s * 1_000, 1)
+    def _log_completion(self, pacer: EventLoopPacer, event: str, index: int, revision: int, size_bytes: int) -> None:
+        pacer.end()
+        self.longest_step_s = max(self.longest_step_s, pacer.longest_s)
+        longest_ms = round(pacer.longest_s * 1_000, 1)
         log.info(event, index=index, revision=revision, size_bytes=size_bytes, longest_step_ms=longest_ms)

@@ -28,6 +28,7 @@ from swarmlet.model.releases.versions import STATE_HASH_FORMAT
 CHECK_INTERVAL_S = 1.0
 """Minimum interval between comparisons and between publications of hashes."""
 STEP_DOWN_S = 2.0
+"""How long a diverged leader waits for another voter to take over."""
 REPAIR_BACKOFF = Backoff(initial_s=1.0, max_s=300.0)
 """Backoff between repair attempts. It is reset after an hour without any."""
 BACKOFF_RESET_S = 3600.0
@@ -43,7 +44,7 @@ class StateDivergenceGuard:
         self._membership = membership
         self._transfer = transfer
         self._comparison = StateHashComparison()
-        self._own: StateDivergence | None = None
+        self._own_divergence: StateDivergence | None = None
         """The last divergence found in this node's own state."""
         self._attempts = 0
         self._next_attempt_at = 0.0
@@ -53,18 +54,18 @@ class StateDivergenceGuard:
         """Return one line for each divergence and how it is being handled."""
         local_node = self._consensus.node_id
         problems = []
-        divergences = dict(self._comparison.wrong)
-        if self._consensus.machine.is_diverged and self._own is not None:
-            divergences[local_node] = self._own
+        divergences = dict(self._comparison.diverged)
+        if self._consensus.machine.is_diverged and self._own_divergence is not None:
+            divergences[local_node] = self._own_divergence
         for node, divergence in sorted(divergences.items()):
-            subject = "this node's state" if node == local_node else f"the state of {self._name(node)}"
+            subject = "this node's state" if node == local_node else f"the state of {self._node_name(node)}"
             problems.append(
-                f"{subject} differs from the majority's at log index {divergence.point.index}: "
+                f"{subject} differs from the majority's at log index {divergence.diverged_hash.index}: "
                 "it is repaired automatically from a node in the majority"
             )
 
         for index, nodes in self._comparison.undecided.items():
-            names = ", ".join(self._name(node) for node in sorted(nodes))
+            names = ", ".join(self._node_name(node) for node in sorted(nodes))
             problems.append(
                 f"the states of {names} differ at log index {index} and there is no majority, so nothing is repaired; "
                 "compare what they show, and see 'When states differ' in the operation guide"
@@ -84,8 +85,8 @@ class StateDivergenceGuard:
         with subscribe_to_signals(*signals) as woken:
             while True:
                 woken.clear()
-                self._publish()
-                await self._check()
+                self._publish_hashes()
+                await self._compare_and_repair()
                 await asyncio.sleep(CHECK_INTERVAL_S)
                 pause_s = self._next_attempt_at - time.monotonic()
                 if self._consensus.machine.is_diverged:
@@ -93,15 +94,17 @@ class StateDivergenceGuard:
                 else:
                     await woken.wait()
 
-    def _publish(self) -> None:
+    def _publish_hashes(self) -> None:
+        """Gossip this node's recent state hashes if it is a voter, and withdraw them otherwise."""
         consensus = self._consensus
-        points = consensus.machine.trail.recent_hashes()
-        if not points or consensus.node_id not in consensus.raft.membership.voters:
+        hashes = consensus.machine.hash_history.recent_hashes()
+        if not hashes or consensus.node_id not in consensus.raft.membership.voters:
             self._membership.publish(STATE_HASHES_KEY, None)
             return
-        self._membership.publish(STATE_HASHES_KEY, StateHashes(format=STATE_HASH_FORMAT, points=points))
+        self._membership.publish(STATE_HASHES_KEY, StateHashes(format=STATE_HASH_FORMAT, points=hashes))
 
     def _compare(self) -> StateHashComparison:
+        """Compare this node's state hashes with the hashes that the voters have gossiped."""
         consensus = self._consensus
         voters = consensus.raft.membership.voters
         checkpoints = {
@@ -109,53 +112,57 @@ class StateDivergenceGuard:
             for node, hashes in self._membership.state_hashes.items()
             if node in voters and hashes.format == STATE_HASH_FORMAT
         }
-        checkpoints[consensus.node_id] = consensus.machine.trail.recent_hashes()
+        checkpoints[consensus.node_id] = consensus.machine.hash_history.recent_hashes()
 
         members = self._membership.members()
-        awaited = frozenset(node for node in voters if node in members and members[node].liveness in LIVE)
-        return compare_state_hashes(checkpoints, voters, awaited)
+        live_voters = frozenset(node for node in voters if node in members and members[node].liveness in LIVE)
+        return compare_state_hashes(checkpoints, voters, live_voters)
 
-    async def _check(self) -> None:
-        before, self._comparison = self._comparison, self._compare()
-        self._report(before)
+    async def _compare_and_repair(self) -> None:
+        """Compare the state hashes, and repair this node's state if it has diverged and an attempt is due."""
+        previous, self._comparison = self._comparison, self._compare()
+        self._log_new_divergences(previous)
         machine = self._consensus.machine
-        if (divergence := self._comparison.wrong.get(self._consensus.node_id)) is not None:
-            self._own = divergence
+        if (divergence := self._comparison.diverged.get(self._consensus.node_id)) is not None:
+            self._own_divergence = divergence
             machine.is_diverged = True
         # A detected divergence stands until the state is replaced, even after its checkpoints expire.
-        if machine.is_diverged and self._own is not None and time.monotonic() >= self._next_attempt_at:
-            await self._heal(self._own)
+        if machine.is_diverged and self._own_divergence is not None and time.monotonic() >= self._next_attempt_at:
+            await self._repair(self._own_divergence)
 
-    def _report(self, before: StateHashComparison) -> None:
+    def _log_new_divergences(self, previous: StateHashComparison) -> None:
+        """Log and count the divergences that the previous comparison did not show."""
         current = self._comparison
-        for node in current.wrong.keys() - before.wrong.keys():
-            divergence = current.wrong[node]
+        for node in current.diverged.keys() - previous.diverged.keys():
+            divergence = current.diverged[node]
             self.counters["divergences"] += 1
             log.error(
-                "state_diverged", node=node, index=divergence.point.index, term=divergence.point.term,
-                state_hash=divergence.point.hash, majority=sorted(divergence.right),
+                "state_diverged", node=node, index=divergence.diverged_hash.index, term=divergence.diverged_hash.term,
+                state_hash=divergence.diverged_hash.hash, majority=sorted(divergence.majority_nodes),
             )  # fmt: skip
-        for index in current.undecided.keys() - before.undecided.keys():
+        for index in current.undecided.keys() - previous.undecided.keys():
             self.counters["divergences"] += 1
             log.error("state_diverged_without_majority", index=index, nodes=sorted(current.undecided[index]))
 
     # Repair
 
-    async def _heal(self, divergence: StateDivergence) -> None:
+    async def _repair(self, divergence: StateDivergence) -> None:
+        """Give up leadership, then copy the state from the first node of the majority that can provide it."""
         self._plan_next_attempt()
         if not await self._step_down():
             log.error("state_repair_failed", error="this node is the leader, and no other voter took over")
             return
-        for peer in sorted(divergence.right):
+        for peer in sorted(divergence.majority_nodes):
             try:
-                await self._heal_from(peer)
+                await self._repair_from(peer)
             except (SwarmletError, TimeoutError) as error:
                 self.counters["heals_failed"] += 1
                 log.error("state_repair_failed", peer=peer, error=str(error) or type(error).__name__)
             else:
                 return
 
-    async def _heal_from(self, peer: NodeId) -> None:
+    async def _repair_from(self, peer: NodeId) -> None:
+        """Fetch a peer's store, bring it to this node's log index, and replace the local store with it."""
         machine = self._consensus.machine
         epoch = machine.epoch
         store, index = await self._transfer.fetch(peer, machine.applied_index)
@@ -165,10 +172,11 @@ class StateDivergenceGuard:
         machine.replace_diverged_state(store)
         self.counters["heals"] += 1
         self._comparison = StateHashComparison()
-        self._publish()
+        self._publish_hashes()
         log.warning("state_repaired", peer=peer, index=machine.applied_index, revision=store.revision)
 
     def _plan_next_attempt(self) -> None:
+        """Set the earliest time of the next repair, with a backoff that is reset after a long quiet period."""
         now = time.monotonic()
         if now - self._next_attempt_at > BACKOFF_RESET_S:
             self._attempts = 0
@@ -176,6 +184,7 @@ class StateDivergenceGuard:
         self._next_attempt_at = now + REPAIR_BACKOFF.delay_s(self._attempts)
 
     async def _step_down(self) -> bool:
+        """Hand over leadership if this node leads, and return whether it is no longer the leader."""
         consensus = self._consensus
         with subscribe_to_signals(consensus.role_changed) as changed:
             if consensus.is_leader:
@@ -186,6 +195,6 @@ class StateDivergenceGuard:
                 await wait_for_event(changed, left_s)
         return not consensus.is_leader
 
-    def _name(self, node: NodeId) -> str:
+    def _node_name(self, node: NodeId) -> str:
         observed = self._membership.observed().nodes.get(node)
         return observed.name if observed else node

@@ -36,23 +36,25 @@ class StateMachine:
         """A snapshot from the leader that is not installed yet."""
         self.epoch = 0
         """The number of times that the whole state was replaced."""
-        self.trail = StateHashHistory()
+        self.hash_history = StateHashHistory()
+        """The state hashes at recent checkpoints, which are compared between nodes to detect divergence."""
         self.is_diverged = False
         """Whether the state has diverged from the majority's, and so must not be snapshotted."""
         self.snapshot_index = self.applied_index
         """The index of the last snapshot taken or installed."""
         self.bytes_since_snapshot = 0
         self.is_snapshot_due = False
-        """Whether a snapshot is needed right away because the one on disk is wrong."""
+        """Whether a snapshot is needed right away because the one on disk may hold a diverged state."""
         self._on_applied = on_applied
-        self._waiting: list[Entry] = []
+        self._buffered_entries: list[Entry] = []
         """Entries buffered until the received snapshot is installed."""
-        self._expected: dict[int, tuple[int, Transaction]] = {}
+        self._decoded_transactions: dict[int, tuple[int, Transaction]] = {}
+        """A cache of (term, decoded transaction) by log index, so that an entry is not decoded twice."""
 
     def apply(self, entries: Iterable[Entry]) -> None:
         """Apply committed entries, or buffer them while a snapshot is being installed."""
         if self.received is not None:
-            self._waiting.extend(entries)
+            self._buffered_entries.extend(entries)
             return
 
         changes: list[Change] = []
@@ -61,12 +63,12 @@ class StateMachine:
                 continue
             result = None
             if entry.kind is EntryKind.NORMAL:
-                result = self.store.apply(entry.index, self._transaction(entry))
+                result = self.store.apply(entry.index, self._get_transaction(entry))
                 changes += self.store.last_changes
                 self.bytes_since_snapshot += len(entry.data)
             self.applied_index = entry.index
             if entry.index % HASH_INTERVAL_ENTRIES == 0:
-                self.trail.record(StateHash(index=entry.index, term=entry.term, hash=self.store.state_hash()))
+                self.hash_history.record(StateHash(index=entry.index, term=entry.term, hash=self.store.state_hash()))
             self._on_applied(entry, result)
 
         if changes:
@@ -80,21 +82,22 @@ class StateMachine:
 
     def cache_transaction(self, index: int, term: int, transaction: Transaction) -> None:
         """Cache the decoded transaction of a proposed entry, to avoid decoding it again."""
-        self._expected[index] = (term, transaction)
+        self._decoded_transactions[index] = (term, transaction)
 
     def changes_cluster_objects(self, entries: Iterable[Entry]) -> bool:
         """Return whether applying the entries would write any of the cluster's objects."""
         for entry in entries:
             if entry.kind is EntryKind.NORMAL and entry.index > self.applied_index:
-                transaction = self._transaction(entry)
+                transaction = self._get_transaction(entry)
                 self.cache_transaction(entry.index, entry.term, transaction)
                 if any(operation.key.startswith(CLUSTER_KEY_PREFIXES) for operation in transaction.operations):
                     return True
         return False
 
-    def _transaction(self, entry: Entry) -> Transaction:
-        # Index and term identify an entry uniquely (log matching, §5.3).
-        term, transaction = self._expected.pop(entry.index, (0, None))
+    def _get_transaction(self, entry: Entry) -> Transaction:
+        """Return an entry's transaction from the cache, or decode it."""
+        # A new leader may have replaced the cached entry. Only index and term together identify it (Raft §5.3).
+        term, transaction = self._decoded_transactions.pop(entry.index, (0, None))
         return transaction if transaction is not None and term == entry.term else decode_transaction(entry.data)
 
     # Replacing the whole state
@@ -104,45 +107,46 @@ class StateMachine:
         if snapshot.last_index <= self.applied_index:
             return
         self.received = snapshot
-        self._waiting.clear()
+        self._buffered_entries.clear()
         self.applied.notify()
 
     def install_snapshot(self, snapshot: Snapshot, store: Store) -> None:
         """Replace the state with a decoded snapshot and apply the buffered entries."""
-        waiting = self._waiting
-        self._waiting = []
+        buffered_entries = self._buffered_entries
+        self._buffered_entries = []
         self.received = None
-        self._replace(store, snapshot.last_index)
+        self._replace_store(store, snapshot.last_index)
         self.replica.reset(store)
         self.snapshot_taken(snapshot.last_index)
-        self.apply(waiting)
+        self.apply(buffered_entries)
 
     def replace_diverged_state(self, store: Store) -> None:
         """Replace a diverged state with a correct store at the same index, and request a snapshot."""
         assert self.received is None, "a leader's snapshot comes first"
-        self._replace(store, self.applied_index)
+        self._replace_store(store, self.applied_index)
         self.replica.reset(store)
         self.is_snapshot_due = True
         self._notify_progress()
 
     def catch_up(self, store: Store, index: int) -> None:
-        """Advance to a peer's newer state without persisting it.
+        """Advance to a peer's newer store without persisting it, for a node whose disk rejects writes.
 
-        A diverged state is left to `replace_diverged_state`.
+        Nothing happens if the local state has diverged, since `replace_diverged_state` repairs that.
         """
         if index > self.applied_index and self.received is None and not self.is_diverged:
-            self._replace(store, index)
+            self._replace_store(store, index)
             self.snapshot_index = index  # don't trigger a snapshot on the failed disk
             self.replica.advance_to(store)
             self._notify_progress()
 
-    def _replace(self, store: Store, index: int) -> None:
+    def _replace_store(self, store: Store, index: int) -> None:
+        """Switch to another store at a log index, and discard the hashes and cached data of the old one."""
         self.store = store
         self.applied_index = index
         self.epoch += 1
-        self.trail.clear()
+        self.hash_history.clear()
         self.is_diverged = False
-        self._expected.clear()
+        self._decoded_transactions.clear()
 
     def snapshot_taken(self, index: int) -> None:
         """Record a snapshot at this index and reset the triggers for the next."""
@@ -186,7 +190,7 @@ class ClusterStateReplica:
             if store.get(key) is None:
                 state.delete(key, store.revision)
 
-        # Decode only the objects that were written since.
+        # Decode only the objects that were written after the view's previous revision.
         for prefix in KINDS:
             for entry in store.scan(prefix):
                 if entry.modified_revision > previous_revision:
@@ -207,6 +211,7 @@ class ClusterStateReplica:
             self.changed.notify()
 
     def _put(self, key: str, value: bytes, revision: int, created: int = 0) -> bool:
+        """Decode a stored value into the typed view, and return whether the key belongs to a cluster object."""
         is_cluster_object = self.state.put(key, value, revision, created)
         if (unreadable := self.state.unreadable.get(key)) is not None:
             log.error("object_unreadable", key=key, revision=revision, problem=unreadable.problem)

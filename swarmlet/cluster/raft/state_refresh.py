@@ -47,6 +47,7 @@ class StateRefresh:
         if leader is None or leader == consensus.node_id:
             return
         try:
-            consensus.machine.catch_up(*await self._transfer.fetch(leader, consensus.applied_index + 1))
+            store, index = await self._transfer.fetch(leader, consensus.applied_index + 1)
+            consensus.machine.catch_up(store, index)
         except (SwarmletError, TimeoutError) as error:
             log.debug("state_not_refreshed", leader=leader, reason=str(error) or "timed out")

@@ -20,8 +20,8 @@ from swarmlet.model.ids import NodeId
 APPLY_TIMEOUT_S = 5.0
 """How long to wait for a node to apply the requested index."""
 TRANSFER_TIMEOUT_S = 120.0
-CATCH_UP_STEP = 50
-"""Entries applied per loop iteration."""
+REPLAY_BATCH_ENTRIES = 50
+"""The number of log entries replayed before yielding to the event loop."""
 
 
 class _StateRequest(Struct, frozen=True):
@@ -35,7 +35,8 @@ class _StateHeader(Struct, frozen=True):
     state_hash: str
 
 
-# It reveals no more than the Raft log does. `TRANSFER_TIMEOUT_S` limits the whole stream.
+# Any member may fetch the state, since every member also receives the Raft log. The stream needs no stall timeout,
+# because `TRANSFER_TIMEOUT_S` limits its total duration.
 STATE = StreamRpc("store.state", _StateRequest, bytes, TrustLevel.MEMBER, stall_timeout_s=None)
 
 
@@ -63,8 +64,8 @@ class StateTransfer:
         async with asyncio.timeout(TRANSFER_TIMEOUT_S), aclosing(self._network.stream(peer, STATE, request)) as items:
             header = decode_message(_StateHeader, await anext(items, b""), STATE.name)
             loader = SnapshotLoader()
-            async for piece in items:
-                loader.feed(piece)
+            async for chunk in items:
+                loader.feed(chunk)
                 await asyncio.sleep(0)
 
         store = loader.finish()
@@ -77,11 +78,12 @@ class StateTransfer:
         consensus = self._consensus
         async with asyncio.timeout(APPLY_TIMEOUT_S):
             await self._wait_applied(index)
+        # This node keeps applying new entries meanwhile, so repeat until the store has caught up.
         while index < consensus.applied_index:
             entries = consensus.raft.applied_entries(index)
             if entries is None:
                 raise StateTransferFailed(f"the log after {index} was compacted meanwhile")
-            for entry in entries[:CATCH_UP_STEP]:
+            for entry in entries[:REPLAY_BATCH_ENTRIES]:
                 if entry.index <= consensus.applied_index:
                     if entry.kind is EntryKind.NORMAL:
                         store.apply(entry.index, decode_transaction(entry.data))
@@ -96,6 +98,7 @@ class StateTransfer:
                 await applied.wait()
 
     async def _serve_state(self, _sender: NodeId, request: _StateRequest) -> AsyncGenerator[bytes, None]:
+        """Stream this node's store, once it has applied the requested index: a header, then snapshot chunks."""
         try:
             async with asyncio.timeout(APPLY_TIMEOUT_S):
                 await self._wait_applied(request.from_index)
@@ -107,6 +110,6 @@ class StateTransfer:
 
         view = machine.store.view()
         yield encode_message(_StateHeader, _StateHeader(machine.applied_index, machine.store.state_hash()))
-        for piece in view.snapshot_chunks():
-            yield piece
+        for chunk in view.snapshot_chunks():
+            yield chunk
             await asyncio.sleep(0)

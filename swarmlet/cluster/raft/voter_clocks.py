@@ -19,6 +19,11 @@ CLUSTER_TIME = Rpc("voters.cluster-time", EMPTY, float, TrustLevel.MEMBER, timeo
 """Returns the leader's corrected clock. The leader may first have to poll the voters."""
 CHECK_INTERVAL_S = 5.0
 CONFIRMATION_TIMEOUT_S = 2.0
+STALLED_POLL_S = 4 * CLOCK.timeout_s
+"""The duration from which a poll of the voters' clocks shows that this process was paused.
+
+The calls run concurrently and each ends within `CLOCK.timeout_s`. The factor is a margin for ordinary delays.
+"""
 
 log = structlog.get_logger()
 
@@ -33,8 +38,8 @@ class VoterClocks:
         self._wall = wall
         self._time = ClusterTime(wall(), time.monotonic())
         self._leadership: tuple[int, NodeId | None] = (0, None)
-        """The term and its leader."""
-        self._comparing = asyncio.Lock()
+        """The Raft term and leader at the last check. A change of either forces a new clock comparison."""
+        self._comparison_lock = asyncio.Lock()
         network.serve(CLOCK, self._on_clock_request)
         network.serve(CLUSTER_TIME, self._on_cluster_time_request)
 
@@ -48,7 +53,7 @@ class VoterClocks:
         return self._time.clock_jumped_at
 
     async def run(self) -> None:
-        """Follow the leader's time until cancelled. On the leader, the duties keep it up to date."""
+        """Follow the leader's time until cancelled. On the leader, the control loops call `compare` instead."""
         with subscribe_to_signals(self._consensus.role_changed) as role_changed:
             while True:
                 role_changed.clear()
@@ -58,8 +63,8 @@ class VoterClocks:
 
     async def confirm(self) -> None:
         """Update the time now if this node's clock has jumped or the leader has changed. Usually this does not wait."""
-        self._note_leadership()
-        if not self._time.is_in_doubt(self._wall(), time.monotonic()):
+        self._detect_leader_change()
+        if not self._time.needs_confirmation(self._wall(), time.monotonic()):
             return
         # A node that is cut off must still serve reads, so a failure leaves the time as it is.
         with suppress(TimeoutError):
@@ -75,19 +80,20 @@ class VoterClocks:
         Raises:
             TimeoutError: If too few voters have responded yet.
         """
-        self._note_leadership()
+        self._detect_leader_change()
         if self._is_comparison_due():
-            async with self._comparing:  # one poll serves all duties
+            async with self._comparison_lock:  # concurrent callers share one poll of the voters
                 if self._is_comparison_due():
-                    await self._compare()
+                    await self._compare_with_voters()
 
     async def _follow_leader(self) -> None:
-        async with self._comparing:  # one call serves all requests
-            self._note_leadership()
+        """Fetch the leader's time and correct this node's time to it, if a comparison is due."""
+        async with self._comparison_lock:  # concurrent callers share one request to the leader
+            self._detect_leader_change()
             if not self._is_comparison_due():
                 return
             leader_time = await self._fetch_leader_time()
-            # A node that has been elected meanwhile must ask the voters.
+            # If this node became the leader during the request, it must compare with the voters instead.
             if not self._consensus.is_leader:
                 self._time.follow(leader_time, self._wall(), time.monotonic())
 
@@ -100,7 +106,8 @@ class VoterClocks:
         except CallFailed:
             return None
 
-    def _note_leadership(self) -> None:
+    def _detect_leader_change(self) -> None:
+        """Make a clock comparison due if the term or the leader has changed since the last call."""
         leadership = (self._consensus.raft.term, self._consensus.leader_id)
         if leadership != self._leadership:
             self._leadership = leadership
@@ -109,14 +116,17 @@ class VoterClocks:
     def _is_comparison_due(self) -> bool:
         return self._time.is_comparison_due(self._wall(), time.monotonic())
 
-    async def _compare(self) -> None:
-        before_s = self._time.correction_s
-        ahead_s = await self._poll_offsets_s()
+    async def _compare_with_voters(self) -> None:
+        """Poll the voters' clocks and update the correction. Raises `TimeoutError` if too few have responded."""
+        previous_correction_s = self._time.correction_s
+        voter_offsets_s = await self._poll_offsets_s()
         voters = len(self._consensus.raft.membership.voters)
-        if not self._time.compare(ahead_s, voters, self._wall(), time.monotonic()):
+        if not self._time.compare(voter_offsets_s, voters, self._wall(), time.monotonic()):
             raise TimeoutError("a majority of voters has not reported its time yet")
-        if self._time.correction_s != before_s:
-            log.warning("clock_skew_corrected", correction_s=round(self._time.correction_s), voters=len(ahead_s) + 1)
+        if self._time.correction_s != previous_correction_s:
+            log.warning(
+                "clock_skew_corrected", correction_s=round(self._time.correction_s), voters=len(voter_offsets_s) + 1
+            )
 
     def problem(self) -> str | None:
         """Return a message if this node's clock differs from the majority's, otherwise None."""
@@ -131,24 +141,25 @@ class VoterClocks:
 
     async def fetch_clock_offsets_s(self) -> list[float]:
         """Return the clock offsets of the responding voters, or none if this process stalled meanwhile."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         others = self._consensus.raft.membership.voters - {self._consensus.node_id}
         responses = await asyncio.gather(*map(self._fetch_offset_s, others))
 
-        offsets_s: list[float] = []
-        if time.monotonic() < began + 4 * CLOCK.timeout_s:
-            for response in responses:
-                offsets_s += response
-        return offsets_s
+        # A pause between a voter's response and the reading of the local clock would look like clock skew.
+        if time.monotonic() >= started_at + STALLED_POLL_S:
+            return []
+        return [offset_s for offset_s in responses if offset_s is not None]
 
     async def _poll_offsets_s(self) -> list[float]:
-        """Return the other voters' clock offsets, omitting those that respond slowly."""
+        """Return the other voters' clock offsets. Stop waiting once a majority agrees with the local clock."""
         voters = self._consensus.raft.membership.voters
         requests = [asyncio.create_task(self._fetch_offset_s(voter)) for voter in voters - {self._consensus.node_id}]
         offsets_s: list[float] = []
         try:
             for response in asyncio.as_completed(requests):
-                offsets_s += await response
+                offset_s = await response
+                if offset_s is not None:
+                    offsets_s.append(offset_s)
                 if majority_confirms_clock(offsets_s, len(voters)):
                     break
         finally:
@@ -157,12 +168,12 @@ class VoterClocks:
             await asyncio.gather(*requests, return_exceptions=True)
         return offsets_s
 
-    async def _fetch_offset_s(self, voter: NodeId) -> list[float]:
-        """Return a voter's clock offset as a one-element list, or an empty list if it does not respond."""
+    async def _fetch_offset_s(self, voter: NodeId) -> float | None:
+        """Return how far a voter's clock is ahead of this node's, or None if the voter does not respond."""
         try:
-            return [await self._network.call(voter, CLOCK, None) - self._wall()]
+            return await self._network.call(voter, CLOCK, None) - self._wall()
         except CallFailed:
-            return []
+            return None
 
     async def _on_clock_request(self, _sender: NodeId, _request: None) -> float:
         return self._wall()

@@ -40,22 +40,23 @@ def prepare_transaction(transaction: Transaction, state: ClusterState, store: St
 
 
 def _prepare_operation(operation: Operation, state: ClusterState, store: Store) -> Operation:
+    """Rewrite one write so that the oldest member can read it, and no field of a newer release is lost."""
     kind = kind_of(operation.key)
     if kind is None or not isinstance(operation, Put):
         return operation
     if kind.since > state.active_feature_level:
         raise NeedsUpgrade(f"an object under '{kind.prefix}'", kind.since)
 
-    written = decode_tolerantly(kind.model, operation.value)
-    if written.value is None or written.problem:
-        return operation  # not written by this release
-    lowered = downgrade_to_level(written.value, state.active_feature_level)
-    value = operation.value if lowered is written.value else encode(lowered)
+    decoded = decode_tolerantly(kind.model, operation.value)
+    if decoded.value is None or decoded.problem:
+        return operation  # this release cannot fully decode the value, so it leaves it unchanged
+    downgraded = downgrade_to_level(decoded.value, state.active_feature_level)
+    value = operation.value if downgraded is decoded.value else encode(downgraded)
 
-    # Keep the fields that a newer version has written and this one does not know.
-    if operation.key in state.unreadable and (before := store.get(operation.key)) is not None:
+    # If a newer release wrote the stored object, keep the fields that this release does not know.
+    if operation.key in state.unreadable and (stored := store.get(operation.key)) is not None:
         resolve_extension = partial(state.resolve_extension, operation.key)
-        value = preserve_unknown_fields(kind.model, before.value, value, resolve_extension)
+        value = preserve_unknown_fields(kind.model, stored.value, value, resolve_extension)
     return Put(operation.key, value)
 
 

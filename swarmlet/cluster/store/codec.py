@@ -46,7 +46,9 @@ class _Operation(Struct, array_like=True, forbid_unknown_fields=True):
 _TRANSACTION = Decoder(
     tuple[Literal[1], tuple[RevisionPrecondition, ...], tuple[_Operation, ...], RequestId | None, str]
 )
+"""The decoder of (format, comparisons, operations, request ID, reason)."""
 _RESULT = Decoder(tuple[Literal[1], bool, int, tuple[RevisionPrecondition, ...], bool])
+"""The decoder of (format, succeeded, revision, failed comparisons, duplicate)."""
 
 
 class UndecodableTransaction(SwarmletError):
@@ -57,7 +59,8 @@ class UndecodableTransaction(SwarmletError):
 
 
 def detect_foreign_format(data: bytes, known: int) -> int | None:
-    """Return the format number of encoded data if it differs from `known`. Otherwise, or if absent, return None."""
+    """Return the format number of encoded data, or None if that number is `known` or the data has none."""
+    # Every format begins with a short msgpack array (0x90 to 0x9F) whose first item is a one-byte integer (below 0x80).
     has_format = len(data) > 1 and data[0] & 0xF0 == 0x90 and data[1] < 0x80
     return data[1] if has_format and data[1] != known else None
 
@@ -68,7 +71,8 @@ def encode_transaction(transaction: Transaction) -> bytes:
     try:
         return encode((FORMAT, *fields, transaction.reason))
     except UnicodeEncodeError:
-        # The reason may quote arbitrary text with lone surrogates. Keys were validated earlier.
+        # The reason may quote arbitrary text, including lone surrogates, which UTF-8 cannot encode. Replace them. The
+        # keys cannot be the cause, since they were validated earlier.
         return encode((FORMAT, *fields, transaction.reason.encode(errors="replace").decode()))
 
 
@@ -94,11 +98,12 @@ def decode_result(data: bytes) -> TransactionResult:
 
 
 def _decode(decoder: Decoder[T], data: bytes, description: str) -> T:
+    """Decode data, and raise `UndecodableTransaction` on failure. `description` names the data in that error."""
     try:
         return decoder.decode(data)
     except (MsgspecError, UnicodeDecodeError) as error:
-        other = detect_foreign_format(data, FORMAT)
-        problem = str(error) if other is None else f"its format is {other}, this version knows {FORMAT}"
+        other_format = detect_foreign_format(data, FORMAT)
+        problem = str(error) if other_format is None else f"its format is {other_format}, this version knows {FORMAT}"
         raise UndecodableTransaction(description, problem) from error
 
 
@@ -119,13 +124,13 @@ class SnapshotHeader(Struct, frozen=True):
 
 
 def encode_snapshot_chunks(
-    head: SnapshotHeader, objects: Iterable[StoredObject], clients: Iterable[ClientRow]
+    header: SnapshotHeader, objects: Iterable[StoredObject], clients: Iterable[ClientRow]
 ) -> Iterator[bytes]:
     """Lazily yield the chunks of a store snapshot.
 
     `objects` must be sorted by key, and `clients` from least to most recently active.
     """
-    yield encode((SNAPSHOT_FORMAT, head.applied_index, head.revision, head.objects, head.clients))
+    yield encode((SNAPSHOT_FORMAT, header.applied_index, header.revision, header.objects, header.clients))
 
     batch: list[StoredObject] = []
     size_bytes = 0

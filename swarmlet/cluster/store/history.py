@@ -33,6 +33,7 @@ class ChangeHistory:
 
     def __init__(self, floor: int = 0, changes_max: int = CHANGES_MAX, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
         self.floor = floor
+        """The newest revision whose changes are no longer kept. All later changes are in the history."""
         self._changes_max = changes_max
         self._size_bytes_max = size_bytes_max
         self._changes: deque[Change] = deque()

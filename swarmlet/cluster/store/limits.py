@@ -6,12 +6,12 @@ Transaction limits are checked by the node that creates the transaction, and aga
 The leader enforces the quota on the store's total size:
 
 - Only the leader's setting counts, so replicas with different versions or settings cannot diverge. etcd's quota works
-  the same way. Its alarm is omitted, since it would be more state to clear by hand.
+  the same way. etcd's NOSPACE alarm is not copied, since an operator would have to clear it by hand.
 - Only growth is limited. A transaction that does not enlarge the store is always accepted, so a full store can be
-  emptied. So is a change of the quota itself, and a small change of existing objects: a task is marked for shutdown
-  before it is deleted.
-- Users' new data is refused earlier. The rest of the quota is the reserve for the cluster's own work: healing,
-  failover, node status, certificates, and the requests that free space or change a limit.
+  emptied. A change of the quota itself is accepted too. So is a small change to existing objects, because a task must
+  be marked for shutdown before it can be deleted.
+- New user data is refused from `USER_DATA_FRACTION` of the quota on. The rest is reserved for the cluster's own work:
+  healing, failover, node status, certificates, and the requests that free space or change a limit.
 - Growth is reserved from acceptance until it is applied. A new leader may not have applied its whole log yet, so the
   quota can be exceeded by at most Raft's limit on uncommitted entries.
 """
@@ -34,11 +34,13 @@ OPERATIONS_MAX = 2_000
 COMPARES_MAX = 10_000
 """Maximum comparisons per transaction. A decision may depend on more objects than it writes."""
 KEY_SIZE_BYTES_MAX = 512
+KEY_CHARS_SHOWN_MAX = 60
 CLIENT_ID_SIZE_BYTES_MAX = 128
-"""Maximum size of a client id. Every replica keeps ten thousand of them."""
+"""Maximum size of a client ID. Every replica keeps up to ten thousand IDs, to recognize retried requests."""
 
 QUOTA_KEY = SETTINGS + "store.size_max"
 RAISE_QUOTA = f"{SET_COMMAND} store.size_max=SIZE"
+"""The command that error messages suggest for raising the quota."""
 
 MIB = 1024 * 1024
 STORE_SIZE_BYTES_MAX = 512 * MIB
@@ -46,7 +48,7 @@ STORE_SIZE_BYTES_MAX = 512 * MIB
 NEARLY_FULL_FRACTION = 0.8
 """The fraction of the quota at which operators are warned."""
 USER_DATA_FRACTION = 0.875
-"""The fraction of the quota at which the reserve begins."""
+"""The fraction of the quota that user data may fill. The rest is reserved for the cluster's own writes."""
 
 
 class TransactionRefused(SwarmletError):
@@ -57,7 +59,7 @@ class InvalidKey(TransactionRefused):
     """A store key is empty, too long or not valid UTF-8."""
 
     def __init__(self, key: str) -> None:
-        shown = repr(key if len(key) <= 60 else key[:60] + "…")
+        shown = repr(key if len(key) <= KEY_CHARS_SHOWN_MAX else key[:KEY_CHARS_SHOWN_MAX] + "…")
         super().__init__(f"key {shown} is refused: a key has 1 to {KEY_SIZE_BYTES_MAX} bytes of UTF-8")
 
 
@@ -88,12 +90,12 @@ def check_transaction(transaction: Transaction, encoded_bytes: int | None = None
         if not is_valid_id:
             raise InvalidRequestId(request.client, request.sequence)
 
-    for step in (*transaction.compares, *transaction.operations):
-        if not _fits(step.key, KEY_SIZE_BYTES_MAX):
-            raise InvalidKey(step.key)
-        if isinstance(step, Put) and len(step.value) > OBJECT_SIZE_BYTES_MAX:
-            size = f"{len(step.value)} bytes; {OBJECT_SIZE_BYTES_MAX} are allowed"
-            raise TransactionRefused(f"object {step.key} has {size}")
+    for item in (*transaction.compares, *transaction.operations):
+        if not _fits(item.key, KEY_SIZE_BYTES_MAX):
+            raise InvalidKey(item.key)
+        if isinstance(item, Put) and len(item.value) > OBJECT_SIZE_BYTES_MAX:
+            size = f"{len(item.value)} bytes; {OBJECT_SIZE_BYTES_MAX} are allowed"
+            raise TransactionRefused(f"object {item.key} has {size}")
 
     size_bytes = len(encode_transaction(transaction)) if encoded_bytes is None else encoded_bytes
     if size_bytes > TRANSACTION_SIZE_BYTES_MAX:
@@ -137,13 +139,16 @@ class StoreQuota:
     def reserve(self, store: Store, transaction: Transaction) -> int:
         """Reserve the bytes that a transaction adds and return them for `release`. Raises `StoreFull`."""
         growth_bytes = store_growth_bytes(store, transaction)
-        # A shrinking transaction may yet fail its comparisons, so its space is not offered to others.
+        # Always accept a transaction that adds nothing or only changes the quota. Never reserve a negative amount: a
+        # shrinking transaction may still fail its comparisons, so the space that it would free is not available yet.
         if growth_bytes <= 0 or all(operation.key == QUOTA_KEY for operation in transaction.operations):
             return 0
 
         size_bytes = store.size_bytes + self._reserved_bytes
         adds_user_data = _adds_user_data(store, transaction)
         allowed_bytes = self.user_bytes_max if adds_user_data else self.size_bytes_max
+        # Small status changes may exceed the quota, because a task must be marked for shutdown before it can be deleted
+        # to free space.
         if size_bytes + growth_bytes > allowed_bytes and (adds_user_data or not _is_status_change(store, transaction)):
             raise StoreFull(size_bytes, growth_bytes, allowed_bytes)
         self._reserved_bytes += growth_bytes
@@ -165,7 +170,10 @@ class StoreQuota:
 
 
 def _adds_user_data(store: Store, transaction: Transaction) -> bool:
-    """Return whether a transaction is a deploy, which always writes its stack, or creates other data of a user."""
+    """Return whether a transaction is a deploy or writes other data of a user.
+
+    A deploy is recognized by its write to a stack object. A key without an object kind is a user's own key.
+    """
     for key, value in transaction.final_values().items():
         kind = kind_of(key)
         is_new = not store.size_bytes_of(key)
@@ -175,7 +183,7 @@ def _adds_user_data(store: Store, transaction: Transaction) -> bool:
 
 
 def _is_status_change(store: Store, transaction: Transaction) -> bool:
-    """Return whether a transaction creates no object, and adds at most a few fields to any."""
+    """Return whether a transaction creates no object, and grows none by more than `STATUS_CHANGE_BYTES`."""
     for key, value in transaction.final_values().items():
         size_bytes = store.size_bytes_of(key)
         if value is not None and (not size_bytes or object_size_bytes(key, value) > size_bytes + STATUS_CHANGE_BYTES):

@@ -73,14 +73,16 @@ DIGEST_SIZE_BYTES = 16
 _EMPTY_HASHER = blake2b(digest_size=DIGEST_SIZE_BYTES)
 """An empty hasher, which is faster to copy than to create."""
 _OBJECT_HEAD = struct.Struct("<IQQ")
+"""The hashed prefix of an object: key length, created revision and modified revision."""
 _STATE = struct.Struct("<Q16s16s")
+"""The hashed summary of a store: revision, sum of the object digests and sum of the request digests."""
 
 
 def object_digest(key: str, value: bytes, created_revision: int, modified_revision: int) -> int:
     """Return the 128-bit digest that an object contributes to the state hash."""
-    name = key.encode()
+    encoded_key = key.encode()
     digest = _EMPTY_HASHER.copy()
-    digest.update(_OBJECT_HEAD.pack(len(name), created_revision, modified_revision) + name)
+    digest.update(_OBJECT_HEAD.pack(len(encoded_key), created_revision, modified_revision) + encoded_key)
     digest.update(value)
     return int.from_bytes(digest.digest(), "little")
 

@@ -31,6 +31,7 @@ class RequestDeduplicationTable:
         self.hash = 0
         """The sum of the digests of all remembered requests (see `objects`)."""
         self._last: dict[str, _LastRequest] = {}
+        """Each client's last request, ordered from the least to the most recently active client."""
         self._clients_max = clients_max
         for client, sequence, result in clients:
             self.record_result(RequestId(client, sequence), result)
@@ -66,4 +67,5 @@ class RequestDeduplicationTable:
         self.hash += digest - (earlier.digest if earlier else 0)
         self._last[request.client] = _LastRequest(request.sequence, result, digest)
         while len(self._last) > self._clients_max:
-            self.hash -= self._last.pop(next(iter(self._last))).digest
+            least_recent_client = next(iter(self._last))
+            self.hash -= self._last.pop(least_recent_client).digest

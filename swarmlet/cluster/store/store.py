@@ -11,7 +11,7 @@ Rules:
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgpack
 from msgspec import MsgspecError, Struct, convert
@@ -38,6 +38,11 @@ _Row = tuple[bytes, int, int, int]
 
 The garbage collector skips plain tuples of plain values. 100,000 class instances would cost it tens of milliseconds.
 """
+# The positions of the fields in a `_Row`. All fields before `_DIGEST` are also those of a `StoredObject`.
+_VALUE: Final = 0
+_CREATED_REVISION: Final = 1
+_MODIFIED_REVISION: Final = 2
+_DIGEST: Final = 3
 
 
 class StoreView(Struct, frozen=True):
@@ -51,9 +56,9 @@ class StoreView(Struct, frozen=True):
 
     def snapshot_chunks(self) -> Iterator[bytes]:
         """Lazily yield the view's serialized snapshot in chunks."""
-        head = SnapshotHeader(self.applied_index, self.revision, len(self._keys), len(self._requests))
+        header = SnapshotHeader(self.applied_index, self.revision, len(self._keys), len(self._requests))
         return encode_snapshot_chunks(
-            head, (StoredObject(key, *self._rows[key][:3]) for key in self._keys), self._requests
+            header, (StoredObject(key, *self._rows[key][:_DIGEST]) for key in self._keys), self._requests
         )
 
 
@@ -73,6 +78,7 @@ class Store:
         self._requests = RequestDeduplicationTable()
         self._history = ChangeHistory()
         self._hash = 0
+        """The sum of the digests of all objects, which is updated with every write (see `state_hash`)."""
 
     @property
     def object_count(self) -> int:
@@ -94,11 +100,13 @@ class Store:
 
         result = self._execute(transaction)
         if request is not None:
-            # Failures are recorded too, or a delayed copy could succeed after the client has seen the failure.
+            # Failures are recorded too. Otherwise a delayed duplicate of the request could succeed after the client has
+            # been told that it failed.
             self._requests.record_result(request, result)
         return result
 
     def _execute(self, transaction: Transaction) -> TransactionResult:
+        """Apply a transaction's writes as one new revision, unless one of its revision comparisons fails."""
         if transaction.compares:
             failed = [
                 compare for compare in transaction.compares if self._modified_revision(compare.key) != compare.revision
@@ -111,6 +119,7 @@ class Store:
         revision = self.revision + 1
         changes = []
         for key, value in transaction.final_values().items():
+            # A value of None deletes the key. Deleting a key that does not exist is not a change.
             if value is not None or key in self._rows:
                 changes.append(Change(revision, key, value, transaction.reason))
                 self._write(key, value, revision)
@@ -123,20 +132,22 @@ class Store:
     def _modified_revision(self, key: str) -> int:
         row = self._rows.get(key)
         # No object has revision 0, so a comparison with 0 requires the key to be absent.
-        return row[2] if row else 0
+        return row[_MODIFIED_REVISION] if row else 0
 
     def _write(self, key: str, value: bytes | None, revision: int) -> None:
+        """Set a key, or delete it if `value` is None, and update the store's size, hash and sorted key list."""
         existing = self._rows.get(key)
         if existing is not None:
-            self.size_bytes -= object_size_bytes(key, existing[0])
-            self._hash -= existing[3]
+            self.size_bytes -= object_size_bytes(key, existing[_VALUE])
+            self._hash -= existing[_DIGEST]
         if value is None:
             del self._rows[key]
             del self._sorted_keys[bisect_left(self._sorted_keys, key)]
         else:
             if existing is None:
                 insort(self._sorted_keys, key)
-            self._put_row(key, value, existing[1] if existing else revision, revision)
+            created_revision = existing[_CREATED_REVISION] if existing else revision
+            self._put_row(key, value, created_revision, revision)
 
     def _put_row(self, key: str, value: bytes, created: int, modified: int) -> None:
         digest = object_digest(key, value, created, modified)
@@ -150,12 +161,12 @@ class Store:
     def get(self, key: str) -> StoredObject | None:
         """Return the object stored under a key, or None."""
         row = self._rows.get(key)
-        return StoredObject(key, *row[:3]) if row else None
+        return StoredObject(key, *row[:_DIGEST]) if row else None
 
     def size_bytes_of(self, key: str) -> int:
         """Return how many bytes a key's object counts towards the store's size, or 0 if it is absent."""
         row = self._rows.get(key)
-        return object_size_bytes(key, row[0]) if row else 0
+        return object_size_bytes(key, row[_VALUE]) if row else 0
 
     def scan(self, prefix: str, after: str | None = None, limit: int | None = None) -> list[StoredObject]:
         """Return the objects whose keys start with `prefix`, sorted by key.
@@ -170,7 +181,7 @@ class Store:
             key = self._sorted_keys[position]
             if not key.startswith(prefix) or len(objects) == limit:
                 break
-            objects.append(StoredObject(key, *self._rows[key][:3]))
+            objects.append(StoredObject(key, *self._rows[key][:_DIGEST]))
         return objects
 
     @property
@@ -201,11 +212,12 @@ class Store:
             keys.append(stored.key)
             self._put_row(stored.key, stored.value, stored.created_revision, stored.modified_revision)
 
-    def _finish_restore(self, head: SnapshotHeader, clients: Iterable[ClientRow]) -> None:
-        self.revision = head.revision
-        self.applied_index = head.applied_index
+    def _finish_restore(self, header: SnapshotHeader, clients: Iterable[ClientRow]) -> None:
+        """Set the revision, log index and remembered client requests after a snapshot's objects were loaded."""
+        self.revision = header.revision
+        self.applied_index = header.applied_index
         self._requests = RequestDeduplicationTable(clients)
-        self._history = ChangeHistory(floor=head.revision)
+        self._history = ChangeHistory(floor=header.revision)
 
     def view(self) -> StoreView:
         """Return a point-in-time view that later transactions do not affect."""
@@ -232,14 +244,15 @@ class SnapshotLoader:
     def __init__(self) -> None:
         self._store = Store()
         self._clients: list[ClientRow] = []
-        self._head: SnapshotHeader | None = None
+        self._header: SnapshotHeader | None = None
         self._unpacker = msgpack.Unpacker(max_buffer_size=0, use_list=False)
-        self._objects_left = self._clients_left = 0
+        self._objects_left = 0
+        self._clients_left = 0
 
-    def feed(self, piece: bytes) -> None:
+    def feed(self, chunk: bytes) -> None:
         """Decode the next chunk of the snapshot."""
         try:
-            self._unpacker.feed(piece)
+            self._unpacker.feed(chunk)
             for value in self._unpacker:
                 self._load_value(value)
         except (msgpack.UnpackException, MsgspecError, ValueError, TypeError) as error:
@@ -247,21 +260,22 @@ class SnapshotLoader:
 
     def finish(self) -> Store:
         """Return the restored store after the last chunk, checking that the snapshot was complete."""
-        if self._head is None:
+        if self._header is None:
             raise UnreadableSnapshot("its header is missing")
         if self._objects_left or self._clients_left:
             raise UnreadableSnapshot(f"{self._objects_left} objects and {self._clients_left} clients are missing")
-        self._store._finish_restore(self._head, self._clients)
+        self._store._finish_restore(self._header, self._clients)
         return self._store
 
     def _load_value(self, value: Any) -> None:
-        if self._head is None:
+        """Load one top-level value of the snapshot: first the header, then lists of objects, then lists of clients."""
+        if self._header is None:
             self._load_header(value)
         elif self._objects_left:
-            self._store._load_objects(_typed(value, tuple[StoredObject, ...]))
+            self._store._load_objects(_convert_unpacked(value, tuple[StoredObject, ...]))
             self._objects_left -= len(value)
         else:
-            self._clients += _typed(value, tuple[ClientRow, ...])
+            self._clients += _convert_unpacked(value, tuple[ClientRow, ...])
             self._clients_left -= len(value)
         if self._objects_left < 0 or self._clients_left < 0:
             raise UnreadableSnapshot("it holds more data than its header declares")
@@ -270,11 +284,11 @@ class SnapshotLoader:
         version, *fields = value
         if version != SNAPSHOT_FORMAT:
             raise UnreadableSnapshot(f"its format is {version!r}, this version knows {SNAPSHOT_FORMAT}")
-        self._head = SnapshotHeader(*fields)
-        self._objects_left = self._head.objects
-        self._clients_left = self._head.clients
+        self._header = SnapshotHeader(*fields)
+        self._objects_left = self._header.objects
+        self._clients_left = self._header.clients
 
 
-def _typed(value: Any, kind: type[T]) -> T:
+def _convert_unpacked(value: Any, kind: type[T]) -> T:
     """Convert unpacked msgpack data to `kind`, keeping bytes as bytes. Raises `MsgspecError`."""
     return convert(value, kind, builtin_types=(bytes,))

@@ -110,24 +110,24 @@ def test_a_local_clock_jump_is_not_trusted_until_a_majority_responds() -> None:
 @pytest.mark.parametrize(("leader_ahead_s", "correction_s"), [(TOLERANCE_S, 0.0), (HOUR, HOUR), (-YEAR, -YEAR)])
 def test_follower_adopts_the_leaders_time(leader_ahead_s: float, correction_s: float) -> None:
     follower = ClusterTime(NOON, 100.0)
-    assert follower.is_in_doubt(NOON, 100.0)
+    assert follower.needs_confirmation(NOON, 100.0)
 
     follower.follow(NOON + leader_ahead_s, NOON, 100.0)
 
     assert follower.correction_s == correction_s
-    assert not follower.is_in_doubt(NOON, 100.0)
+    assert not follower.needs_confirmation(NOON, 100.0)
 
 
 def test_follower_without_a_leader_ignores_a_jump_of_its_clock_and_asks_again_soon() -> None:
     follower = ClusterTime(NOON, 100.0)
     follower.follow(NOON, NOON, 100.0)
     jumped = NOON + 10 - YEAR
-    assert follower.is_in_doubt(jumped, 110.0)
+    assert follower.needs_confirmation(jumped, 110.0)
 
     follower.follow(None, jumped, 110.0)
 
     assert follower.from_local_time(jumped) == NOON + 10
-    assert not follower.is_in_doubt(jumped, 110.0)  # so no further request waits for the leader
+    assert not follower.needs_confirmation(jumped, 110.0)  # so no further request waits for the leader
     assert follower.is_comparison_due(jumped + CORRECTED_COMPARE_INTERVAL_S, 110.0 + CORRECTED_COMPARE_INTERVAL_S)
 
 

@@ -34,9 +34,9 @@ def test_voters_with_equal_hashes_show_no_divergence() -> None:
 def test_the_minority_hash_is_reported_as_diverged() -> None:
     comparison = compare_state_hashes({A: [a_point("x")], B: [a_point("x")], C: [a_point("other")]}, VOTERS)
 
-    assert comparison.wrong.keys() == {C}
-    assert comparison.wrong[C].right == {A, B}
-    assert comparison.wrong[C].point == a_point("other")
+    assert comparison.diverged.keys() == {C}
+    assert comparison.diverged[C].majority_nodes == {A, B}
+    assert comparison.diverged[C].diverged_hash == a_point("other")
     assert not comparison.undecided
 
 
@@ -44,16 +44,16 @@ def test_learners_are_checked_against_voters_but_do_not_count_as_a_majority() ->
     known = {A: [a_point("x")], B: [a_point("x")], D: [a_point("other")]}
     learners = {A: [a_point("x")], B: [a_point("other")], C: [a_point("other")], D: [a_point("other")]}
 
-    assert compare_state_hashes(known, VOTERS).wrong.keys() == {D}
-    assert compare_state_hashes(learners, frozenset({A})).wrong.keys() == {B, C, D}
+    assert compare_state_hashes(known, VOTERS).diverged.keys() == {D}
+    assert compare_state_hashes(learners, frozenset({A})).diverged.keys() == {B, C, D}
 
 
 def test_without_a_majority_nobody_is_blamed() -> None:
     two = compare_state_hashes({A: [a_point("x")], B: [a_point("y")]}, frozenset({A, B}))
     three = compare_state_hashes({A: [a_point("x")], B: [a_point("y")], C: [a_point("z")]}, VOTERS)
-    third_is_dead = compare_state_hashes({A: [a_point("x")], B: [a_point("y")]}, VOTERS, awaited=frozenset({A, B}))
+    third_is_dead = compare_state_hashes({A: [a_point("x")], B: [a_point("y")]}, VOTERS, live_voters=frozenset({A, B}))
 
-    assert not (two.wrong or three.wrong or third_is_dead.wrong)
+    assert not (two.diverged or three.diverged or third_is_dead.diverged)
     assert two.undecided == {HASH_INTERVAL_ENTRIES: {A, B}}
     assert three.undecided == {HASH_INTERVAL_ENTRIES: VOTERS}
     assert third_is_dead.undecided == {HASH_INTERVAL_ENTRIES: {A, B}}
@@ -62,8 +62,8 @@ def test_without_a_majority_nobody_is_blamed() -> None:
 def test_a_voter_that_may_still_decide_is_awaited() -> None:
     known = {A: [a_point("x")], B: [a_point("y")]}
 
-    assert compare_state_hashes(known, VOTERS, awaited=VOTERS) == StateHashComparison()
-    assert compare_state_hashes({**known, C: [a_point("y")]}, VOTERS, awaited=VOTERS).wrong.keys() == {A}
+    assert compare_state_hashes(known, VOTERS, live_voters=VOTERS) == StateHashComparison()
+    assert compare_state_hashes({**known, C: [a_point("y")]}, VOTERS, live_voters=VOTERS).diverged.keys() == {A}
 
 
 def test_hashes_at_different_indices_or_terms_are_not_compared() -> None:
@@ -76,7 +76,7 @@ def test_the_latest_divergent_index_is_reported() -> None:
     states = {A: "x", B: "x", C: "y"}
     known = {node: [a_point(state, 64), a_point(state, 128)] for node, state in states.items()}
 
-    assert compare_state_hashes(known, VOTERS).wrong[C].point.index == 128
+    assert compare_state_hashes(known, VOTERS).diverged[C].diverged_hash.index == 128
 
 
 def test_the_hash_history_is_bounded_regardless_of_log_length() -> None:

@@ -64,6 +64,7 @@ def decode_message(data: bytes) -> messages.Message:
     except (MsgspecError, UnicodeDecodeError, IndexError, KeyError) as error:
         raise InvalidRaftMessage(f"{type(error).__name__}: {error}") from error
     if kind is messages.AppendEntries:
+        # Only the first entry's index is sent, so number the entries from there.
         first, rows = values.pop()
         if first + len(rows) > INDEX_MAX:
             raise InvalidRaftMessage("its entry indices are invalid")
@@ -77,6 +78,7 @@ _WIRE_TYPES: dict[Any, Any] = {int: _Index, tuple[Entry, ...]: tuple[_Index, lis
 
 
 def _decoder(kind: type[messages.Message], number: int) -> Decoder[Any]:
+    """Build the validating decoder of one message type, for the array (version, type number, fields...)."""
     tuple_type: Any = tuple
     literal_type: Any = Literal
     types = (_WIRE_TYPES.get(field.type, field.type) for field in fields(kind))
@@ -132,7 +134,7 @@ class VersionedMessageCodec:
         self.newest = max(dialects)
         self._peers: dict[NodeId, int] = {}
         """The newest version that each peer has announced. Bounded by the number of members."""
-        self._last: tuple[Message | None, int, bytes] = (None, 0, b"")
+        self._last_encoded: tuple[Message | None, int, bytes] = (None, 0, b"")
         """The last encoded message, cached because the same message often goes to several peers in a row."""
 
     def negotiated_version(self, peer: NodeId) -> int:
@@ -142,10 +144,11 @@ class VersionedMessageCodec:
     def encode(self, to: NodeId, message: Message) -> bytes:
         """Serialize a message for a peer in the negotiated version, including the version header."""
         version = self.negotiated_version(to)
-        if self._last[0] is not message or self._last[1] != version:
+        last_message, last_version, encoded = self._last_encoded
+        if last_message is not message or last_version != version:
             encoded = self._envelope + bytes((version, self.newest)) + self._formats[version].encode(message)
-            self._last = (message, version, encoded)
-        return self._last[2]
+            self._last_encoded = (message, version, encoded)
+        return encoded
 
     def encode_version_notice(self) -> bytes:
         """Return the header-only frame to send in response to a message in an unknown version."""
@@ -164,7 +167,7 @@ class VersionedMessageCodec:
         self._peers[sender] = data[1]
         if version == NOTICE_VERSION:
             return None
-        dialect = self._formats.get(version)
-        if dialect is None:
+        wire_format = self._formats.get(version)
+        if wire_format is None:
             raise UnsupportedMessageVersion(sender, version, self.oldest_version, self.newest)
-        return dialect.decode(data[HEADER_BYTES:])
+        return wire_format.decode(data[HEADER_BYTES:])

@@ -73,6 +73,8 @@ class Follower:
             return None
         if server.may_campaign:
             return StartElection(pre_vote=True)
+        # This server may not campaign, so it only forgets the silent leader. A learner waits longer before that,
+        # because learners get heartbeats less often.
         if (
             server.is_possible_voter
             or server.time_since_leader_contact_s
@@ -109,6 +111,7 @@ class Follower:
         return None
 
     def _append(self, leader: NodeId, append: messages.AppendEntries) -> None:
+        """Append the leader's entries and acknowledge them, or reject them if the logs do not match before them."""
         server = self._server
         log = self._server.log
         # The logs are known to match up to the commit index, and that part may be compacted here.
@@ -132,6 +135,7 @@ class Follower:
         server.outbox.send_when_persisted(leader, messages.AppendAccepted(server.term, match_index))
 
     def _reject(self, leader: NodeId, append: messages.AppendEntries) -> None:
+        """Reject an append, with a hint of the last index at which the two logs could still match."""
         server = self._server
         log = self._server.log
         hint_index = log.last_index_with_term_at_most(append.prev_index, append.prev_term)
@@ -148,6 +152,7 @@ class Follower:
         self._server.advance_commit_index(min(index, self._server.log.last_index))
 
     def _take_chunk(self, leader: NodeId, chunk: messages.InstallSnapshot) -> None:
+        """Add a chunk of the leader's snapshot, and install the snapshot once it is complete."""
         server = self._server
         if chunk.last_index <= server.commit_index:
             self._assembler = None

@@ -68,7 +68,7 @@ class Leader:
         self._transfer: LeadershipTransfer | None = None
         self._heartbeat_at = server.now
         self._heartbeat_count = 0
-        self._silent: set[NodeId] = set()
+        self._unresponsive_followers: set[NodeId] = set()
         self._uncommitted_bytes = 0
         self._term_start_index = self._append(EntryKind.NOOP, b"")
 
@@ -223,6 +223,7 @@ class Leader:
         return None
 
     def _change_refusal(self, change: MembershipChange) -> RejectionReason | None:
+        """Return why a membership change is not safe now, or None if it may be appended."""
         server = self._server
         membership = server.membership
         if self._transfer is not None:
@@ -251,14 +252,17 @@ class Leader:
             self._append_membership(Membership(server.membership.voters, server.membership.learners))
 
     def _has_caught_up(self, node: NodeId) -> bool:
+        """Return whether a learner is responsive and close enough to the end of the log to become a voter."""
         progress = self.replication_progress().get(node)
         if progress is None or not progress.recently_active:
             return False
-        return 0 < progress.match_index >= self._server.log.last_index - self._server.settings.promotion_lag_max
+        required_index = self._server.log.last_index - self._server.settings.promotion_lag_max
+        return progress.match_index > 0 and progress.match_index >= required_index
 
     # Reads and heartbeats
 
     def _serve_reads(self) -> None:
+        """Release the reads whose heartbeat round a quorum has confirmed, and start a round for new reads."""
         server = self._server
         if not len(self._reads):
             return
@@ -274,7 +278,7 @@ class Leader:
         server = self._server
         self._heartbeat_at = server.now + server.settings.heartbeat_interval_s
         self._replication.drop_removed_members()
-        # This includes former members.
+        # Learners are split into groups that get heartbeats in turn. Recently removed members count as learners.
         learners = [(node, progress) for node, progress in self._replication if not server.membership.is_voter(node)]
         group_count = min(
             server.settings.learner_heartbeat_groups_max, ceil(len(learners) / server.settings.learners_a_turn)
@@ -292,14 +296,15 @@ class Leader:
     def _report_unresponsive_follower(self, receivers: Mapping[NodeId, FollowerProgress]) -> None:
         """Report a follower that missed its last heartbeat. If several did, the fault may be local."""
         silent = {node for node, progress in receivers.items() if progress.active_at < progress.heartbeat_sent_at}
-        newly_silent = silent - self._silent
+        newly_silent = silent - self._unresponsive_followers
         if len(newly_silent) == 1:
             self._server.outbox.queue_notification(FollowerUnresponsive(*newly_silent))
-        self._silent = self._silent - receivers.keys() | silent
+        self._unresponsive_followers = self._unresponsive_followers - receivers.keys() | silent
         for progress in receivers.values():
             progress.heartbeat_sent_at = self._server.now
 
     def _begin_round(self, receivers: Mapping[NodeId, FollowerProgress]) -> None:
+        """Send a numbered heartbeat to `receivers`. A quorum of responses confirms the reads queued so far."""
         server = self._server
         round_number = self._rounds.begin_round()
         # Until its no-op is committed, this leader's commit index may be behind its predecessor's.

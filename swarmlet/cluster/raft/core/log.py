@@ -31,6 +31,7 @@ class RaftLog:
             # The log's tail was lost. The remainder ends before the snapshot and cannot be continued.
             self._entries.clear()
         elif self._entries and self._entries[0].index <= self.base_index:
+            # The entries overlap the snapshot. The first one becomes the base, since its term is known.
             first = self._entries.pop(0)
             self.base_index = first.index
             self.base_term = first.term
@@ -65,7 +66,8 @@ class RaftLog:
 
     def read_batch(self, first_index: int, bytes_max: int, entries_max: int) -> tuple[tuple[Entry, ...], int]:
         """Return entries from `first_index` within the limits, and their size. The first entry always fits."""
-        start = end = first_index - self.base_index - 1
+        start = first_index - self.base_index - 1
+        end = start
         stop = min(len(self._entries), start + entries_max)
         total = 0
         while end < stop:
@@ -109,6 +111,8 @@ class RaftLog:
         Returns the last dropped index, or None if nothing was dropped.
         """
         self.snapshot = snapshot
+        # Walk back from the snapshot to keep a tail of entries, which spares a slightly lagging follower a snapshot
+        # transfer.
         new_base = snapshot.last_index
         tail_bytes = 0
         while new_base > max(self.base_index, snapshot.last_index - tail_entries):

@@ -114,6 +114,7 @@ def committed_index(membership: Membership, acked: Mapping[NodeId, int]) -> int:
     index = INFINITE_INDEX
     for voters in (membership.voters, membership.outgoing):
         if voters:
+            # With a majority of n, the n-th highest acknowledged index is on the disks of a majority.
             index = min(index, sorted([acked.get(voter, 0) for voter in voters])[-majority(len(voters))])
     return index
 

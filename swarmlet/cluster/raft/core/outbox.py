@@ -33,6 +33,7 @@ class PendingWrite(Struct):
     persisted_index: int
     """The last log index that this write makes durable. Lowered if the log is truncated meanwhile."""
     installed: Snapshot | None
+    """The snapshot from the leader that this write installs, if any."""
     staged_at: float
 
 
@@ -46,7 +47,8 @@ class Outbox:
         """The disk changes of the current step, except for its entries."""
         self._entries: list[Entry] = []
         self._unsynced: deque[PendingWrite] = deque()
-        self._held: deque[tuple[int, NodeId, Message]] = deque()
+        self._awaiting_sync: deque[tuple[int, NodeId, Message]] = deque()
+        """Messages that wait for a disk write, as (the write's sequence number, recipient, message)."""
         self._messages_to_self: list[Message] = []
         self._sends: list[events.SendMessage] = []
         self._answers: list[Notification] = []
@@ -86,8 +88,8 @@ class Outbox:
         done: list[PendingWrite] = []
         while self._unsynced and self._unsynced[0].sequence <= sequence:
             done.append(self._unsynced.popleft())
-        while self._held and self._held[0][0] <= sequence:
-            _, to, message = self._held.popleft()
+        while self._awaiting_sync and self._awaiting_sync[0][0] <= sequence:
+            _, to, message = self._awaiting_sync.popleft()
             self.send(to, message)
         return done
 
@@ -107,10 +109,10 @@ class Outbox:
     def send_when_persisted(self, to: NodeId, message: Message) -> None:
         """Queue a message to be sent once all writes staged so far are synced."""
         if self._has_staged_writes:
-            self._held.append((self._sequence + 1, to, message))
+            self._awaiting_sync.append((self._sequence + 1, to, message))
         elif self._unsynced:
             # The message may depend on an earlier step's write, as when a vote is requested twice.
-            self._held.append((self._unsynced[-1].sequence, to, message))
+            self._awaiting_sync.append((self._unsynced[-1].sequence, to, message))
         else:
             self.send(to, message)
 
@@ -148,10 +150,12 @@ class Outbox:
         return self._staged is not EMPTY_PERSIST or bool(self._entries)
 
     def _write(self, now: float) -> events.Persist:
+        """Combine the staged disk changes into one `Persist` effect, and track it until it is synced."""
         self._sequence += 1
         write = replace(self._staged, sequence=self._sequence, entries=tuple(self._entries))
         self._staged = EMPTY_PERSIST
         self._entries = []
+        # Truncating from index 0 marks a snapshot from the leader, as opposed to a local compaction.
         installed = write.snapshot if write.truncate_from == 0 else None
         installed_index = installed.last_index if installed else 0
         index = write.entries[-1].index if write.entries else installed_index

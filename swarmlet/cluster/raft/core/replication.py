@@ -209,11 +209,13 @@ class LogReplicator:
         if progress.sending is ReplicationMode.REPLICATE and response.prev_index > progress.match_index:
             progress.probe_from(progress.match_index + 1)
         elif progress.sending is ReplicationMode.PROBE and response.prev_index == progress.next_index - 1:
+            # Use the follower's hint to skip the entries that cannot match, instead of going back one by one.
             hint = log.last_index_with_term_at_most(response.hint_index, response.hint_term)
             match_bound = min(response.prev_index - 1, log.base_index - 1 if hint is None else hint)
             if response.prev_index == progress.match_index:
                 # The follower rejects a position that it had acknowledged, so its disk has lost the tail.
-                progress.match_index = self.acked[node] = max(match_bound, 0)
+                progress.match_index = max(match_bound, 0)
+                self.acked[node] = progress.match_index
             progress.probe_from(max(progress.match_index, match_bound) + 1)
 
     def handle_heartbeat_response(self, node: NodeId) -> None:

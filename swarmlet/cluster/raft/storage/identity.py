@@ -88,26 +88,27 @@ def check_owner(path: Path, cluster: str, node_name: str) -> Identity | None:
 class DataDirectory:
     """An agent's exclusively locked data directory. Create it with `open` and use it as a context manager."""
 
-    def __init__(self, path: Path, identity: Identity, lock: int) -> None:
+    def __init__(self, path: Path, identity: Identity, lock_descriptor: int) -> None:
         self.path = path
         self.node_id = identity.node_id
         self.raft_log = path / "raft.db"
-        self._lock = lock
+        self._lock_descriptor = lock_descriptor
         self._saved_peers: dict[NodeId, Address] | None = None
 
     @classmethod
     def open(cls, path: Path, cluster: str, node_name: str) -> "DataDirectory":
         """Create the directory (mode 0700) if needed, lock it, and load or create the node's identity."""
         try:
-            with ExitStack() as opened:
+            with ExitStack() as cleanup:
                 check_owner(path, cluster, node_name)
                 _make_directory(path)
-                lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-                opened.callback(os.close, lock)
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+                cleanup.callback(os.close, lock_descriptor)
+                fcntl.flock(lock_descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                # Check again under the lock, since another process may have created the identity meanwhile.
                 identity = check_owner(path, cluster, node_name) or _create_identity(path, cluster, node_name)
-                opened.pop_all()
-                return cls(path, identity, lock)
+                cleanup.pop_all()  # success: keep the descriptor open, since it holds the lock
+                return cls(path, identity, lock_descriptor)
         except BlockingIOError as error:
             raise DirectoryInUse(path) from error
         except OSError as error:
@@ -115,9 +116,9 @@ class DataDirectory:
 
     def close(self) -> None:
         """Release the directory's lock."""
-        if self._lock >= 0:
-            os.close(self._lock)
-            self._lock = -1
+        if self._lock_descriptor >= 0:
+            os.close(self._lock_descriptor)
+            self._lock_descriptor = -1
 
     def __enter__(self) -> "DataDirectory":
         return self
@@ -133,9 +134,11 @@ class DataDirectory:
 
     def save_peers(self, peers: Mapping[NodeId, Address]) -> None:
         """Replace the saved peer addresses if they have changed."""
-        kept = dict(sorted(peers.items())[:PEERS_MAX])
-        if kept != self._saved_peers and self._try_to_save(PEERS_FILE, {node: list(at) for node, at in kept.items()}):
-            self._saved_peers = kept
+        limited_peers = dict(sorted(peers.items())[:PEERS_MAX])
+        if limited_peers != self._saved_peers and self._try_to_save(
+            PEERS_FILE, {node: list(address) for node, address in limited_peers.items()}
+        ):
+            self._saved_peers = limited_peers
 
     def last_address(self) -> Address | None:
         """Return the address that this node advertised in its last run, if known."""
@@ -147,17 +150,17 @@ class DataDirectory:
             self._try_to_save(ADDRESS_FILE, {"address": address})
 
     def load_public_address(self) -> Address | None:
-        """Return what this node has last learned from the voters (`reachability.core.find_public_address`)."""
+        """Return this node's public address as the voters last reported it, or None if none is saved."""
         return _load_addresses(self.path / PUBLIC_ADDRESS_FILE).get("address")
 
     def save_public_address(self, address: Address | None) -> None:
-        """Save the result for `load_public_address`."""
+        """Save this node's public address (`reachability.core.find_public_address`) for the next start."""
         self._try_to_save(PUBLIC_ADDRESS_FILE, {"address": address} if address else {})
 
-    def _try_to_save(self, name: str, plain: Mapping[str, Any]) -> bool:
+    def _try_to_save(self, name: str, content: Mapping[str, Any]) -> bool:
         """Write a file that the next start can do without. Log a failure and return False."""
         try:
-            write_json_object(self.path / name, plain)
+            write_json_object(self.path / name, content)
         except DirectoryUnusable as error:
             log.error("data_dir_write_failed", error=str(error))
             return False
@@ -174,11 +177,12 @@ class DataDirectory:
         """Increment, persist and return the node's start counter, which begins at 1.
 
         On a full disk the current time in milliseconds is returned instead, because two starts must never share a
-        number. Lower numbers afterwards are harmless (`gossip.core`). Raises `DirectoryDamaged`.
+        number. Later starts then get lower numbers again, which gossip tolerates (`gossip.core`).
+        Raises `DirectoryDamaged`.
         """
         file = self.path / GENERATION_FILE
-        plain = read_json_object(file)
-        last = 0 if plain is None else plain.get("generation")
+        content = read_json_object(file)
+        last = 0 if content is None else content.get("generation")
         if not isinstance(last, int):
             raise DirectoryDamaged(file, "it has no generation number")
         is_saved = self._try_to_save(GENERATION_FILE, {"generation": last + 1})
@@ -191,9 +195,10 @@ def read_last_address(path: Path) -> Address | None:
 
 
 def _load_addresses(file: Path) -> dict[str, Address]:
+    """Return the addresses in a JSON file by key. A missing or damaged file counts as empty."""
     try:
-        plain = read_json_object(file) or {}
-        return {key: Address(str(host), int(port)) for key, (host, port) in plain.items()}
+        content = read_json_object(file) or {}
+        return {key: Address(str(host), int(port)) for key, (host, port) in content.items()}
     except (DirectoryDamaged, OSError, TypeError, ValueError) as error:
         log.warning("hint_ignored", file=str(file), error=str(error))
         return {}

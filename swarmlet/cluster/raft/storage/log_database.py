@@ -49,7 +49,7 @@ DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 PIECES_DROPPED_AT_ONCE = 2
 ENTRIES_DROPPED_AT_ONCE = 500
 """Entries deleted per step. Ten thousand would delay writes by over 20 ms, on all nodes at once."""
-_PIECE_BITS = 20
+_CHUNK_NUMBER_BITS = 20
 """A snapshot chunk's row key is the snapshot's last index, with the chunk number in this many low bits."""
 
 PRAGMAS = (
@@ -57,7 +57,7 @@ PRAGMAS = (
     "PRAGMA locking_mode = EXCLUSIVE",  # one process only, and no shared-memory file
     "PRAGMA journal_mode = WAL",
     "PRAGMA synchronous = FULL",
-    "PRAGMA cache_size = -512",  # KiB instead of 2,000: read once, then only appended to
+    "PRAGMA cache_size = -512",  # 512 KiB, not the default 2,000: the log is read once, then only appended to
     f"PRAGMA journal_size_limit = {WAL_SIZE_BYTES_KEPT}",
 )
 
@@ -67,10 +67,11 @@ log = structlog.get_logger()
 class LogDatabase:
     """Synchronous access to the SQLite database that holds the Raft log, hard state and snapshot."""
 
-    def __init__(self, path: Path, connection: sqlite3.Connection, mark: ProgressFile) -> None:
+    def __init__(self, path: Path, connection: sqlite3.Connection, progress_file: ProgressFile) -> None:
         self._path = path
         self._connection = connection
-        self.mark = mark
+        self.progress_file = progress_file
+        """A second record of the last write, outside the database, which reveals writes that the database lost."""
         self._progress = LogProgress()
         self.lineage: LogLineage = NO_LINEAGE
         """The log's identity. A change is persisted with the next write."""
@@ -78,27 +79,30 @@ class LogDatabase:
         """See `RestoredState.lost_tail`. Clearing it is persisted with the next write."""
         self._snapshot_index = 0
         self._compacted_to = 0
-        self._has_unused_pieces = self._has_unused_entries = False
+        self._has_unused_chunks = False
+        """Whether chunks of older snapshots may still await deletion."""
+        self._has_unused_entries = False
+        """Whether entries up to `_compacted_to` may still await deletion. They are deleted in small batches."""
 
     @classmethod
     def open(cls, path: Path, size_bytes_max: int = SIZE_BYTES_MAX) -> "LogDatabase":
         """Open or create the database. Raises `LogUnusable`, `DamagedLog` or `StorageFailed`."""
-        with translate_storage_errors(path, reading=True), ExitStack() as opened:
+        with translate_storage_errors(path, reading=True), ExitStack() as cleanup:
             connection = sqlite3.connect(path, timeout=0, isolation_level=None, check_same_thread=False)
-            opened.callback(connection.close)
+            cleanup.callback(connection.close)
             for pragma in (*PRAGMAS, f"PRAGMA max_page_count = {size_bytes_max // PAGE_SIZE_BYTES}"):
                 connection.execute(pragma).fetchall()
             make_tables(connection, path)
             path.chmod(0o600)
-            mark = ProgressFile(progress_file_path(path))
+            progress_file = ProgressFile(progress_file_path(path))
             sync_directory(path.parent)
-            opened.pop_all()
-            return cls(path, connection, mark)
+            cleanup.pop_all()
+            return cls(path, connection, progress_file)
 
     def close(self) -> None:
         """Close the database, checkpointing the write-ahead log if the disk allows."""
         try:
-            self.mark.close()
+            self.progress_file.close()
             self._connection.close()
         except sqlite3.Error as error:
             log.warning("log_close_failed", file=str(self._path), error=str(error))
@@ -106,7 +110,7 @@ class LogDatabase:
     @property
     def has_garbage(self) -> bool:
         """Whether compacted entries or chunks of old snapshots may still await deletion."""
-        return self._has_unused_entries or self._has_unused_pieces
+        return self._has_unused_entries or self._has_unused_chunks
 
     # Reading
 
@@ -118,61 +122,74 @@ class LogDatabase:
             if check_result != "ok":
                 raise DamagedLog(self._path, "the database", f"is damaged ({' '.join(str(check_result).split())})")
 
-            # The database and the marker file beside it each record how far the log had come.
-            stored = self._read_single_row("progress", "the progress record", decode_progress)
-            marked = self.mark.read()
-            if stored is None and marked is not None:
-                raise DamagedLog(self._path, "the database", f"has lost all {marked.writes} writes it had acknowledged")
+            # The database and a separate progress file each record the last write. Comparing them with the data that is
+            # actually there reveals lost writes.
+            progress_in_database = self._read_single_row("progress", "the progress record", decode_progress)
+            progress_in_file = self.progress_file.read()
+            if progress_in_database is None and progress_in_file is not None:
+                raise DamagedLog(
+                    self._path, "the database", f"has lost all {progress_in_file.writes} writes it had acknowledged"
+                )
 
             hard_state = self._read_single_row("hard_state", "the term and vote record", records.decode_hard_state)
-            snapshot = self._snapshot()
-            entries = self._entries(snapshot)
+            snapshot = self._read_snapshot()
+            entries = self._read_entries(snapshot)
 
-            loaded = _advance_progress(LogProgress(), Persist(0, hard_state, None, entries, snapshot, None))
-            stored = stored or LogProgress()
-            self._check_complete(loaded, stored)
-            return self._recover_state(loaded, stored, marked, snapshot, entries)
+            loaded = _advance_progress(
+                LogProgress(), Persist(0, hard_state=hard_state, entries=entries, snapshot=snapshot)
+            )
+            progress_in_database = progress_in_database or LogProgress()
+            self._check_complete(loaded, progress_in_database)
+            return self._recover_state(loaded, progress_in_database, progress_in_file, snapshot, entries)
 
-    def _check_complete(self, found: LogProgress, stored: LogProgress) -> None:
+    def _check_complete(self, loaded: LogProgress, recorded: LogProgress) -> None:
         """Verify the loaded data against the progress row. Only the log's tail may be missing."""
-        if (found.term, found.voted_for) != (stored.term, stored.voted_for):
+        if (loaded.term, loaded.voted_for) != (recorded.term, recorded.voted_for):
             raise DamagedLog(self._path, "the term and vote record", "is missing or differs from the last one written")
-        if found.snapshot_index != stored.snapshot_index:
-            raise DamagedLog(self._path, "the snapshot", f"of index {stored.snapshot_index} is missing")
-        if found.last_index > stored.last_index:
-            raise DamagedLog(self._path, f"log entry {stored.last_index + 1}", "was truncated but has reappeared")
+        if loaded.snapshot_index != recorded.snapshot_index:
+            raise DamagedLog(self._path, "the snapshot", f"of index {recorded.snapshot_index} is missing")
+        if loaded.last_index > recorded.last_index:
+            raise DamagedLog(self._path, f"log entry {recorded.last_index + 1}", "was truncated but has reappeared")
 
     def _recover_state(
         self,
-        found: LogProgress,
-        stored: LogProgress,
-        marked: LogProgress | None,
+        loaded: LogProgress,
+        in_database: LogProgress,
+        in_file: LogProgress | None,
         snapshot: Snapshot | None,
         entries: tuple[Entry, ...],
     ) -> RestoredState:
-        """Compare the loaded state with the acknowledged writes, and persist any loss before continuing."""
-        is_behind = marked is not None and marked.writes > stored.writes
-        reported = marked if marked is not None and is_behind else stored
-        lost = stored.lost_tail
-        if is_behind or found.last_index < stored.last_index:
+        """Compare the loaded state with the acknowledged writes, and persist any loss before continuing.
+
+        Args:
+            loaded: The progress computed from the data that was actually read.
+            in_database: The progress that the database recorded with its last write.
+            in_file: The progress in the separate file, which is written after each database sync.
+        """
+        is_database_behind = in_file is not None and in_file.writes > in_database.writes
+        acknowledged = in_file if in_file is not None and is_database_behind else in_database
+        lost = in_database.lost_tail
+        # Acknowledged entries are lost if the database lacks whole writes or the end of its log.
+        if is_database_behind or loaded.last_index < in_database.last_index:
             lost = LostLogTail(
-                max(stored.last_index, reported.last_index, stored.lost_index, reported.lost_index),
-                max(stored.term, reported.term, stored.lost_term, reported.lost_term),
+                max(in_database.last_index, acknowledged.last_index, in_database.lost_index, acknowledged.lost_index),
+                max(in_database.term, acknowledged.term, in_database.lost_term, acknowledged.lost_term),
             )
             log.error(
-                "log_tail_lost", file=str(self._path), acknowledged=lost.last_index, found=found.last_index,
-                writes_lost=reported.writes - stored.writes,
+                "log_tail_lost", file=str(self._path), acknowledged=lost.last_index, found=loaded.last_index,
+                writes_lost=acknowledged.writes - in_database.writes,
             )  # fmt: skip
 
         self.lost_tail = lost
-        self.lineage = reported.lineage
-        # Within one term, the state with a vote is the later one.
-        latest = max(found, reported, key=lambda progress: (progress.term, progress.voted_for is not None))
-        # Entries that are appended in place of a lost tail may never be committed.
-        commit_index = min(stored.commit_index, found.last_index)
-        self._progress = found._replace(writes=reported.writes, commit_index=commit_index)
+        self.lineage = acknowledged.lineage
+        # Restore the newest term and vote of either record. Within one term, the record with a vote is the newer.
+        latest = max(loaded, acknowledged, key=lambda progress: (progress.term, progress.voted_for is not None))
+        # Cap the commit index at the log's end. The entries that will replace a lost tail may never be committed, and a
+        # restart must not apply them.
+        commit_index = min(in_database.commit_index, loaded.last_index)
+        self._progress = loaded._replace(writes=acknowledged.writes, commit_index=commit_index)
         if self.lost_tail is not None:
-            self.write([Persist(0, latest.hard_state, None, (), None, None)])
+            self.write([Persist(sequence=0, hard_state=latest.hard_state)])
         return RestoredState(latest.hard_state, snapshot, entries, self.lost_tail, commit_index)
 
     def is_empty(self) -> bool:
@@ -181,30 +198,33 @@ class LogDatabase:
         return not any(self._connection.execute(query).fetchone() for query in queries)
 
     def _read_single_row(self, table: str, description: str, decode: Decode[T]) -> T | None:
+        """Return the decoded record of a one-row table, or None if it is empty. Raises `DamagedLog`."""
         row = self._connection.execute(f"SELECT record, checksum FROM {table}").fetchone()  # nosec B608 # our own name
         if row is None:
             return None
-        record, stored = row
-        decoded = records.decode_verified(record, stored, decode)
+        record, stored_checksum = row
+        decoded = records.decode_verified(record, stored_checksum, decode)
         if decoded is None:
             raise DamagedLog(self._path, description, "is damaged")
         return decoded
 
-    def _snapshot(self) -> Snapshot | None:
+    def _read_snapshot(self) -> Snapshot | None:
+        """Read and verify the stored snapshot, or return None if there is none. Raises `DamagedLog`."""
         header = self._read_single_row("snapshot", "the snapshot", records.decode_snapshot_header)
         if header is None:
             return None
         last_index, last_term, membership, size_bytes = header
-        data = combine_chunks(self._pieces(last_index))
+        data = combine_chunks(self._read_snapshot_chunks(last_index))
         self._snapshot_index = last_index
-        self._has_unused_pieces = True
+        self._has_unused_chunks = True
         if len(data) != size_bytes:
             raise DamagedLog(self._path, "the snapshot", f"has {len(data)} bytes of {size_bytes}")
         return Snapshot(last_index, last_term, membership, data)
 
-    def _pieces(self, last_index: int) -> Iterator[bytes]:
+    def _read_snapshot_chunks(self, last_index: int) -> Iterator[bytes]:
+        """Yield the verified chunks of the snapshot at `last_index`, in order. Raises `DamagedLog`."""
         query = "SELECT position, record, checksum FROM snapshot_piece WHERE position BETWEEN ? AND ? ORDER BY position"
-        first, last = _piece_positions(last_index)
+        first, last = _chunk_key_range(last_index)
         for key, record, stored_checksum in self._connection.execute(query, (first, last)):
             position = key - first
             if (
@@ -214,7 +234,7 @@ class LogDatabase:
                 raise DamagedLog(self._path, f"chunk {position} of the snapshot", "is damaged")
             yield record
 
-    def _entries(self, snapshot: Snapshot | None) -> tuple[Entry, ...]:
+    def _read_entries(self, snapshot: Snapshot | None) -> tuple[Entry, ...]:
         last_index = snapshot.last_index if snapshot else 0
         return (*self._entries_within_snapshot(last_index), *self._entries_after(last_index))
 
@@ -223,35 +243,37 @@ class LogDatabase:
 
         They only save lagging peers a snapshot transfer, so corrupt ones are simply dropped.
         """
-        run: list[Entry] = []
+        contiguous: list[Entry] = []
         last_damaged_index = 0
-        for position, entry in self._rows(1, last_index):
-            if entry is None or (run and run[-1].index + 1 != position):
-                run.clear()
+        # Start over after each corrupt entry or gap, so that only the last unbroken sequence remains.
+        for position, entry in self._read_log_rows(1, last_index):
+            if entry is None or (contiguous and contiguous[-1].index + 1 != position):
+                contiguous.clear()
                 last_damaged_index = position
             if entry is not None:
-                run.append(entry)
-        if run and run[-1].index != last_index:
-            run.clear()
+                contiguous.append(entry)
+        if contiguous and contiguous[-1].index != last_index:
+            contiguous.clear()
             last_damaged_index = last_index
 
         if last_damaged_index:
             log.warning("log_head_truncated", file=str(self._path), last_removed=last_damaged_index)
-            first_kept = run[0].index if run else last_index + 1
+            first_kept = contiguous[0].index if contiguous else last_index + 1
             self._connection.execute("DELETE FROM log WHERE position < ?", (first_kept,))
-        return run
+        return contiguous
 
     def _entries_after(self, last_index: int) -> list[Entry]:
         """Return the entries after the snapshot. Truncate a corrupt tail; raise on any other corruption."""
         entries: list[Entry] = []
         first_damaged: int | None = None
-        for position, entry in self._rows(last_index + 1, INDEX_MAX):
+        for position, entry in self._read_log_rows(last_index + 1, INDEX_MAX):
             expected = last_index + len(entries) + 1
             if first_damaged is None and (entry is None or position != expected):
                 first_damaged = expected
             if first_damaged is None and entry is not None:
                 entries.append(entry)
             elif entry is not None:
+                # A valid entry follows the damage, so truncating here could discard committed entries.
                 raise DamagedLog(
                     self._path, f"log entry {first_damaged}", f"is damaged or missing, before entry {position}"
                 )
@@ -261,11 +283,11 @@ class LogDatabase:
             self._connection.execute("DELETE FROM log WHERE position >= ?", (first_damaged,))
         return entries
 
-    def _rows(self, first: int, last: int) -> Iterator[tuple[int, Entry | None]]:
+    def _read_log_rows(self, first: int, last: int) -> Iterator[tuple[int, Entry | None]]:
         """Yield (index, entry) in order, with None for a corrupt entry."""
         query = "SELECT position, record, checksum FROM log WHERE position BETWEEN ? AND ? ORDER BY position"
-        for position, record, stored in self._connection.execute(query, (first, last)):
-            entry = records.decode_verified(record, stored, records.decode_entry)
+        for position, record, stored_checksum in self._connection.execute(query, (first, last)):
+            entry = records.decode_verified(record, stored_checksum, records.decode_entry)
             yield position, entry if entry is not None and entry.index == position else None
 
     def check_free_space(self, size_bytes: int) -> None:
@@ -285,18 +307,20 @@ class LogDatabase:
                 self._execute_write(persist)
                 progress = _advance_progress(progress, persist)
 
+            # Record the log's new end in the same transaction, so that the next start can detect missing data.
             lost = self.lost_tail or LostLogTail(0, 0)
             progress = progress._replace(
                 writes=progress.writes + 1, lost_index=lost.last_index, lost_term=lost.term, lineage=self.lineage
             )
-            self._replace("progress", encode(progress))
+            self._replace_single_row("progress", encode(progress))
             if self._has_unused_entries:
                 self._drop_unused_entries()
         self._progress = progress
-        self.mark.write(progress)
+        self.progress_file.write(progress)
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
+        """Run the block in a SQLite write transaction, which is rolled back on any exception."""
         self._connection.execute("BEGIN IMMEDIATE")
         try:
             yield
@@ -309,7 +333,9 @@ class LogDatabase:
     def initialize(self, restored: RestoredState, lineage: LogLineage) -> None:
         """Write the initial state to an empty database. Raises `StorageFailed`."""
         assert self.is_empty(), "a node that has a log must not be given another"
-        first = Persist(0, restored.hard_state, None, restored.entries, restored.snapshot, None)
+        first = Persist(
+            sequence=0, hard_state=restored.hard_state, entries=restored.entries, snapshot=restored.snapshot
+        )
         self.write_with_lineage(first, lineage, restored.lost_tail)
 
     def write_with_lineage(self, persist: Persist, lineage: LogLineage, lost_tail: LostLogTail | None = None) -> None:
@@ -318,16 +344,17 @@ class LogDatabase:
         self.lost_tail = lost_tail
         with translate_storage_errors(self._path):
             self.write([persist])
-            self.mark.sync()
+            self.progress_file.sync()
 
     def _execute_write(self, persist: Persist) -> None:
+        """Run the SQL statements for one `Persist`, inside the caller's transaction."""
         execute = self._connection.execute
         if persist.hard_state is not None:
-            self._replace("hard_state", encode(persist.hard_state))
+            self._replace_single_row("hard_state", encode(persist.hard_state))
         if persist.truncate_from is not None:
             execute("DELETE FROM log WHERE position >= ?", (persist.truncate_from,))
         for start in range(0, len(persist.entries), ROWS_MAX):
-            self._insert(persist.entries[start : start + ROWS_MAX])
+            self._insert_entries(persist.entries[start : start + ROWS_MAX])
         if persist.snapshot is not None:
             self._write_snapshot(persist.snapshot)
         if persist.compact_to is not None:
@@ -335,34 +362,37 @@ class LogDatabase:
             self._has_unused_entries = True
 
     def _write_snapshot(self, snapshot: Snapshot) -> None:
+        """Write a snapshot's header, and also its chunks unless they were all written in advance (staged)."""
         header = (snapshot.last_index, snapshot.last_term, snapshot.membership, len(snapshot.data))
-        self._replace("snapshot", encode(header))
+        self._replace_single_row("snapshot", encode(header))
         if not self._is_staged(snapshot):
-            between = "DELETE FROM snapshot_piece WHERE position BETWEEN ? AND ?"
-            self._connection.execute(between, _piece_positions(snapshot.last_index))
-            self._insert_pieces(snapshot.last_index, 0, iter_chunks(snapshot.data))
+            delete_chunks = "DELETE FROM snapshot_piece WHERE position BETWEEN ? AND ?"
+            self._connection.execute(delete_chunks, _chunk_key_range(snapshot.last_index))
+            self._insert_snapshot_chunks(snapshot.last_index, 0, iter_chunks(snapshot.data))
         self._snapshot_index = snapshot.last_index
-        self._has_unused_pieces = True
+        self._has_unused_chunks = True
 
     def _is_staged(self, snapshot: Snapshot) -> bool:
+        """Return whether all chunks of a snapshot are already stored, with no gaps and the right total size."""
         query = "SELECT count(*), max(position), sum(length(record)) FROM snapshot_piece WHERE position BETWEEN ? AND ?"
-        first, last = _piece_positions(snapshot.last_index)
+        first, last = _chunk_key_range(snapshot.last_index)
         count, highest, size_bytes = self._connection.execute(query, (first, last)).fetchone()
         return bool(count) and highest == first + count - 1 and size_bytes == len(snapshot.data)
 
-    def stage_snapshot_chunks(self, last_index: int, position: int, pieces: Iterable[bytes]) -> None:
+    def stage_snapshot_chunks(self, last_index: int, position: int, chunks: Iterable[bytes]) -> None:
         """Write chunks of a future snapshot in advance, so that committing the snapshot is quick.
 
         Replaces chunks staged for the same index and position. Raises `sqlite3.Error`.
         """
         with self._transaction():
-            self._insert_pieces(last_index, position, pieces)
+            self._insert_snapshot_chunks(last_index, position, chunks)
 
-    def _insert_pieces(self, last_index: int, position: int, pieces: Iterable[bytes]) -> None:
-        first, last = _piece_positions(last_index)
-        for number, piece in enumerate(pieces, start=position):
+    def _insert_snapshot_chunks(self, last_index: int, position: int, chunks: Iterable[bytes]) -> None:
+        """Store consecutive chunks of the snapshot at `last_index`. `position` is the number of the first chunk."""
+        first, last = _chunk_key_range(last_index)
+        for number, chunk in enumerate(chunks, start=position):
             assert first + number <= last, "a snapshot is not so large"
-            row = (first + number, piece, records.snapshot_chunk_checksum(piece, last_index, number))
+            row = (first + number, chunk, records.snapshot_chunk_checksum(chunk, last_index, number))
             self._connection.execute("REPLACE INTO snapshot_piece VALUES (?, ?, ?)", row)
 
     def collect_garbage(self) -> None:
@@ -371,7 +401,7 @@ class LogDatabase:
             if self._has_unused_entries:
                 self._drop_unused_entries()
             else:
-                self._drop_unused_pieces()
+                self._drop_unused_chunks()
 
     def _drop_unused_entries(self) -> None:
         """Delete a batch of compacted entries. Any that a crash leaves behind are harmless."""
@@ -380,16 +410,17 @@ class LogDatabase:
         self._connection.execute("DELETE FROM log WHERE position <= ?", (last,))
         self._has_unused_entries = first is not None and last < self._compacted_to
 
-    def _drop_unused_pieces(self) -> None:
-        first, _ = _piece_positions(self._snapshot_index)
+    def _drop_unused_chunks(self) -> None:
+        """Delete a small batch of the chunks of snapshots older than the current one."""
+        first, _ = _chunk_key_range(self._snapshot_index)
         statement = (
             "DELETE FROM snapshot_piece WHERE position IN "
             "(SELECT position FROM snapshot_piece WHERE position < ? ORDER BY position LIMIT ?)"
         )
-        gone = self._connection.execute(statement, (first, PIECES_DROPPED_AT_ONCE)).rowcount
-        self._has_unused_pieces = gone == PIECES_DROPPED_AT_ONCE
+        deleted_count = self._connection.execute(statement, (first, PIECES_DROPPED_AT_ONCE)).rowcount
+        self._has_unused_chunks = deleted_count == PIECES_DROPPED_AT_ONCE
 
-    def _insert(self, entries: Sequence[Entry]) -> None:
+    def _insert_entries(self, entries: Sequence[Entry]) -> None:
         """Insert entries with one statement, since each statement releases the GIL and may wait long for it."""
         values: list[int | bytes] = []
         for entry in entries:
@@ -399,19 +430,21 @@ class LogDatabase:
         query = f"INSERT INTO log VALUES {placeholders}"  # nosec B608 # placeholders only
         self._connection.execute(query, values)
 
-    def _replace(self, table: str, record: bytes) -> None:
+    def _replace_single_row(self, table: str, record: bytes) -> None:
+        """Overwrite the record and checksum in a one-row table."""
         self._connection.execute(f"REPLACE INTO {table} VALUES (1, ?, ?)", (record, records.checksum(record)))
 
 
-def _piece_positions(last_index: int) -> tuple[int, int]:
-    first = last_index << _PIECE_BITS
-    return first, first + (1 << _PIECE_BITS) - 1
+def _chunk_key_range(last_index: int) -> tuple[int, int]:
+    """Return the first and last row key that the chunks of the snapshot at `last_index` can have."""
+    first = last_index << _CHUNK_NUMBER_BITS
+    return first, first + (1 << _CHUNK_NUMBER_BITS) - 1
 
 
 def last_known_progress(path: Path) -> LogProgress | None:
     """Return the newest readable progress record of a possibly corrupt log, if any, without changing the log."""
     candidates: list[LogProgress] = []
-    for read in (_marked_progress, _stored_progress):
+    for read in (_read_progress_file, _read_progress_row):
         try:
             if (progress := read(path)) is not None:
                 candidates.append(progress)
@@ -420,19 +453,24 @@ def last_known_progress(path: Path) -> LogProgress | None:
     return max(candidates, key=lambda progress: progress.writes, default=None)
 
 
-def _marked_progress(path: Path) -> LogProgress | None:
-    with closing(ProgressFile(progress_file_path(path))) as mark:
-        return mark.read()
+def _read_progress_file(path: Path) -> LogProgress | None:
+    with closing(ProgressFile(progress_file_path(path))) as progress_file:
+        return progress_file.read()
 
 
-def _stored_progress(path: Path) -> LogProgress | None:
+def _read_progress_row(path: Path) -> LogProgress | None:
     with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, timeout=0)) as connection:
-        record, stored = connection.execute("SELECT record, checksum FROM progress").fetchone() or (None, None)
-    return records.decode_verified(record, stored, decode_progress)
+        record, stored_checksum = connection.execute("SELECT record, checksum FROM progress").fetchone() or (None, None)
+    return records.decode_verified(record, stored_checksum, decode_progress)
 
 
 def _advance_progress(progress: LogProgress, persist: Persist) -> LogProgress:
-    _, term, voted_for, snapshot_index, last_index, *_ = progress
+    """Return the log's progress record as it is after applying one write."""
+    term = progress.term
+    voted_for = progress.voted_for
+    snapshot_index = progress.snapshot_index
+    last_index = progress.last_index
+
     if persist.hard_state is not None:
         term = persist.hard_state.term
         voted_for = persist.hard_state.voted_for

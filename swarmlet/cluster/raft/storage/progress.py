@@ -2,7 +2,8 @@
 
 Acknowledged writes must survive a restart. A checksum detects a changed record but not a missing one, and SQLite
 silently ignores a corrupt tail of its write-ahead log. So every transaction updates a row with the write count and the
-log's end. After the sync and before the acknowledgement, the same goes to a small file beside the database (the mark).
+log's end. After the sync and before the acknowledgement, the same record is written to a small separate file,
+called the mark.
 
 - The mark is written after the sync, so a database that is behind the mark has lost data.
 - The mark has two alternating slots, so a torn write leaves the previous one intact.
@@ -31,6 +32,7 @@ LOG_ID_BYTES = 8
 MARK_SUFFIX = ".mark"
 SLOT_BYTES = 512
 HEADER = struct.Struct(">II")
+"""The start of a slot in the progress file: the length and the CRC-32 of the record that follows."""
 SYNC_INTERVAL_S = 1.0
 
 log = structlog.get_logger()
@@ -124,11 +126,11 @@ class ProgressFile:
     def read(self) -> LogProgress | None:
         """Return the newer valid one of the file's two progress records, or None if it is new or both are corrupt."""
         content = os.pread(self._descriptor, 2 * SLOT_BYTES, 0)
-        slots = [_decoded(content[start : start + SLOT_BYTES]) for start in (0, SLOT_BYTES)]
+        slots = [_decode_slot(content[start : start + SLOT_BYTES]) for start in (0, SLOT_BYTES)]
         readable = [slot for slot in slots if slot is not None]
         newest = max(readable, key=lambda slot: slot.writes, default=None)
 
-        # Only from the second write on do both slots hold a record.
+        # An unreadable slot is normal until the second write has filled it. After that it means damage.
         expects_both = len(content) > SLOT_BYTES and newest is not None and newest.writes > 1
         if expects_both and None in slots:
             log.warning("progress_marker_damaged", file=str(self.path), slots_readable=len(readable))
@@ -139,7 +141,9 @@ class ProgressFile:
         record = encode(progress)
         slot = HEADER.pack(len(record), checksum(record)) + record
         assert len(slot) <= SLOT_BYTES, "a node's id has 16 characters"
-        os.pwrite(self._descriptor, slot.ljust(SLOT_BYTES, b"\0"), progress.writes % 2 * SLOT_BYTES)
+        # Alternate between the two slots, so that a torn write leaves the previous record intact.
+        slot_offset = (progress.writes % 2) * SLOT_BYTES
+        os.pwrite(self._descriptor, slot.ljust(SLOT_BYTES, b"\0"), slot_offset)
         self.is_synced = False
         if time.monotonic() - self._synced_at >= SYNC_INTERVAL_S:
             self.sync()
@@ -157,11 +161,12 @@ class ProgressFile:
             self._descriptor = -1
 
 
-def _decoded(slot: bytes) -> LogProgress | None:
+def _decode_slot(slot: bytes) -> LogProgress | None:
+    """Return the progress record in one slot of the file, or None if the slot is empty or corrupt."""
     if len(slot) < HEADER.size:
         return None
-    size, stored = HEADER.unpack_from(slot)
-    return decode_verified(slot[HEADER.size : HEADER.size + size], stored, decode_progress) if size else None
+    size, stored_checksum = HEADER.unpack_from(slot)
+    return decode_verified(slot[HEADER.size : HEADER.size + size], stored_checksum, decode_progress) if size else None
 
 
 def progress_file_path(database: Path) -> Path:

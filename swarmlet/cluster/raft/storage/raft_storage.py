@@ -51,8 +51,9 @@ class RaftStorage:
         self._database_lock = threading.Lock()
         self._size_bytes_max = size_bytes_max
         self._queue: deque[tuple[Persist, OnDone]] = deque()
-        self._staging: deque[tuple[Callable[[LogDatabase], None], OnStaged]] = deque()
-        self._queued = threading.Condition()
+        self._snapshot_chunk_queue: deque[tuple[Callable[[LogDatabase], None], OnStaged]] = deque()
+        """Pending writes of snapshot chunks, which the writer thread does one at a time between log writes."""
+        self._work_available = threading.Condition()
         self._closing = False
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="raft-storage", daemon=True)
@@ -115,12 +116,12 @@ class RaftStorage:
 
     def write(self, persist: Persist, on_done: OnDone) -> None:
         """Queue a write. `on_done(sequence, error)` is called once it is synced or has failed."""
-        with self._queued:
+        with self._work_available:
             assert not self._closing, "the storage is closed"
             if len(self._queue) >= QUEUE_MAX and self._failure is None:
                 self._fail(StorageFailed(self.path, f"{QUEUE_MAX} writes are waiting for the disk"))
             self._queue.append((persist, on_done))
-            self._queued.notify()
+            self._work_available.notify()
 
     def stage_snapshot_chunks(self, last_index: int, position: int, pieces: Sequence[bytes], on_done: OnStaged) -> None:
         """Queue chunks of a future snapshot, to be written between log writes.
@@ -128,18 +129,18 @@ class RaftStorage:
         `position` is the number of the first chunk. A snapshot whose chunks are all staged is committed quickly.
         `on_done(error)` is called in the writer thread.
         """
-        with self._queued:
+        with self._work_available:
             assert not self._closing, "the storage is closed"
-            self._staging.append(
+            self._snapshot_chunk_queue.append(
                 (lambda database: database.stage_snapshot_chunks(last_index, position, pieces), on_done)
             )
-            self._queued.notify()
+            self._work_available.notify()
 
     def close(self) -> None:
         """Sync all queued writes and close the log. Blocks."""
-        with self._queued:
+        with self._work_available:
             self._closing = True
-            self._queued.notify()
+            self._work_available.notify()
         self._thread.join()
         with self._database_lock:
             self._database.close()
@@ -147,32 +148,38 @@ class RaftStorage:
     # Writer thread
 
     def _run(self) -> None:
+        """Write queued batches until the storage is closed, with one step of background work after each."""
         while (group := self._next_group()) is not None:
             if group:
                 self._write(group)
             if self._has_background_work:
                 self._do_background_step()
             elif not group:
-                self._attempt(lambda database: database.mark.sync())
+                # The thread is idle, so sync the progress file, which is not synced with every write.
+                self._try_database_operation(lambda database: database.progress_file.sync())
 
     def _write(self, group: list[tuple[Persist, OnDone]]) -> None:
-        error = self._failure or self._attempt(lambda database: database.write(persist for persist, _ in group))
+        """Write a batch in one transaction, and report the outcome to each write's callback."""
+        error = self._failure or self._try_database_operation(
+            lambda database: database.write(persist for persist, _ in group)
+        )
         for persist, on_done in group:
-            self._report(partial(on_done, persist.sequence), error)
+            self._call_listener(partial(on_done, persist.sequence), error)
 
     def _next_group(self) -> list[tuple[Persist, OnDone]] | None:
         """Wait for work and return the next batch of writes, empty for other work, or None when closed."""
-        with self._queued:
-            timeout_s = None if self._failure or self._database.mark.is_synced else SYNC_INTERVAL_S
-            self._queued.wait_for(lambda: self._queue or self._closing or self._has_background_work, timeout_s)
-            if self._closing and not (self._queue or self._staging):
+        with self._work_available:
+            timeout_s = None if self._failure or self._database.progress_file.is_synced else SYNC_INTERVAL_S
+            self._work_available.wait_for(lambda: self._queue or self._closing or self._has_background_work, timeout_s)
+            if self._closing and not (self._queue or self._snapshot_chunk_queue):
                 return None
             group = list(islice(self._queue, GROUP_MAX))
             for _ in group:
                 self._queue.popleft()
             return group
 
-    def _attempt(self, work: Callable[[LogDatabase], None]) -> BaseException | None:
+    def _try_database_operation(self, work: Callable[[LogDatabase], None]) -> BaseException | None:
+        """Run an operation on the database, and return its error or None. An error also fails all later writes."""
         try:
             with self._database_lock:
                 work(self._database)
@@ -182,22 +189,24 @@ class RaftStorage:
 
     @property
     def _has_background_work(self) -> bool:
-        return bool(self._staging) or (self._database.has_garbage and self._failure is None)
+        """Whether snapshot chunks wait to be written, or compacted data waits to be deleted."""
+        return bool(self._snapshot_chunk_queue) or (self._database.has_garbage and self._failure is None)
 
     def _do_background_step(self) -> None:
         """Do one small step of background work, so that log writes never wait long."""
-        if self._staging:
-            stage, on_done = self._staging.popleft()
-            self._report(on_done, self._failure or self._attempt(stage))
+        if self._snapshot_chunk_queue:
+            stage, on_done = self._snapshot_chunk_queue.popleft()
+            self._call_listener(on_done, self._failure or self._try_database_operation(stage))
         elif self._has_background_work and not self._closing:
-            self._attempt(LogDatabase.collect_garbage)
+            self._try_database_operation(LogDatabase.collect_garbage)
 
     def _fail(self, failure: SwarmletError) -> SwarmletError:
         self._failure = failure
         log.error("log_write_failed", file=str(self.path), error=str(failure))
         return failure
 
-    def _report(self, on_done: OnStaged, error: BaseException | None) -> None:
+    def _call_listener(self, on_done: OnStaged, error: BaseException | None) -> None:
+        """Call a write's completion callback. An exception from the callback is only logged."""
         try:
             on_done(error)
         except Exception:  # later writes must still be reported

@@ -166,7 +166,7 @@ class SlowDisk(LogDatabase):
 
     def __init__(self, path: Path) -> None:
         opened = LogDatabase.open(path)
-        super().__init__(path, opened._connection, opened.mark)
+        super().__init__(path, opened._connection, opened.progress_file)
         self.entered, self.go_on = threading.Event(), threading.Event()
         self.transactions = 0
 
