@@ -40,12 +40,15 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 AT_ONCE = 0.0
-"""The wake-up time of a step that has more to do."""
+"""The `StepResult.wake_at` of a step that has more to do, so that the next step follows immediately."""
 SHORTEST_WAIT_S = 0.05
 INTERRUPTED_S_MAX = 60.0
-"""A duty that is interrupted for longer is failing: a leader that has lost its quorum would have stepped down."""
+"""How long a round is retried after `INTERRUPTED` errors before the duty counts as failed.
+
+A leader that had merely lost its quorum would have stepped down within this time.
+"""
 REFUSAL_SHOWN_S = 10.0
-"""How long a refusal outlasts the rounds that do not repeat it, since a duty may not try every write in each round."""
+"""How long a refused transaction stays in the status output. A duty may not repeat the write in every round."""
 REFUSALS_SHOWN_MAX = 20
 REASON_CHARACTERS_MAX = 200
 
@@ -61,43 +64,47 @@ class TermEnded(SwarmletError):
 
 
 INTERRUPTED = (TermEnded, NoLeader, RaftRequestRejected, TimeoutError)
-"""The errors of a leader change or a Raft timeout, which a retry cures."""
+"""The errors that a leader change or a Raft timeout causes. They are transient, so the operation is retried."""
 
 
 class StepResult(Struct, frozen=True):
     """The decisions of one step."""
 
     transactions: Sequence[Transaction] = ()
-    """Independent of each other. A step that needs the outcome of a write calls `Term.commit` itself."""
+    """Committed one by one; each may fail alone. A step that needs a write's outcome calls `Term.commit` itself."""
     wake_at: float = inf
     """The cluster time at which the next step is due even if nothing changes."""
     problems: Sequence[str] = ()
     """Shown in `swarmlet status` until the next step."""
     faults: Mapping[str, Exception] = {}
-    """Unexpected exceptions about single objects, which the step has skipped, by the object's description."""
+    """The unexpected exceptions that made the step skip single objects, keyed by a description of the object."""
 
 
 Step = Callable[[], Awaitable[StepResult]]
 
 
 class LeaderDuty(Struct, frozen=True, kw_only=True):
-    """One kind of work that the leader repeats in rounds: after each commit, on its signals, and when it is due."""
+    """A control loop that runs only on the Raft leader.
+
+    Each round calls the duty's step function and commits the transactions that it returns. A round starts after each
+    commit to the cluster state, when one of `signals` fires, and at the time that the previous step asked for.
+    """
 
     name: str
-    """Names its counters and its log lines."""
+    """The duty's name in metrics and log lines."""
     purpose: str
     """Completes the sentence "the leader fails to ..."."""
     begin: Callable[["Term"], Step]
     """Creates the duty's state and returns its step. It is called again in each term, and after an exception."""
     has_work: Callable[[ClusterState], object] = lambda _state: True
-    """While this is false, the duty has no state, no timer and no problems."""
+    """Returns whether the cluster state needs this duty. While it does not, the duty is stopped and costs nothing."""
     modules: Sequence[str] = ()
-    """Imported before `begin`, so that they cost no memory in a cluster that gives the duty no work."""
+    """Python modules to import just before `begin`, so that they cost no memory in a cluster that never needs them."""
     signals: Sequence[ChangeSignal] = ()
     delay_s: float = 0.0
     """The wait before `begin`."""
     pause_s: float
-    """How long changes are batched after a round."""
+    """The minimum pause after a round. Changes that arrive during the pause are handled together in the next round."""
     interval_s: float
     """The longest time between rounds."""
     refusal_pause_s: float = 0.0
@@ -118,7 +125,7 @@ class DutyCounters(Struct):
 
 
 class Refusal(Struct, frozen=True):
-    """The problem of a transaction that the store did not accept, and its monotonic time."""
+    """The status message about a transaction that the store refused, and the monotonic time of the refusal."""
 
     message: str
     at: float
@@ -133,12 +140,13 @@ class Term:
         self._consensus = consensus
         self._counters = counters
         self.resources = AsyncExitStack()
-        """Released when the duty's state is discarded."""
+        """Cleanup callbacks that run when the duty stops: at the end of the term, after a failure, or without work."""
         self.woken = ChangeSignal()
-        """Starts another round."""
+        """Notify this signal to start another round of the duty."""
         self.refusals: dict[str, Refusal] = {}
-        """By the first key that the transaction writes."""
+        """The recently refused transactions, by the first store key that each of them writes."""
         self.background_failure: Exception | None = None
+        """The exception of a task that `spawn` started. The next round raises it, which restarts the duty."""
         self._background = TaskScope("leader duty")
         self.resources.push_async_callback(self._background.close)
 
@@ -157,7 +165,10 @@ class Term:
             raise TermEnded
 
     async def commit(self, transaction: Transaction) -> bool:
-        """Commit a transaction, and return whether it is known to have succeeded. A refusal becomes a problem."""
+        """Commit a transaction, and return whether it is known to have succeeded.
+
+        If the store refuses the transaction, the error is not raised but recorded for `swarmlet status`.
+        """
         key = transaction.operations[0].key if transaction.operations else ""
         try:
             has_succeeded = await self.submit(transaction)
@@ -176,7 +187,9 @@ class Term:
         return has_succeeded
 
     async def submit(self, transaction: Transaction) -> bool:
-        """Commit a transaction, and return False on a conflict. For a step that records a refusal on its object.
+        """Commit a transaction, and return False on a conflict with a concurrent write.
+
+        Unlike `commit`, this raises errors, so that a step can record the refusal on the affected object.
 
         Raises:
             SwarmletError: One of `INTERRUPTED` if the outcome is unknown, and any other if the store refused it.
@@ -186,11 +199,14 @@ class Term:
             self._counters.transactions += 1
             log.info("transaction_committed", reason=transaction.reason, revision=result.revision)
         else:
-            self._counters.stale_transactions += 1  # the concurrent write starts the next round
+            self._counters.stale_transactions += 1  # no wake-up is needed: the conflicting write starts a round
         return result.succeeded
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Start work that outlasts the step. Its end starts a round, and its exception fails the duty."""
+        """Run a coroutine in the background, beyond the current step.
+
+        When the task ends, another round starts. If it raised an exception, that round fails and the duty restarts.
+        """
         self._background.spawn(work, is_heard=True).add_done_callback(self._on_background_done)
 
     def _on_background_done(self, task: asyncio.Task[None]) -> None:
@@ -209,7 +225,7 @@ class DutyRunner:
         self._clocks = clocks
         self.counters = DutyCounters()
         self.failure = ""
-        """The problem of the last round, if it failed."""
+        """The status message about the last round if that round failed, otherwise empty."""
         self._failures_in_a_row = 0
         self._step_problems: Sequence[str] = ()
         self._refusals: dict[str, Refusal] = {}
@@ -218,9 +234,9 @@ class DutyRunner:
         """Run the duty in each term that this node leads, until cancelled."""
         while True:
             await wait_until(lambda: self._consensus.is_leader, self._consensus.role_changed)
-            number = self._consensus.raft.term
+            term_number = self._consensus.raft.term
             try:
-                await run_with_background(self._wait_for_end_of_term(number), self._lead(number))
+                await run_with_background(self._wait_for_end_of_term(term_number), self._lead(term_number))
             finally:
                 self._clear_problems()
 
@@ -229,12 +245,13 @@ class DutyRunner:
         refused = [refusal.message for refusal in islice(self._refusals.values(), REFUSALS_SHOWN_MAX)]
         return [*([self.failure] if self.failure else ()), *refused, *self._step_problems]
 
-    async def _wait_for_end_of_term(self, number: int) -> None:
-        await wait_until(lambda: not self._consensus.leads_term(number), self._consensus.role_changed)
+    async def _wait_for_end_of_term(self, term_number: int) -> None:
+        await wait_until(lambda: not self._consensus.leads_term(term_number), self._consensus.role_changed)
 
-    async def _lead(self, number: int) -> None:
+    async def _lead(self, term_number: int) -> None:
+        """Run the duty throughout one term. After an exception, wait and restart it with a fresh state."""
         while True:
-            term = Term(number, self._consensus, self._clocks, self.counters)
+            term = Term(term_number, self._consensus, self._clocks, self.counters)
             async with term.resources:
                 try:
                     await self._work(term)
@@ -244,7 +261,7 @@ class DutyRunner:
                     await asyncio.sleep(self.duty.retry.delay_s(self._failures_in_a_row))
 
     async def _work(self, term: Term) -> None:
-        """Wait for work, and run rounds until there is none."""
+        """Wait until the cluster state needs this duty, then run rounds until it no longer does."""
         duty = self.duty
         changed = self._consensus.replica.changed
         if not duty.has_work(term.state):
@@ -254,6 +271,7 @@ class DutyRunner:
         await asyncio.sleep(duty.delay_s)
         for module in duty.modules:
             await import_in_thread(module)
+        # The first step must see everything that earlier leaders have committed.
         await self._retry_interruptions(self._consensus.read_barrier)
 
         step = duty.begin(term)
@@ -264,6 +282,8 @@ class DutyRunner:
                 wake_at = await self._retry_interruptions(lambda: self._run_round(term, step))
                 if wake_at is None:
                     return
+
+                # Pause to batch changes, then wait for a change, the step's wake-up time or the next interval.
                 until_wake_s = max(wake_at - term.now(), SHORTEST_WAIT_S)
                 wait_s = min(until_wake_s, seconds_until_next_interval(duty.interval_s))
                 await asyncio.sleep(min(wait_s, duty.pause_s))
@@ -272,7 +292,8 @@ class DutyRunner:
     async def _run_round(self, term: Term, step: Step) -> float | None:
         """Run the step and commit its transactions. Return its wake-up time, or None if the duty has no work."""
         await self._clocks.compare()
-        # No `await` lies between these checks and the step: only the current leader's leases tell who is fenced.
+        # Do not `await` between these checks and the step. A step may use the leader's leases to decide which nodes
+        # have been fenced off, and those leases are valid only while this node still leads.
         term.require_current()
         if not self.duty.has_work(term.state):
             return None
@@ -290,7 +311,7 @@ class DutyRunner:
         self._failures_in_a_row = 0
         self._step_problems = problems
 
-        # Forget old refusals, and pause if this round has met a new one.
+        # Stop reporting old refusals. If the store refused a transaction in this round, pause before the retry.
         for key, refusal in list(term.refusals.items()):
             if refusal.at < started_at - REFUSAL_SHOWN_S:
                 del term.refusals[key]
@@ -299,6 +320,7 @@ class DutyRunner:
         return result.wake_at
 
     async def _retry_interruptions(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Call `attempt` until neither a leader change nor a timeout interrupts it, for up to `INTERRUPTED_S_MAX`."""
         give_up_at = time.monotonic() + INTERRUPTED_S_MAX
         while True:
             try:
@@ -311,8 +333,9 @@ class DutyRunner:
             await asyncio.sleep(max(self.duty.pause_s, SHORTEST_WAIT_S))
 
     def _record_failure(self, error: Exception) -> None:
+        """Log and count a failed round, and set the message that `swarmlet status` shows for it."""
         is_expected = isinstance(error, SwarmletError)
-        # Every user can read problems, and the text of an unexpected error may quote a tenant's data.
+        # Every user can read the status message, and the text of an unexpected error may quote a tenant's data.
         cause = str(error) if is_expected else f"internal error: {type(error).__name__}"
         previous_failure = self.failure
         self.failure = f"the leader fails to {self.duty.purpose} ({cause}): see its log"
@@ -322,9 +345,10 @@ class DutyRunner:
         self._failures_in_a_row += 1
 
     def _report_faults(self, faults: Mapping[str, Exception]) -> Iterator[str]:
+        """Yield a status message for each object that the step skipped because of an exception."""
         for subject, error in faults.items():
             problem = f"cannot {self.duty.purpose} for {subject}: {type(error).__name__}: see the leader's log"
-            if problem not in self._step_problems:  # it recurs in every round
+            if problem not in self._step_problems:  # log only once: the fault recurs in every round
                 log.error("duty_skipped_object", duty=self.duty.name, subject=subject, exc_info=error)
             yield problem
 

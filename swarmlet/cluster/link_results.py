@@ -11,8 +11,9 @@ class ConnectivityResult(Struct, frozen=True):
     """The result of one node's connectivity test to another, as sent between agents."""
 
     reaches_agent: bool = True
+    """Whether a new TCP connection reached the other node's agent."""
     reaches_data_plane: bool = True
-    """Whether a new TCP connection reached the data plane (`reaches_agent`: the agent)."""
+    """Whether a new TCP connection reached the other node's data plane, which listens on the agent's port + 1."""
     hears: bool = True
     """Whether a UDP datagram was received from the other node."""
 
@@ -21,9 +22,9 @@ class NodeProbeResult(Struct, frozen=True):
     """A node's measured clock offset and connectivity test results."""
 
     ahead_s: float | None = None
-    """How far its clock is ahead of the requesting node's."""
+    """How far the probed node's clock is ahead of the requesting node's clock, or None if that is unknown."""
     uncertainty_s: float = 0.0
-    """Half the round trip."""
+    """The possible error of `ahead_s`, which is half the round-trip time of the measurement."""
     links: Mapping[NodeId, ConnectivityResult] = {}
     problem: str = ""
-    """Why it ran no connectivity tests."""
+    """The error that prevented the connectivity tests, or empty if they ran."""

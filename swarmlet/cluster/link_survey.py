@@ -3,7 +3,7 @@
 - Gossip routes around broken links, and existing connections survive new firewall rules. Links are therefore tested
   with new connections from both ends.
 - Each node tests its neighbours in a ring of all nodes. That covers every pair in a small cluster and stays linear in a
-  large one. It also does so by itself, so that `status` reports a link that stays broken.
+  large one. Each node also repeats its tests periodically, so that `status` reports a link that stays broken.
 - Requests contain node IDs, never addresses. Responses contain no text, and only results for the requested nodes are
   used.
 """
@@ -28,11 +28,13 @@ NEIGHBOURS_PER_SIDE = 4
 LINK_TEST_TIMEOUT_S = 2.0
 RESPONSE_TIMEOUT_S = 5.0
 PROBE_INTERVAL_S = 0.1
-# A link is reported after `CONFIRMATIONS` failures in a row, which outlast a restart of the peer's data plane.
+# A link is reported as broken only after `CONFIRMATIONS` failed tests in a row. Together they take longer than a
+# restart of the peer's data plane, so a restart is not reported.
 MONITOR_EVERY_S = 30.0
 CONFIRM_EVERY_S = 5.0
 CONFIRMATIONS = 3
 CLOCK_S_MAX = 1e11
+"""The largest plausible Unix time. A peer's clock reading beyond it is ignored."""
 RESPONSE_BYTES_MAX = 4_096
 PROBLEM_CHARS_MAX = 200
 
@@ -41,11 +43,11 @@ TRY_LINKS = Rpc(
 )
 
 
-def ring_neighbours(ring: Sequence[NodeId], place: int) -> list[NodeId]:
+def ring_neighbours(ring: Sequence[NodeId], position: int) -> list[NodeId]:
     """Return the nodes that a node tests connectivity to: its nearest neighbours in a ring of all nodes."""
     return sorted(
-        {ring[(place + step) % len(ring)] for step in range(-NEIGHBOURS_PER_SIDE, NEIGHBOURS_PER_SIDE + 1)}
-        - {ring[place]}
+        {ring[(position + offset) % len(ring)] for offset in range(-NEIGHBOURS_PER_SIDE, NEIGHBOURS_PER_SIDE + 1)}
+        - {ring[position]}
     )
 
 
@@ -56,7 +58,7 @@ class ClusterProber:
         self._network = network
         self._membership = membership
         self._failures: dict[NodeId, tuple[int, ConnectivityResult]] = {}
-        """How often in a row the link to a peer has failed, and how."""
+        """For each peer whose link is failing: the number of failed tests in a row, and the last test's result."""
         network.serve(TRY_LINKS, self._on_try_links)
 
     async def monitor_links(self, members: Callable[[], Collection[NodeId]]) -> None:
@@ -73,7 +75,7 @@ class ClusterProber:
             earlier_counts = {node: count for node, (count, _) in self._failures.items()}
             self._failures = {}
             for node, result in results.items():
-                if result != ConnectivityResult():
+                if result != ConnectivityResult():  # the default value means that every test passed
                     self._failures[node] = (earlier_counts.get(node, 0) + 1, result)
 
     def describe_broken_links(self) -> list[str]:
@@ -92,24 +94,26 @@ class ClusterProber:
         """
         async with asyncio.TaskGroup() as group:
             requests = {
-                node: group.create_task(self._probe_node(node, ring_neighbours(nodes, at)))
-                for at, node in enumerate(nodes)
+                node: group.create_task(self._probe_node(node, ring_neighbours(nodes, position)))
+                for position, node in enumerate(nodes)
             }
         return {node: task.result() for node, task in requests.items()}
 
-    async def _probe_node(self, node: NodeId, others: list[NodeId]) -> NodeProbeResult:
+    async def _probe_node(self, node: NodeId, neighbours: list[NodeId]) -> NodeProbeResult:
+        """Measure a node's clock offset, then ask that node to test its links to `neighbours`."""
         result = NodeProbeResult()
         try:
-            result = await self._clock_of(node)
-            links = await self._network.call(node, TRY_LINKS, IdList.of(others))
+            result = await self._measure_clock_offset(node)
+            links = await self._network.call(node, TRY_LINKS, IdList.of(neighbours))
         except CallFailed as error:
             return replace(result, problem=str(error)[:PROBLEM_CHARS_MAX])
-        return replace(result, links={other: links[other] for other in others if other in links})
+        return replace(result, links={neighbour: links[neighbour] for neighbour in neighbours if neighbour in links})
 
-    async def _clock_of(self, node: NodeId) -> NodeProbeResult:
-        began = time.monotonic()
+    async def _measure_clock_offset(self, node: NodeId) -> NodeProbeResult:
+        """Estimate how far a node's clock is ahead, assuming that it was read halfway through the round trip."""
+        started_at = time.monotonic()
         remote_time = await self._network.call(node, CLOCK, None, RESPONSE_TIMEOUT_S)
-        one_way_s = (time.monotonic() - began) / 2
+        one_way_s = (time.monotonic() - started_at) / 2
         return (
             NodeProbeResult(remote_time + one_way_s - time.time(), one_way_s)
             if abs(remote_time) < CLOCK_S_MAX
@@ -117,6 +121,7 @@ class ClusterProber:
         )
 
     async def _on_try_links(self, _sender: NodeId, request: IdList) -> dict[NodeId, ConnectivityResult]:
+        """Test the links that a voter asks for, limited to the number of neighbours that a node can have."""
         return await self._test_links([NodeId(id_) for id_ in request.ids[: 2 * NEIGHBOURS_PER_SIDE]])
 
     async def _test_links(self, peers: Sequence[NodeId]) -> dict[NodeId, ConnectivityResult]:
@@ -126,18 +131,20 @@ class ClusterProber:
         return {peer: test.result() for peer, test in tests.items()}
 
     async def _test_link(self, node: ObservedNode) -> ConnectivityResult:
-        if node.route == NO_ADDRESS:  # the peer tests the ports that it connects to
-            return ConnectivityResult(reaches_agent=await self._responds(node.id))
+        """Test the TCP ports of a peer's agent and data plane, and the UDP path from that peer to this node."""
+        if node.route == NO_ADDRESS:
+            # This peer accepts no connections, so there are no ports to test. It tests its outgoing links itself.
+            return ConnectivityResult(reaches_agent=await self._responds_to_rpc(node.id))
         host, port = node.route
         async with asyncio.TaskGroup() as group:
-            agent = group.create_task(_connects(node.route, may_refuse=False))
-            # The data plane starts only when a service needs it.
+            agent = group.create_task(_is_port_reachable(node.route, may_refuse=False))
+            # The data plane starts only when a service needs it. Until then, a refused connection is expected.
             may_refuse = not node.connectivity.relay_processes
-            data_plane = group.create_task(_connects(Address(host, port + 1), may_refuse=may_refuse))
+            data_plane = group.create_task(_is_port_reachable(Address(host, port + 1), may_refuse=may_refuse))
             hears = await self._receives_udp(node.id)
         return ConnectivityResult(agent.result(), data_plane.result(), hears)
 
-    async def _responds(self, node: NodeId) -> bool:
+    async def _responds_to_rpc(self, node: NodeId) -> bool:
         try:
             await self._network.call(node, PROBE, None)
         except CallFailed:
@@ -145,16 +152,18 @@ class ClusterProber:
         return True
 
     async def _receives_udp(self, node: NodeId) -> bool:
-        began = time.monotonic()
+        """Send gossip probes to a node, and return whether a datagram from it arrives before the timeout."""
+        started_at = time.monotonic()
         for _ in range(round(LINK_TEST_TIMEOUT_S / PROBE_INTERVAL_S)):
             self._membership.probe_now(node)
             await asyncio.sleep(PROBE_INTERVAL_S)
-            if self._membership.last_heard_at(node) >= began:
+            if self._membership.last_heard_at(node) >= started_at:
                 return True
         return False
 
 
 def _describe_broken_link(node: ObservedNode, result: ConnectivityResult) -> str:
+    """Return a status message that names the unreachable ports of a node and the firewall rule to add."""
     if node.route == NO_ADDRESS:
         return f"cannot reach {node.name}, which accepts no connections: see `swarmlet status` there"
 
@@ -165,12 +174,14 @@ def _describe_broken_link(node: ObservedNode, result: ConnectivityResult) -> str
         f"UDP {port}": result.hears,
     }
     failed = ", ".join(name for name, has_passed in passed.items() if not has_passed)
-    if result.reaches_agent and result.reaches_data_plane:  # a datagram is confirmed only by another one
+    if result.reaches_agent and result.reaches_data_plane:
+        # Only UDP failed. A probe counts only if its reply arrives, so either direction may be blocked.
         failed += ", or the replies do not arrive here"
     return f"cannot reach {node.name} at {host} on {failed}: allow {describe_peer_ports(port)} between the nodes"
 
 
-async def _connects(address: Address, *, may_refuse: bool) -> bool:
+async def _is_port_reachable(address: Address, *, may_refuse: bool) -> bool:
+    """Return whether a TCP connection succeeds. With `may_refuse`, a refused connection counts as reachable too."""
     try:
         return await accepts_connections(address, LINK_TEST_TIMEOUT_S)
     except ConnectionRefusedError:

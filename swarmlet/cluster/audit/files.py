@@ -33,36 +33,42 @@ class AuditTrailFiles:
         self._trail = trail
         self._size_bytes_max = size_bytes_max
         self._segment_bytes = min(SEGMENT_BYTES_MAX, size_bytes_max // SEGMENTS_MIN)
+        # File names contain a sequence number padded to 20 digits, so sorting them puts the oldest first.
         paths = sorted(directory.glob(f"{trail}-{'[0-9]' * 20}.jsonl"))
-        self._sizes = {int(path.stem.rpartition("-")[2]): path.stat().st_size for path in paths}
-        """Size of the complete lines in each segment, oldest first."""
+        self._segment_sizes = {int(path.stem.rpartition("-")[2]): path.stat().st_size for path in paths}
+        """The size of each segment's complete lines, oldest first.
+
+        A segment is one file. Its key is the sequence number of the last record before it, which is also in its name.
+        """
         self.last = 0
         """The sequence number of the last record that is on disk."""
         if paths:
-            newest = max(self._sizes)
-            self._sizes[newest] = paths[-1].read_bytes().rfind(b"\n") + 1
-            self.last = max((record.sequence for record in self._read(newest)), default=newest)
+            newest = max(self._segment_sizes)
+            # Count only up to the last newline, since a crash may have left a partial line at the end.
+            self._segment_sizes[newest] = paths[-1].read_bytes().rfind(b"\n") + 1
+            self.last = max((record.sequence for record in self._read_segment(newest)), default=newest)
 
     @property
     def last_deleted_sequence(self) -> int:
         """The sequence number of the last record that was deleted by rotation."""
-        return min(self._sizes.copy(), default=0)
+        # Copy first, because the writer thread may change the dictionary during the iteration.
+        return min(self._segment_sizes.copy(), default=0)
 
     def append(self, records: Sequence[AuditRecord]) -> None:
         """Write records durably. After an `OSError`, the same records may be passed again."""
         lines = ENCODER.encode_lines(records)
 
         # Choose the newest segment, or begin another if it is full.
-        segment = max(self._sizes, default=0)
-        if self._sizes.get(segment, 0) >= self._segment_bytes:
+        segment = max(self._segment_sizes, default=0)
+        if self._segment_sizes.get(segment, 0) >= self._segment_bytes:
             segment = self.last
-        size_bytes = self._sizes.setdefault(segment, 0)
+        size_bytes = self._segment_sizes.setdefault(segment, 0)
 
         # Make room by deleting the oldest segments.
-        while len(self._sizes) > 1 and sum(self._sizes.values()) + len(lines) > self._size_bytes_max:
-            oldest = min(self._sizes)
+        while len(self._segment_sizes) > 1 and sum(self._segment_sizes.values()) + len(lines) > self._size_bytes_max:
+            oldest = min(self._segment_sizes)
             self._path(oldest).unlink(missing_ok=True)
-            del self._sizes[oldest]
+            del self._segment_sizes[oldest]
 
         self._directory.mkdir(mode=0o700, exist_ok=True)
         with os.fdopen(os.open(self._path(segment), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "ab") as file:
@@ -72,30 +78,33 @@ class AuditTrailFiles:
             file.flush()
             os.fdatasync(file.fileno())
         if not size_bytes:
+            # The file is new, and possibly its directory too, so their directory entries must be synced as well.
             sync_directory(self._directory)
             sync_directory(self._directory.parent)
 
-        self._sizes[segment] = size_bytes + len(lines)
+        self._segment_sizes[segment] = size_bytes + len(lines)
         self.last = records[-1].sequence
 
     def read_forward(self, after: int) -> Iterator[AuditRecord]:
         """Yield records in order, starting with the segment that holds the first record after `after`."""
-        segments = list(self._sizes)
-        for segment, last in zip(segments, [*segments[1:], self.last], strict=False):
-            if last > after:
-                yield from self._read(segment)
+        segments = list(self._segment_sizes)
+        # A segment's key is the last sequence number of the previous segment, so the next key is this segment's end.
+        for segment, last_sequence in zip(segments, [*segments[1:], self.last], strict=False):
+            if last_sequence > after:
+                yield from self._read_segment(segment)
 
     def read_backward(self) -> Iterator[AuditRecord]:
         """Yield all records, newest first."""
-        for segment in reversed(list(self._sizes)):
-            yield from reversed(self._read(segment))
+        for segment in reversed(list(self._segment_sizes)):
+            yield from reversed(self._read_segment(segment))
 
     def _path(self, segment: int) -> Path:
         return self._directory / f"{self._trail}-{segment:020}.jsonl"
 
-    def _read(self, segment: int) -> list[AuditRecord]:
+    def _read_segment(self, segment: int) -> list[AuditRecord]:
+        """Return the records of one segment, skipping damaged lines."""
         path = self._path(segment)
-        size_bytes = self._sizes.get(segment, 0)
+        size_bytes = self._segment_sizes.get(segment, 0)
         try:
             lines = path.read_bytes()[:size_bytes].splitlines()
         except FileNotFoundError:

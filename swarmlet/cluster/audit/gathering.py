@@ -16,7 +16,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 
 FIND = Rpc("audit.find", AuditQuery, AuditPage, TrustLevel.VOTER, timeout_s=8.0)
-"""Searching a full log takes seconds."""
+"""Searches one node's audit log. The timeout is long, because searching a full log takes seconds."""
 CONCURRENT_CALLS_MAX = 32
 
 
@@ -26,8 +26,9 @@ class MergedAuditRecords(Struct):
     records: list[AuditRecord] = []
     """Oldest first, by each node's own clock."""
     cursors: dict[NodeId, int] = {}
+    """For each node, the sequence number after which the next query continues."""
     missing: dict[NodeId, str] = {}
-    """Why records of a node are missing."""
+    """For each node whose records are absent or incomplete, the reason."""
 
 
 class AuditAggregator:
@@ -41,27 +42,28 @@ class AuditAggregator:
         self, names: Mapping[NodeId, str], query: AuditQuery, cursors: Mapping[NodeId, int] | None = None
     ) -> MergedAuditRecords:
         """Return the latest records across the given nodes, or with `cursors`, each node's next records."""
-        gathered = MergedAuditRecords()
+        merged = MergedAuditRecords()
         semaphore = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
 
-        async def ask(node: NodeId) -> None:
+        async def query_node(node: NodeId) -> None:
             node_query = query if cursors is None else replace(query, after=cursors.get(node, 0))
             try:
                 async with asyncio.timeout(FIND.timeout_s), semaphore:
                     page = await self._network.call(node, FIND, node_query)
             except (SwarmletError, UnicodeError, TimeoutError) as error:
-                gathered.missing[node] = str(error)[:TEXT_LENGTH_MAX] or "it did not respond in time"
+                merged.missing[node] = str(error)[:TEXT_LENGTH_MAX] or "it did not respond in time"
                 return
 
-            gathered.cursors[node] = page.cursor
+            merged.cursors[node] = page.cursor
             if page.has_gap:
-                gathered.missing[node] = "it has deleted old records before they were read"
-            gathered.records += [replace(record, node=names[node]) for record in page.records[: query.limit]]
-            gathered.records.sort(key=lambda record: record.at)
+                merged.missing[node] = "it has deleted old records before they were read"
+            merged.records += [replace(record, node=names[node]) for record in page.records[: query.limit]]
+            merged.records.sort(key=lambda record: record.at)
             if cursors is None:
-                del gathered.records[: -query.limit]
+                # Keep only the newest `limit` records across all nodes.
+                del merged.records[: -query.limit]
 
         async with asyncio.TaskGroup() as group:
             for node in names:
-                group.create_task(ask(node))
-        return gathered
+                group.create_task(query_node(node))
+        return merged

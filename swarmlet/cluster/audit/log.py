@@ -48,10 +48,12 @@ class AuditLog:
         self._files = {trail: AuditTrailFiles(self.directory, trail, size_bytes_max // len(TRAILS)) for trail in TRAILS}
         self._sequence = max(time.time_ns() // 1_000, *(files.last for files in self._files.values()))
         self._buffered: dict[AuditTrail, list[AuditRecord]] = {trail: [] for trail in TRAILS}
-        self._lost = Counter[AuditTrail]()
-        self._attempted = AwaitableCounter(self._sequence)
+        self._dropped_counts = Counter[AuditTrail]()
+        """The number of records per trail (category of records) that were dropped because the buffer was full."""
+        self._attempted_sequence = AwaitableCounter(self._sequence)
+        """The highest sequence number for which a disk write has been attempted, successfully or not."""
         self._has_pending = asyncio.Event()
-        self._is_urgent = asyncio.Event()
+        self._flush_requested = asyncio.Event()
         self._read_lock = asyncio.Lock()
         self._failure = ""
 
@@ -66,8 +68,9 @@ class AuditLog:
         reason: str = "",
     ) -> None:
         """Buffer an audit record. `who` is empty for an unauthenticated client. No field may contain a secret."""
-        texts = f"{who}{action}{target}{source}{reason}"
-        if len(texts) > TEXT_LENGTH_MAX or not texts.isprintable():
+        # Check all fields at once, so that the usual short and printable record needs no sanitizing.
+        all_fields = f"{who}{action}{target}{source}{reason}"
+        if len(all_fields) > TEXT_LENGTH_MAX or not all_fields.isprintable():
             who, action, target, source, reason = map(_sanitize, (who, action, target, source, reason))
 
         self._sequence += 1
@@ -75,38 +78,39 @@ class AuditLog:
             self._sequence, time.time(), self.node, who, action, target, outcome, source, revision, reason
         )
 
-        waiting = self._buffered[entry.trail]
-        if len(waiting) < BUFFERED_RECORDS_MAX:
-            waiting.append(entry)
+        buffer = self._buffered[entry.trail]
+        if len(buffer) < BUFFERED_RECORDS_MAX:
+            buffer.append(entry)
         else:
-            self._lost[entry.trail] += 1
+            self._dropped_counts[entry.trail] += 1
         self._has_pending.set()
 
     async def flush(self) -> None:
         """Wait until all records are on disk, unless the disk fails or stalls."""
         if not self._failure:
-            self._is_urgent.set()
-            await self._attempted.wait_until_reached(self._sequence, FLUSH_WITHIN_S)
+            self._flush_requested.set()
+            await self._attempted_sequence.wait_until_reached(self._sequence, FLUSH_WITHIN_S)
 
     async def find(self, query: AuditQuery) -> AuditPage:
         """Return a page of the records that match a query, from disk and memory."""
         await self._read_lock.acquire()
-        waiting = {trail: list(records) for trail, records in self._buffered.items()}
-        reading = asyncio.get_running_loop().run_in_executor(None, self._find, query, waiting, self._sequence)
-        # A thread cannot be cancelled, so the next reader waits for it even if this caller is gone.
-        reading.add_done_callback(lambda _: self._read_lock.release())
-        return await asyncio.shield(reading)
+        buffered = {trail: list(records) for trail, records in self._buffered.items()}
+        search = asyncio.get_running_loop().run_in_executor(None, self._find, query, buffered, self._sequence)
+        # A thread cannot be cancelled, so the lock is released when the search ends, even if the caller has been
+        # cancelled before.
+        search.add_done_callback(lambda _: self._read_lock.release())
+        return await asyncio.shield(search)
 
     def problems(self) -> list[str]:
         """Return a status message if the log cannot be written."""
         if not self._failure:
             return []
-        waiting = sum(map(len, self._buffered.values()))
-        lost = self._lost.total()
+        buffered_count = sum(map(len, self._buffered.values()))
+        lost_count = self._dropped_counts.total()
         return [
             (
                 f"the audit log can't be written to {self.directory} ({self._failure}): "
-                f"{waiting} records are buffered in memory, {lost} are lost; free up space on that disk"
+                f"{buffered_count} records are buffered in memory, {lost_count} are lost; free up space on that disk"
             )
         ]
 
@@ -116,25 +120,27 @@ class AuditLog:
         try:
             while True:
                 await self._has_pending.wait()
-                await wait_for_event(self._is_urgent, RETRY_S if self._failure else BATCH_S)
-                writing = asyncio.create_task(self._write())
+                await wait_for_event(self._flush_requested, RETRY_S if self._failure else BATCH_S)
+                writing = asyncio.create_task(self._write_buffered())
+                # Shielded, so that a shutdown lets the write finish instead of writing the same batch twice.
                 await asyncio.shield(writing)
         finally:
             if writing is not None:
                 await writing
-            await self._write()
+            await self._write_buffered()
 
-    async def _write(self) -> None:
+    async def _write_buffered(self) -> None:
+        """Write each trail's buffered records to disk. Records that could not be written stay in the buffer."""
         self._has_pending.clear()
-        self._is_urgent.clear()
+        self._flush_requested.clear()
         last_sequence = self._sequence
         failure = ""
 
-        for trail, waiting in self._buffered.items():
-            if batch := list(waiting):
+        for trail, buffer in self._buffered.items():
+            if batch := list(buffer):
                 try:
                     await asyncio.to_thread(self._files[trail].append, batch)
-                    del waiting[: len(batch)]
+                    del buffer[: len(batch)]
                 except OSError as error:
                     failure = error.strerror or str(error)
                     self._has_pending.set()
@@ -143,36 +149,40 @@ class AuditLog:
             log.warning("audit_log_not_written", error=failure)
         self._failure = failure
 
-        # The disk works, so the log can now tell how many records it had to drop.
+        # The disk accepts writes, so add a record of how many records were dropped while the buffer was full.
         if not failure:
-            lost, self._lost = self._lost, Counter()
+            lost, self._dropped_counts = self._dropped_counts, Counter()
             for trail, count in lost.items():
                 self.record(f"node:{self.node}", "audit.lost", trail, "unknown", reason=f"{count} records")
-        self._attempted.advance(last_sequence)
+        self._attempted_sequence.advance(last_sequence)
 
-    def _find(self, query: AuditQuery, waiting: Mapping[AuditTrail, list[AuditRecord]], last: int) -> AuditPage:
-        """Search the records up to sequence number `last`, ignoring concurrent writes."""
+    def _find(
+        self, query: AuditQuery, buffered: Mapping[AuditTrail, list[AuditRecord]], last_sequence: int
+    ) -> AuditPage:
+        """Search the records up to sequence number `last_sequence`, ignoring concurrent writes."""
 
         def read_trail(trail: AuditTrail) -> Iterator[AuditRecord]:
+            """Iterate over one trail: newest first without a cursor (`query.after`), otherwise oldest first."""
             files = self._files[trail]
-            in_memory = waiting[trail]
+            in_memory = buffered[trail]
             # A buffered record may have reached the disk meanwhile, and must not appear twice.
-            end = in_memory[0].sequence if in_memory else last + 1
+            disk_end_sequence = in_memory[0].sequence if in_memory else last_sequence + 1
             if query.after is None:
-                on_disk = (record for record in files.read_backward() if record.sequence < end)
+                on_disk = (record for record in files.read_backward() if record.sequence < disk_end_sequence)
                 return chain(reversed(in_memory), on_disk)
-            on_disk = (record for record in files.read_forward(query.after) if record.sequence < end)
+            on_disk = (record for record in files.read_forward(query.after) if record.sequence < disk_end_sequence)
             return chain(on_disk, in_memory)
 
         merged = heapq.merge(*map(read_trail, TRAILS), key=attrgetter("sequence"), reverse=query.after is None)
         matches = list(islice(filter(query.matches, merged), query.limit))
         if query.after is None:
-            return AuditPage(matches[::-1], last)
+            return AuditPage(matches[::-1], last_sequence)
 
+        # Tell the caller if rotation has deleted records after its cursor, and where the next page begins.
         last_deleted = max(files.last_deleted_sequence for files in self._files.values())
         has_gap = 0 < query.after < last_deleted
         is_page_full = matches and len(matches) == query.limit
-        cursor = matches[-1].sequence if is_page_full else last
+        cursor = matches[-1].sequence if is_page_full else last_sequence
         return AuditPage(matches, cursor, has_gap)
 
 

@@ -45,11 +45,14 @@ def verify_backup(file: Path, key_file: Path | None, take_images: Take = len) ->
     encrypted_fields = list(iter_encrypted_fields(state))
 
     if key_file is not None:
+        # Decrypt every field, except fields that are allowed to have lost their key.
         vault = load_vault_from_key_file(state, key_file)
         encrypted_fields = [
             entry
             for entry in encrypted_fields
-            if not (_is_replaced(state, entry.stored.value) and vault.is_data_key_missing(state, entry.ciphertext))
+            if not (
+                _may_be_undecryptable(state, entry.stored.value) and vault.is_data_key_missing(state, entry.ciphertext)
+            )
         ]
         for entry in encrypted_fields:
             try:
@@ -64,19 +67,20 @@ def verify_backup(file: Path, key_file: Path | None, take_images: Take = len) ->
     return BackupSummary(head, len(state.stacks), secret_count, other_count, get_backup_recipients(state))
 
 
-def _is_replaced(state: ClusterState, value: object) -> bool:
-    """Return whether a value may be undecryptable without invalidating the backup.
+def _may_be_undecryptable(state: ClusterState, value: object) -> bool:
+    """Return whether a backup is still valid if this stored value cannot be decrypted.
 
-    Values lost in a restore without secrets stay in their service's history.
+    That holds for state keys and for old versions of secrets. A restore without secrets loses their data key, but they
+    stay in the cluster state, so they appear in later backups.
     """
     if isinstance(value, StateKey):
         return True
     return isinstance(value, SecretValue) and state.tables[SECRETS].objects[value.secret].value.current != value.id
 
 
-def reencrypt_state_keys(state: ClusterState, head: BackupHeader, own: NodeKey) -> Transaction:
+def reencrypt_state_keys(state: ClusterState, head: BackupHeader, node_key: NodeKey) -> Transaction:
     """Build a transaction that encrypts a backup's plaintext state keys for the restoring node."""
-    vault = Vault(own)
+    vault = Vault(node_key)
     change = Transaction((), (), reason="import the state keys of a backup")
     for id_, stored in state.tables[STATE_KEYS].objects.items():
         if id_ in head.state_keys:
@@ -109,13 +113,13 @@ def load_vault_from_key_file(state: ClusterState, key_file: Path) -> Vault:
 
     Raises `BadBackup` if the key decrypts nothing, or an error from reading the key.
     """
-    text = key_file.read_text(errors="replace")
-    if IDENTITY_PREFIX in text:
+    key_file_content = key_file.read_text(errors="replace")
+    if IDENTITY_PREFIX in key_file_content:
         vault = Vault()
         for id_, stored in state.tables[DATA_KEYS].objects.items():
-            if (key := unwrap_with_age_identity(text, stored.value.for_recipients)) is not None:
+            if (key := unwrap_with_age_identity(key_file_content, stored.value.for_recipients)) is not None:
                 vault.add_data_key(id_, key)
-    elif text.lstrip().startswith("age1"):
+    elif key_file_content.lstrip().startswith("age1"):
         raise ActionFailed("PublicKey", f"{key_file} has a public key: give the file with the line {IDENTITY_PREFIX}…")
     elif key_file.name == NODE_KEY_FILE:
         vault = Vault(NodeKey.load_or_create(key_file.parent))
@@ -131,7 +135,7 @@ def load_vault_from_key_file(state: ClusterState, key_file: Path) -> Vault:
 
 
 def load_text_keys(head: BackupHeader, vault: Vault | None, state: ClusterState) -> StateKeyring:
-    """Return the keys to a backup's texts: those that a vault can decrypt, or else those in the header."""
+    """Return the keys that decrypt a backup's text fields: from the vault if there is one, else from the header."""
     if vault is not None:
         return StateKeyring.load(vault, state)
     return StateKeyring({id_: bytes.fromhex(secret) for id_, secret in head.state_keys.items()})

@@ -24,15 +24,22 @@ from swarmlet.model.releases.versions import BACKUP_FORMAT
 
 MAGIC = b"SWLTBKUP"
 FRAME = struct.Struct(">BII")
+"""The header of a frame: its kind, the length of its content, and its CRC-32."""
+
+# The kinds of frame: the backup's header, a chunk of the state, the trailer, and a chunk of the image files.
 HEAD = 1
 PIECE = 2
 END = 3
 IMAGES = 4
+
 PIECE_BYTES_MAX = 16 * 1024 * 1024
 JSON_BYTES_MAX = 64 * 1024
 DIGEST_BYTES = 32
 Take = Callable[[bytes], object]
-"""Receives chunks while a backup is read, so before its checksum is verified."""
+"""A callback that receives each chunk while a backup is read, before the file's checksum has been verified.
+
+Where the chunks are not needed, `len` serves as a callback that does nothing.
+"""
 
 
 class BadBackup(SwarmletError):
@@ -72,71 +79,75 @@ class BackupEncoder:
         self._digest = hashlib.sha256()
         self._size_bytes = 0
 
-    def start(self, head: BackupHeader) -> bytes:
+    def start(self, header: BackupHeader) -> bytes:
         """Return the beginning of the file."""
-        return self._hashed(MAGIC + _frame(HEAD, json.dumps({"format": BACKUP_FORMAT, **asdict(head)}).encode()))
+        return self._add_to_checksum(
+            MAGIC + _frame(HEAD, json.dumps({"format": BACKUP_FORMAT, **asdict(header)}).encode())
+        )
 
     def add(self, kind: int, chunk: bytes) -> bytes:
         """Return the frame for a chunk of the state (`PIECE`) or of the image files (`IMAGES`)."""
         self._size_bytes += len(chunk)
-        return self._hashed(_frame(kind, chunk))
+        return self._add_to_checksum(_frame(kind, chunk))
 
     def finish(self) -> bytes:
         """Return the end of the file."""
-        return self._hashed(_frame(END, _encode_trailer(self._size_bytes))) + self._digest.digest()
+        return self._add_to_checksum(_frame(END, _encode_trailer(self._size_bytes))) + self._digest.digest()
 
-    def _hashed(self, part: bytes) -> bytes:
+    def _add_to_checksum(self, part: bytes) -> bytes:
+        """Add bytes to the checksum of the whole file, and return them unchanged."""
         self._digest.update(part)
         return part
 
 
-def encode_backup(head: BackupHeader, pieces: Iterable[bytes]) -> Iterator[bytes]:
+def encode_backup(header: BackupHeader, state_chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Lazily yield the bytes of a backup file without images, given its header and state chunks."""
     encoder = BackupEncoder()
-    yield encoder.start(head)
-    yield from (encoder.add(PIECE, piece) for piece in pieces)
+    yield encoder.start(header)
+    yield from (encoder.add(PIECE, chunk) for chunk in state_chunks)
     yield encoder.finish()
 
 
 def read_backup(path: Path, take_images: Take = len) -> tuple[BackupHeader, list[bytes]]:
     """Read and verify a backup, and return its header and state chunks. Raises `BadBackup`, also for I/O errors."""
-    pieces: list[bytes] = []
+    state_chunks: list[bytes] = []
     try:
         with path.open("rb") as file:
-            return _read_verified(file, pieces.append, take_images), pieces
+            return _read_verified(file, state_chunks.append, take_images), state_chunks
     except OSError as error:
         raise BadBackup(f"{path}: {error.strerror or error}") from error
 
 
 def save_backup(path: Path, parts: Iterable[bytes], take_images: Take = len) -> BackupHeader:
     """Write and verify a backup atomically, with mode 0600. Raises `BadBackup` or `OSError`."""
-    beside = path.with_name(f".{path.name}.{os.getpid()}.new")
-    with open_atomic_replacement(path, beside) as file:
+    temporary_path = path.with_name(f".{path.name}.{os.getpid()}.new")
+    with open_atomic_replacement(path, temporary_path) as file:
         file.writelines(parts)
         file.flush()
-        with beside.open("rb") as written:
+        # Read the file back and verify it before it replaces an earlier backup at `path`.
+        with temporary_path.open("rb") as written:
             return _read_verified(written, len, take_images)
 
 
-def _read_verified(file: BinaryIO, take: Take, take_images: Take) -> BackupHeader:
-    """Read and verify a whole backup, passing each state chunk to `take`. Raises `BadBackup`."""
+def _read_verified(file: BinaryIO, take_state: Take, take_images: Take) -> BackupHeader:
+    """Read and verify a whole backup, passing each state chunk to `take_state`. Raises `BadBackup`."""
     if file.read(len(MAGIC)) != MAGIC:
         raise BadBackup("it is not a swarmlet backup")
     digest = hashlib.sha256(MAGIC)
-    kind, content = _next_frame(file, digest)
+    kind, content = _read_frame(file, digest)
     if kind != HEAD:
         raise BadBackup("it is damaged: its header is missing")
-    head = _parse_header(content)
+    header = _parse_header(content)
 
     size_bytes = 0
-    kind, content = _next_frame(file, digest)
+    kind, content = _read_frame(file, digest)
     while kind in (PIECE, IMAGES):
         size_bytes += len(content)
         if kind == PIECE:
-            take(content)
+            take_state(content)
         else:
             take_images(content)
-        kind, content = _next_frame(file, digest)
+        kind, content = _read_frame(file, digest)
 
     if kind != END or content != _encode_trailer(size_bytes):
         raise BadBackup("it is damaged: chunks are missing, or there are two headers")
@@ -144,12 +155,13 @@ def _read_verified(file: BinaryIO, take: Take, take_images: Take) -> BackupHeade
         raise BadBackup("it is damaged: its checksum does not match")
     if file.read(1):
         raise BadBackup("it has trailing data")
-    return head
+    return header
 
 
-def _next_frame(file: BinaryIO, digest: "hashlib._Hash") -> tuple[int, bytes]:
-    header = _read_exactly(file, FRAME.size)
-    kind, length, stored_checksum = FRAME.unpack(header)
+def _read_frame(file: BinaryIO, digest: "hashlib._Hash") -> tuple[int, bytes]:
+    """Read and verify the next frame, add it to the file's checksum, and return its kind and content."""
+    frame_header = _read_exactly(file, FRAME.size)
+    kind, length, stored_checksum = FRAME.unpack(frame_header)
     length_max = JSON_BYTES_MAX if kind in (HEAD, END) else PIECE_BYTES_MAX
     if kind not in (HEAD, PIECE, END, IMAGES) or length > length_max:
         raise BadBackup("it is damaged: a frame is invalid")
@@ -157,7 +169,7 @@ def _next_frame(file: BinaryIO, digest: "hashlib._Hash") -> tuple[int, bytes]:
     content = _read_exactly(file, length)
     if _checksum(kind, content) != stored_checksum:
         raise BadBackup("it is damaged: a frame's checksum does not match")
-    digest.update(header)
+    digest.update(frame_header)
     digest.update(content)
     return kind, content
 

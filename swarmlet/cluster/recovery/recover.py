@@ -2,7 +2,7 @@
 
 The node's agent must be stopped.
 
-- Nothing is changed until the `confirmed` callback has been shown the findings and has agreed.
+- Nothing is changed until the `confirmed` callback has been shown the consequences and has agreed.
 - A survivor keeps its whole log. Uncommitted entries may survive too, which is a valid outcome for writes that were
   never acknowledged.
 - The survivor becomes the only voter in a new log epoch (`LogLineage`), so no log from an older epoch can override
@@ -103,25 +103,27 @@ def recover_from_survivor(config: NodeLocation, confirmed: ConfirmCallback) -> N
             if restored.snapshot is None and not restored.entries:
                 raise _no_state_error(config)
 
-            store, voters = _replay_log(restored)
+            store, old_membership = _replay_log(restored)
             if ClusterStateReplica(store).state.role_of(node) is not NodeRole.VOTER:
                 raise RecoveryRefused(
                     f"node {config.name} does not have the role voter, so no other node would follow it: run this on "
                     "a node with that role; if none is left, `swarmlet cluster restore` a backup"
                 )
 
-            if confirmed(_findings(node, restored, database.lineage, store, voters)):
+            if confirmed(_describe_survivor_recovery(node, restored, database.lineage, store, old_membership)):
                 # Append, in a new term, a membership in which this node is the only voter.
-                last_index, _ = _last_entry(restored)
+                last_index, _ = _last_index_and_term(restored)
                 term = restored.hard_state.term + 1
                 membership = encode_membership(Membership(voters=frozenset({node})))
                 entries = [Entry(last_index + 1, term, EntryKind.MEMBERSHIP, membership)]
                 voter_deletions = tuple(Delete(entry.key) for entry in store.scan(VOTERS))
                 if voter_deletions:
-                    # The listed voters may never return, and no other node could become a voter until they did.
+                    # Also delete the operator's manual list of voters. The listed nodes may never return, and while
+                    # they are listed, no other node could become a voter.
                     transaction = Transaction((), voter_deletions, reason="voters: chosen by the leader again")
                     entries.append(Entry(last_index + 2, term, EntryKind.NORMAL, encode_transaction(transaction)))
-                change = Persist(0, HardState(term, None), None, tuple(entries), None, None)
+                change = Persist(sequence=0, hard_state=HardState(term, voted_for=None), entries=tuple(entries))
+                # A new epoch makes the other nodes abandon their logs, even if those have a higher term.
                 database.write_with_lineage(change, database.lineage.next_epoch())
 
 
@@ -132,7 +134,7 @@ def _no_state_error(config: NodeLocation) -> RecoveryRefused:
     )
 
 
-def _last_entry(restored: RestoredState) -> tuple[int, int]:
+def _last_index_and_term(restored: RestoredState) -> tuple[int, int]:
     """Return the index and term of the last entry, which may exist only in the snapshot."""
     if restored.entries:
         return restored.entries[-1].index, restored.entries[-1].term
@@ -141,7 +143,7 @@ def _last_entry(restored: RestoredState) -> tuple[int, int]:
 
 def _replay_log(restored: RestoredState) -> tuple[Store, Membership]:
     """Replay the snapshot and log, and return the resulting store and membership."""
-    snapshot = restored.snapshot or Snapshot(0, 0, Membership(), b"")
+    snapshot = restored.snapshot or Snapshot(last_index=0, last_term=0, membership=Membership(), data=b"")
     store = Store.restore(snapshot.data) if restored.snapshot else Store()
     membership = snapshot.membership
     for entry in restored.entries:
@@ -154,13 +156,14 @@ def _replay_log(restored: RestoredState) -> tuple[Store, Membership]:
     return store, membership
 
 
-def _findings(
+def _describe_survivor_recovery(
     node: NodeId, restored: RestoredState, lineage: LogLineage, store: Store, membership: Membership
 ) -> list[str]:
+    """Return the lines that tell the operator what this node's log holds, and what a recovery from it may lose."""
     names = {entry.key.removeprefix(NODES): decode(Node, entry.value).name for entry in store.scan(NODES)}
     voters = {voter: names.get(voter, voter) for voter in membership.voters | membership.outgoing}
     other_voters = sorted(name for voter, name in voters.items() if voter != node)
-    last_index, last_term = _last_entry(restored)
+    last_index, last_term = _last_index_and_term(restored)
     committed_index = max(restored.commit_index, restored.snapshot.last_index if restored.snapshot else 0)
 
     if other_voters:
@@ -172,7 +175,7 @@ def _findings(
     else:
         possible_loss = "nothing is lost: there was no other voter"
 
-    findings = [
+    report_lines = [
         f"this node has the log up to entry {last_index} of term {last_term}, store revision {store.revision}, "
         f"epoch {lineage.epoch}; it knew of term {restored.hard_state.term}",
         f"entries up to {committed_index} are certainly committed; the later ones are kept too",
@@ -184,14 +187,14 @@ def _findings(
         ),
     ]
     if any(store.scan(VOTERS)):
-        findings.append("the manually set list of voters is cleared: the leader chooses them again")
+        report_lines.append("the manually set list of voters is cleared: the leader chooses them again")
     if (lost := restored.lost_tail) is not None:
-        findings.insert(
+        report_lines.insert(
             1,
             f"its disk has LOST acknowledged entries: they went up to {lost.last_index}, in term {lost.term} at the "
             "latest; another survivor may have them",
         )
-    return findings
+    return report_lines
 
 
 def discard_damaged_log(config: NodeLocation, confirmed: ConfirmCallback) -> Path | None:
@@ -210,9 +213,10 @@ def discard_damaged_log(config: NodeLocation, confirmed: ConfirmCallback) -> Pat
                 f"acknowledgements are unknown, and it can't rejoin under its id: {REJOIN}"
             )
 
+        # The node may have acknowledged entries up to its log's end, or up to an end that it had lost earlier.
         last_index = max(progress.last_index, progress.lost_index)
         term = max(progress.term, progress.lost_term)
-        findings = [
+        report_lines = [
             f"this node had acknowledged the log up to entry {last_index}, and was in term {term}",
             (
                 "its log is moved to `aside/` in the data directory; it fetches it from its peers and does not vote "
@@ -220,7 +224,7 @@ def discard_damaged_log(config: NodeLocation, confirmed: ConfirmCallback) -> Pat
             ),
             "if it is the only voter, there is no peer to fetch it from: restore a backup instead",
         ]
-        if not confirmed(findings):
+        if not confirmed(report_lines):
             return None
         return archive_raft_log(directory.raft_log, "damaged", progress._replace(lost_index=last_index, lost_term=term))
 
@@ -250,6 +254,7 @@ def restore_backup(
             f"'{head.cluster}', or give --other-cluster to restore it under the configured name"
         )
 
+    # Find the keys for the backup's encrypted data. Without them, continue only if the operator accepts the loss.
     state = build_state_from_store(store)
     vault = load_vault_from_key_file(state, key_file) if key_file is not None else load_vault_from_header(head)
     has_secrets = state.tables[SECRETS].objects or state.tables[STACK_VARIABLES].objects
@@ -263,7 +268,7 @@ def restore_backup(
         _check_restorable(config)
         return head
 
-    # Omit the objects that belong to the old nodes.
+    # Delete the objects that belong to the old cluster's nodes. Each change from here on takes the next log index.
     index = head.index + 1
     deletions: list[Delete] = []
     for kind in KINDS.values():
@@ -287,9 +292,13 @@ def restore_backup(
                 index += 1
                 state.use_text_keys(partial(load_text_keys, head, vault))
                 amendment = amend(state, directory.node_id)
-                if state.text_keys.ids:  # otherwise the texts are lost, and it has only their placeholders
+                # Without keys, the encrypted text fields are lost and the amendment holds only their placeholders.
+                if state.text_keys.ids:
                     amendment = TransactionTexts(amendment).encrypt(state.text_keys)
                 store.apply(index, amendment)
+
+            # The header may hold the state keys (which encrypt specs and text fields) in plaintext. Store them
+            # encrypted for the new node.
             if vault is None and head.state_keys:
                 index += 1
                 store.apply(index, reencrypt_state_keys(state, head, NodeKey.load_or_create(directory.path)))
@@ -302,7 +311,9 @@ def restore_backup(
             # The new log begins with a snapshot of the result, in which this node is the only voter.
             membership = Membership(voters=frozenset({directory.node_id}))
             snapshot = Snapshot(index, head.term, membership, combine_chunks(store.view().snapshot_chunks()))
-            database.initialize(RestoredState(HardState(head.term, None), snapshot, ()), new_lineage())
+            database.initialize(
+                RestoredState(HardState(head.term, voted_for=None), snapshot, entries=()), new_lineage()
+            )
     return head
 
 
@@ -317,6 +328,7 @@ def _check_restorable(config: NodeLocation) -> None:
 
 
 def _check_empty(config: NodeLocation, database: LogDatabase) -> None:
+    """Raise `RecoveryRefused` if the Raft log already holds a cluster's state."""
     database.load()
     if not database.is_empty():
         raise RecoveryRefused(
@@ -342,6 +354,8 @@ def recover_certificates(config: NodeLocation, now: float) -> float:
         if trusted.role_of(directory.node_id) is not NodeRole.VOTER:
             raise RecoveryRefused(f"node {config.name} is not a voter, so it has no signing key: run this on a voter")
 
+        # Keep a copy of the CA in the trust file, with its key encrypted for this node. The agent can then renew the
+        # other members' certificates before a leader exists.
         signer = load_signing_ca(state, Vault(key))
         recovery = CaRecovery(
             until=now + CA_RECOVERY_WINDOW_S,
