@@ -110,7 +110,7 @@ def _add_codecs(schema: Schema) -> None:
         schema.add(f"gossip message {number:d}", decoder.type)
     for sample in GOSSIP_SAMPLES:
         schema.add(f"gossip sample {type(sample).__name__}", Literal[gossip_codec.encode_message(sample).hex()])
-    schema.add("gossip exchange", gossip_codec._EXCHANGE.type)
+    schema.add("gossip exchange", gossip_codec._EXCHANGE_DECODER.type)
     schema.add("gossip liveness codes", Literal[" ".join(gossip_codec.LIVENESS_CODES)])
     schema.add("gossip encryption version", Literal[versions.GOSSIP_ENCRYPTION_VERSION])
     for name, (lowest, highest) in {"gossip": versions.GOSSIP_VERSIONS, "rpc": versions.PEER_STREAM_VERSIONS}.items():

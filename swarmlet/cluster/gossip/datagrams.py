@@ -39,6 +39,7 @@ IPV6_RECVERR: Final = 25
 ORIGIN_ICMP: Final = 2
 ORIGIN_ICMP6: Final = 3
 EXTENDED_ERROR = struct.Struct("=IBBBxII")
+"""The layout of the kernel's `struct sock_extended_err`, which starts with the errno and the error's origin."""
 ANCILLARY_SIZE_BYTES = 512
 
 
@@ -58,7 +59,7 @@ class DatagramCounters(Struct):
     dropped_replayed: int = 0
     """Replayed packets and unsolicited resets."""
     dropped_unproven: int = 0
-    """Packets whose sender must first get new keys, after which it resends them."""
+    """Packets of an unknown session, or too old. Their sender must get new keys, and then resends them."""
     dropped_removed: int = 0
     """Packets from a node that was removed from the cluster."""
     resets: int = 0
@@ -82,7 +83,7 @@ class DatagramEndpoint:
         """Called with the source address, the payload and the authenticated sender, if any."""
         self.on_unreachable: Callable[[Address], object] = lambda _address: None
         self._socket: socket.socket | None = None
-        self._watcher: select.epoll | None = None
+        self._epoll: select.epoll | None = None
         self.counters = DatagramCounters()
 
     @property
@@ -96,18 +97,19 @@ class DatagramEndpoint:
         """Bind the socket and start receiving. Raises `CannotListen`."""
         assert self._socket is None, "started twice"
         self._socket = _open_socket(self._listen)
-        self._watcher = select.epoll()
-        self._watcher.register(self._socket.fileno(), select.EPOLLIN)
-        asyncio.get_running_loop().add_reader(self._watcher.fileno(), self._on_readable)
+        # Watch the socket through a nested epoll descriptor, since uvloop stops watching a socket on an ICMP error.
+        self._epoll = select.epoll()
+        self._epoll.register(self._socket.fileno(), select.EPOLLIN)
+        asyncio.get_running_loop().add_reader(self._epoll.fileno(), self._on_readable)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self._socket is None or self._watcher is None:
+        if self._socket is None or self._epoll is None:
             return
-        asyncio.get_running_loop().remove_reader(self._watcher.fileno())
-        self._watcher.close()
+        asyncio.get_running_loop().remove_reader(self._epoll.fileno())
+        self._epoll.close()
         self._socket.close()
-        self._socket = self._watcher = None
+        self._socket = self._epoll = None
 
     def send(self, address: Address, payload: bytes) -> bool:
         """Encrypt and send a payload. Return False if it was dropped locally; True does not imply delivery."""
@@ -117,14 +119,16 @@ class DatagramEndpoint:
             self.counters.dropped_send_oversized += 1
             return False
         packet = self.cipher.encrypt(payload, address, asyncio.get_running_loop().time())
+        # Without session keys there is no packet yet. The payload is sent once the keys have been fetched.
         return packet is None or self.send_packet(address, packet)
 
     def send_packet(self, address: Address, packet: bytes) -> bool:
-        """Send a packet as it is, retrying once because the error may belong to an earlier packet."""
+        """Send an encrypted packet. Retry once, since Linux may report an earlier packet's ICMP error here."""
         if self._socket is None:
             return False
-        is_mapped = self._socket.family is socket.AF_INET6 and ":" not in address.host
-        destination = (IPV4_MAPPED + address.host, address.port) if is_mapped else address
+        # A dual-stack IPv6 socket addresses IPv4 hosts as `::ffff:a.b.c.d`.
+        needs_ipv4_mapping = self._socket.family is socket.AF_INET6 and ":" not in address.host
+        destination = (IPV4_MAPPED + address.host, address.port) if needs_ipv4_mapping else address
         for _ in range(2):
             try:
                 self._socket.sendto(packet, destination)
@@ -144,6 +148,7 @@ class DatagramEndpoint:
     def _receive_one(self, udp: socket.socket) -> bool:
         """Process one packet or socket error. Return False if there is nothing left to read."""
         try:
+            # Read one byte more than the limit, to detect oversized packets.
             packet, source = udp.recvfrom(DATAGRAM_SIZE_BYTES_MAX + 1)
         except OSError as error:
             had_error = self._read_error_queue(udp)
@@ -151,24 +156,26 @@ class DatagramEndpoint:
         if len(packet) > DATAGRAM_SIZE_BYTES_MAX:
             self.counters.dropped_oversized += 1
             return True
+        # Decryption yields a payload, a drop reason, or a reply that asks the sender to get new keys.
         sender = Address(source[0].removeprefix(IPV4_MAPPED), source[1])
         result = self.cipher.decrypt(packet, sender, asyncio.get_running_loop().time())
-        self._count(result)
+        self._count_packet(result)
         if result.reply is not None:
             self.send_packet(sender, result.reply)
         if result.payload is not None:
             self.on_datagram(sender, result.payload, result.sender)
         return True
 
-    def _count(self, opened: DatagramDecryptResult) -> None:
+    def _count_packet(self, result: DatagramDecryptResult) -> None:
         """Count a received packet. Each drop reason has a counter named after it."""
-        if opened.refusal is not None:
-            counter = f"dropped_{opened.refusal}"
+        if result.refusal is not None:
+            counter = f"dropped_{result.refusal}"
         else:
-            counter = "resets" if opened.payload is None else "received"
+            counter = "resets" if result.payload is None else "received"
         setattr(self.counters, counter, getattr(self.counters, counter) + 1)
 
     def _read_error_queue(self, udp: socket.socket) -> bool:
+        """Take one entry from the socket's error queue, and report it if a peer's port is closed. False if empty."""
         try:
             _, ancillary, _, destination = udp.recvmsg(1, ANCILLARY_SIZE_BYTES, socket.MSG_ERRQUEUE)
         except OSError:
@@ -180,16 +187,18 @@ class DatagramEndpoint:
 
 
 def _is_port_unreachable(level: int, kind: int, data: bytes) -> bool:
+    """Return whether a control message from the socket's error queue is an ICMP "port unreachable" error."""
     if (level, kind) not in ((socket.IPPROTO_IP, IP_RECVERR), (socket.IPPROTO_IPV6, IPV6_RECVERR)):
         return False
     if len(data) < EXTENDED_ERROR.size:
         return False
-    number, origin, *_ = EXTENDED_ERROR.unpack_from(data)
+    error_number, origin, *_ = EXTENDED_ERROR.unpack_from(data)
     # Locally generated errors (a firewall, no route) say nothing about the peer.
-    return number == errno.ECONNREFUSED and origin in (ORIGIN_ICMP, ORIGIN_ICMP6)
+    return error_number == errno.ECONNREFUSED and origin in (ORIGIN_ICMP, ORIGIN_ICMP6)
 
 
 def _open_socket(listen: Address) -> socket.socket:
+    """Bind a non-blocking UDP socket that receives ICMP errors. Raises `CannotListen`."""
     is_ipv6 = ":" in listen.host
     udp = socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM)
     try:

@@ -70,15 +70,17 @@ class DuplicateNodeGuard:
     ) -> None:
         """Register the identity RPC.
 
-        `seen` signals a duplicate at the address that `suspected` returns. `remember` stores an address to check at the
-        next start, and may block.
+        Args:
+            suspected: Returns the address at which gossip has last seen another agent with this node's ID.
+            seen: Fires whenever gossip sees such an agent.
+            remember: Stores an address to check at the agent's next start. It may block.
         """
         self._network = network
         self._address = address
         self._data_dir = data_dir
-        self._suspected = suspected
-        self._seen = seen
-        self._remember = remember
+        self._get_suspected_address = suspected
+        self._duplicate_seen = seen
+        self._store_address_for_next_start = remember
         self._started_at = time.monotonic()
         network.serve(IDENTITY, self._on_identity_request)
 
@@ -96,25 +98,26 @@ class DuplicateNodeGuard:
             log.debug("duplicate_node_not_confirmed", address=str(suspected), reason=str(error))
             return False
         is_duplicate = node == self._network.node_id
-        if is_duplicate and should_exit_as_duplicate(self._age_s(), self._address, uptime.age_s, suspected):
-            # A supervisor restarts this agent at once, and it must then find the duplicate before contacting the
-            # cluster.
-            await asyncio.to_thread(self._remember, suspected)
+        if is_duplicate and should_exit_as_duplicate(self._uptime_s(), self._address, uptime.age_s, suspected):
+            # Store the address before exiting. A supervisor restarts this agent at once, and the new process must find
+            # the duplicate before it contacts the cluster.
+            await asyncio.to_thread(self._store_address_for_next_start, suspected)
             raise DuplicateNodeFound(self._network.node_id, suspected, self._data_dir)
         return is_duplicate
 
     async def run(self) -> None:
         """Check each duplicate that gossip reports, until cancelled. Raises `DuplicateNodeFound`."""
-        with subscribe_to_signals(self._seen) as seen:
+        with subscribe_to_signals(self._duplicate_seen) as seen:
             while True:
                 await seen.wait()
                 seen.clear()
-                if await self.check(self._suspected()):
+                if await self.check(self._get_suspected_address()):
+                    # The duplicate exists and is the agent that should exit. Keep checking until it is gone.
                     seen.set()
                 await asyncio.sleep(RECHECK_INTERVAL_S)
 
-    def _age_s(self) -> float:
+    def _uptime_s(self) -> float:
         return time.monotonic() - self._started_at
 
     async def _on_identity_request(self, _sender: NodeId, _request: None) -> Uptime:
-        return Uptime(self._age_s())
+        return Uptime(self._uptime_s())

@@ -19,7 +19,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId
 
 PAUSE_S = 0.25
-"""Minimum interval between exchanges with one address. It bounds the work that forged RESETs can cause."""
+"""Minimum interval between exchanges with one address. It bounds the work that forged RESET packets can cause."""
 EXCHANGES_MAX = 64
 """Maximum number of concurrent exchanges. A skipped one starts with the next datagram to its address."""
 
@@ -53,22 +53,25 @@ class KeyExchange:
         self._network = network
         self._pending: set[Address] = set()
         self.tasks = TaskScope("gossip keys")
-        self._cipher.on_keys_needed = self._begin
-        network.serve(KEYS, self._issue)
+        self._cipher.on_keys_needed = self._start_fetch
+        network.serve(KEYS, self._issue_keys)
 
-    def _begin(self, address: Address) -> None:
+    def _start_fetch(self, address: Address) -> None:
+        """Start fetching keys from an address in the background, unless that is in progress or too many fetches are."""
         if address not in self._pending and len(self._pending) < EXCHANGES_MAX:
             self._pending.add(address)
-            task = self.tasks.spawn(self._fetch(address))
+            task = self.tasks.spawn(self._fetch_keys(address))
             task.add_done_callback(lambda _task: self._pending.discard(address))
 
-    async def _fetch(self, address: Address) -> None:
+    async def _fetch_keys(self, address: Address) -> None:
+        """Fetch session keys from the agent at an address, and send the datagrams that were waiting for them."""
         signers = self._cipher.signers
         try:
             request = KeysRequest(signers.certificate)
             peer, issued = await self._network.call_address(address, KEYS, request, keep_open=False)
         except PeerRefused:
-            self._datagrams.on_unreachable(address)  # no datagram was sent, so no ICMP error reports the closed port
+            # Report the closed port here: without keys no datagram was sent, so no ICMP error will report it.
+            self._datagrams.on_unreachable(address)
         except CallFailed as error:
             log.debug("gossip_key_exchange_failed", address=str(address), error=str(error))
         else:
@@ -77,9 +80,11 @@ class KeyExchange:
             now = asyncio.get_running_loop().time()
             for packet in self._cipher.accept_keys(peer, address, issued.keys, now):
                 self._datagrams.send_packet(address, packet)
+        # The address counts as pending until this task ends, so sleeping limits the rate of exchanges.
         await asyncio.sleep(PAUSE_S)
 
-    async def _issue(self, peer: NodeId, request: KeysRequest) -> _IssuedKeys:
+    async def _issue_keys(self, peer: NodeId, request: KeysRequest) -> _IssuedKeys:
+        """Serve a peer's request: verify that it is a member, and create session keys for it."""
         signers = self._cipher.signers
         signers.add_peer_certificate(peer, request.certificate)
         if not signers.name_of(peer):

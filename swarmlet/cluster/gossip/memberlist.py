@@ -34,16 +34,17 @@ from swarmlet.model.volumes import CopyReport
 from swarmlet.model.voting import SMALL_CLUSTER_NODES_MAX
 
 EXCHANGE = Rpc("gossip.exchange", bytes, bytes, TrustLevel.CERTIFIED, timeout_s=10.0)
-"""This is how a node becomes known. The timeout is generous, since a seed node may serve a hundred at once."""
+"""The full state exchange, by which a new node becomes known. A seed node may serve a hundred at once."""
 DATAGRAM = Notification("gossip.datagram", bytes, TrustLevel.CERTIFIED)
+"""Carries a gossip datagram over the TCP peer connection, for nodes behind a NAT."""
 EXCHANGES_MAX = 16
 """Maximum number of concurrent exchanges, one per peer. The core retries skipped ones later."""
 STARTUP_PHASES = (records.Phase.PULLING, records.Phase.STARTING)
 STARTUP_STATUS_DELAY_S = 1.0
 DISTANCES_INTERVAL_PER_NODE_S = 0.5
-"""Distances are published at most once in a round of probes, since the record also grows with the cluster."""
+"""A node publishes its round-trip times at most once in this time per member, as the record grows with them."""
 FAULTS_MAX = 32
-"""Maximum number of unknown parts that are tolerated in a record."""
+"""Maximum number of undecodable parts, such as values added by a newer release, that a record may have."""
 
 log = structlog.get_logger()
 RecordT = TypeVar("RecordT", bound=FrozenModel)
@@ -63,30 +64,33 @@ class Memberlist:
         """Called when a node does not ack a ping in time."""
         self.state_hashes_changed = ChangeSignal()
         self.state_hashes: dict[NodeId, records.StateHashes] = {}
-        """Kept out of `observed`, since they change constantly and don't concern its consumers."""
+        """Each node's hashes of its Raft state. They change constantly, so they are not part of `observed()`."""
         self.duplicate_node_seen = ChangeSignal()
         """Set when gossip detects another agent with this node's ID."""
         self.duplicate_node_address: Address | None = None
         """The address of that duplicate agent."""
         self.undecodable = 0
+        """The number of received records that could not be decoded completely."""
         self.unpublishable = 0
+        """The number of this node's records that exceeded a size limit."""
         self._gossip = gossip
         self._datagrams = datagrams
         self._network = network
         self._nodes: dict[NodeId, ObservedNode] = {}
         self._usage: dict[NodeId, records.NodeUsage] = {}
-        self._uses: dict[NodeId, records.ServiceUseCounts] = {}
+        self._service_use_counts: dict[NodeId, records.ServiceUseCounts] = {}
         self._observed: ObservedState | None = None
-        self._own: dict[str, FrozenModel] = {}
-        """This node's records, before they are downgraded to the cluster's feature level."""
+        """The cached result of `observed()`, or None after a change."""
+        self._own_records: dict[str, FrozenModel] = {}
+        """This node's records in full, before fields that older agents in the cluster don't know are removed."""
         self._delayed_statuses: dict[str, FrozenModel] = {}
         """Task statuses whose publication is delayed."""
-        self._level = FIRST_LEVEL
+        self._feature_level = FIRST_LEVEL
         self._exchanges = TaskScope("gossip")
         self._exchanging_with: set[NodeId | Address] = set()
         self._stream_probes = TcpProbeRunner(network, self._step)
-        self._keys = KeyExchange(datagrams, network)
-        self._alarm = DeadlineTimer()
+        self._key_exchange = KeyExchange(datagrams, network)
+        self._deadline_timer = DeadlineTimer()
         datagrams.on_datagram = lambda *received: self._step(events.DatagramReceived(*received))
         datagrams.on_unreachable = lambda address: self._step(events.PortUnreachable(address))
         network.serve(EXCHANGE, self._on_exchange)
@@ -103,7 +107,7 @@ class Memberlist:
     def observed(self) -> ObservedState:
         """Return a snapshot of the nodes and tasks as reported by gossip."""
         if self._observed is None:
-            self._observed = ObservedState(dict(self._nodes), dict(self._usage), dict(self._uses))
+            self._observed = ObservedState(dict(self._nodes), dict(self._usage), dict(self._service_use_counts))
         return self._observed
 
     def members(self) -> Mapping[NodeId, Member]:
@@ -121,11 +125,11 @@ class Memberlist:
         return observed.route if observed else None
 
     def set_route(self, node: NodeId, address: Address) -> None:
-        """Use an address, or `NO_ADDRESS`, for a known node."""
+        """Set the address at which this node dials a known peer. `NO_ADDRESS` means that it can't be dialled."""
         observed = self._nodes[node]
         verified = None if address == observed.address else address
         if verified != observed.verified_address:
-            self._replace(replace(observed, verified_address=verified))
+            self._store_node(replace(observed, verified_address=verified))
 
     @property
     def is_outbound_only(self) -> bool:
@@ -157,21 +161,21 @@ class Memberlist:
         self._step(events.LeaveCluster())
 
     def set_feature_level(self, level: int) -> None:
-        """Set the feature level that all members support, and republish this node's records at that level."""
-        if level != self._level:
-            self._level = level
-            for key, value in self._own.items():
+        """Set the feature level, the newest data format that all members can read, and republish records in it."""
+        if level != self._feature_level:
+            self._feature_level = level
+            for key, value in self._own_records.items():
                 self.publish(key, value)
 
     def publish(self, key: str, value: FrozenModel | None) -> None:
         """Publish a record of this node under a key from `model.observed`, or delete it if `value` is None."""
         if value is None:
-            self._own.pop(key, None)
+            self._own_records.pop(key, None)
             self._step(events.DeleteRecord(key))
             return
-        self._own[key] = value
+        self._own_records[key] = value
         try:
-            self._step(events.SetRecord(key, encode(downgrade_to_level(value, self._level))))
+            self._step(events.SetRecord(key, encode(downgrade_to_level(value, self._feature_level))))
         except events.RecordRefused as error:
             # The record exceeds a limit: the task runs, but other nodes won't learn of it.
             self.unpublishable += 1
@@ -180,21 +184,22 @@ class Memberlist:
     def publish_task(self, task: TaskId, status: records.TaskStatus | None) -> None:
         """Publish a task's status, or delete it if `status` is None.
 
-        In a large cluster a new task's startup phases are delayed briefly, so that most are superseded before they are
+        In a large cluster a new task's `pulling` and `starting` statuses are delayed, so most are replaced before being
         sent.
         """
         key = records.TASK_KEY_PREFIX + task
-        is_first_status = key not in self._own
+        is_first_status = key not in self._own_records
         is_delayable = is_first_status and status is not None and status.phase in STARTUP_PHASES
         if status and is_delayable and len(self.members()) > SMALL_CLUSTER_NODES_MAX:
             if key not in self._delayed_statuses:
-                asyncio.get_running_loop().call_later(STARTUP_STATUS_DELAY_S, self._publish_held, key)
+                asyncio.get_running_loop().call_later(STARTUP_STATUS_DELAY_S, self._publish_delayed_status, key)
             self._delayed_statuses[key] = status
         else:
             self._delayed_statuses.pop(key, None)
             self.publish(key, status)
 
-    def _publish_held(self, key: str) -> None:
+    def _publish_delayed_status(self, key: str) -> None:
+        """Publish a delayed task status, unless a later status has been published in the meantime."""
         if key in self._delayed_statuses:
             self.publish(key, self._delayed_statuses.pop(key))
 
@@ -211,10 +216,13 @@ class Memberlist:
         try:
             while True:
                 self._step(events.GossipTick())
-                await self._alarm.wait()
-        except asyncio.CancelledError:  # after any other exception, the agent runs this again
+                await self._deadline_timer.wait()
+        # Clean up only on cancellation. After any other exception, the agent restarts this loop.
+        except asyncio.CancelledError:
             self._delayed_statuses.clear()
-            await asyncio.gather(self._exchanges.close(), self._stream_probes.tasks.close(), self._keys.tasks.close())
+            await asyncio.gather(
+                self._exchanges.close(), self._stream_probes.tasks.close(), self._key_exchange.tasks.close()
+            )
             raise
 
     async def publish_distances(self) -> None:
@@ -223,7 +231,7 @@ class Memberlist:
             await asyncio.sleep(DISTANCES_INTERVAL_PER_NODE_S * len(self.members()))
             distances_ms = self._gossip.distances_ms()
             record = records.NodeDistances(round_trips_ms=distances_ms) if distances_ms else None
-            if record != self._own.get(records.DISTANCES_KEY):
+            if record != self._own_records.get(records.DISTANCES_KEY):
                 self.publish(records.DISTANCES_KEY, record)
 
     async def watch_trust_changes(self, trust_changed: ChangeSignal) -> None:
@@ -242,10 +250,11 @@ class Memberlist:
         effects = self._gossip.step(event, now)
         for effect in effects:
             self._execute(effect)
-        self._alarm.set(self._gossip.next_deadline(now))
+        self._deadline_timer.set(self._gossip.next_deadline(now))
         return effects
 
     def _execute(self, effect: events.Effect) -> None:
+        """Carry out an effect of the gossip core: send something, or update the observed state."""
         match effect:
             case events.SendDatagram():
                 self._send_datagram(effect)
@@ -262,7 +271,7 @@ class Memberlist:
                 self._nodes.pop(node_id, None)
                 self.state_hashes.pop(node_id, None)
                 self._usage.pop(node_id, None)
-                self._uses.pop(node_id, None)
+                self._service_use_counts.pop(node_id, None)
                 self.seed_addresses.pop(node_id, None)
                 self._observed = None
                 self.changed.notify()
@@ -281,15 +290,18 @@ class Memberlist:
         if node and (self.is_outbound_only or node.connectivity.is_outbound_only):
             self._network.notify(node.id, DATAGRAM, datagram.payload, StreamPriority.URGENT)
         elif address != NO_ADDRESS:
-            # An ack goes back to the ping's source, which may be neither address.
+            # Replace a node's advertised address with the address at which it is actually reachable. Any other address,
+            # such as the source of a ping that is being acked, is used as it is.
             destination = node.route if node and address == node.address else address
             self._datagrams.send(destination, datagram.payload)
 
     def _on_streamed_datagram(self, sender: NodeId, payload: bytes) -> None:
+        """Process a gossip datagram that has arrived over a TCP peer connection instead of UDP."""
         if len(payload) <= PAYLOAD_SIZE_BYTES_MAX:
             self._step(events.DatagramReceived(self.address(sender) or NO_ADDRESS, payload, sender))
 
     def _begin_exchange(self, request: events.StartPushPull) -> None:
+        """Start a state exchange in the background, unless one with the same peer or too many are running."""
         peer = request.receiver or request.address
         if len(self._exchanging_with) >= EXCHANGES_MAX or peer in self._exchanging_with:
             self._step(events.ExchangeFailed(request.address))
@@ -298,6 +310,7 @@ class Memberlist:
             self._exchanges.spawn(self._exchange(request))
 
     async def _exchange(self, request: events.StartPushPull) -> None:
+        """Send this node's state to a peer, and feed the response or the failure to the gossip core."""
         address = request.address
         payload = request.payload
         peer = request.receiver
@@ -306,6 +319,7 @@ class Memberlist:
             if peer is not None:
                 response = await self._network.call(peer, EXCHANGE, payload)
             else:
+                # This is a seed address, so the peer's ID is learned only from its TLS certificate.
                 peer, response = await self._network.call_address(address, EXCHANGE, payload)
                 self.seed_addresses[peer] = address
             outcome = events.ExchangeResponseReceived(response, peer)
@@ -316,35 +330,39 @@ class Memberlist:
         self._step(outcome)
 
     async def _on_exchange(self, sender: NodeId, payload: bytes) -> bytes:
+        """Serve a peer's state exchange request, and return the gossip core's encoded reply."""
         effects = self._step(events.ExchangeRequested(payload, sender))
         return next(effect.payload for effect in effects if isinstance(effect, events.ExchangeReply))
 
     # Observed state
 
     def _apply_member(self, member: Member) -> None:
+        """Copy a member's name, address and liveness into the observed state, and notify the listeners."""
         before = self._nodes.get(member.node_id)
         node = before or ObservedNode(member.node_id, member.name, member.address, member.liveness)
-        self._replace(replace(node, name=member.name, address=member.address, liveness=member.liveness))
+        self._store_node(replace(node, name=member.name, address=member.address, liveness=member.liveness))
         if before is None or before.liveness is not member.liveness:
             log.info("node_liveness_changed", node=member.node_id, name=member.name, liveness=member.liveness)
         self.liveness_changed.notify()
         self.connectivity_changed.notify()
 
     def _apply_record(self, node_id: NodeId, key: str, value: bytes | None) -> None:
+        """Update the observed state with a node's changed record. A `value` of None means that it was deleted."""
         if key == records.STATE_HASHES_KEY:
-            _set(self.state_hashes, node_id, self._decode_record(records.StateHashes, value))
+            _set_or_remove(self.state_hashes, node_id, self._decode_record(records.StateHashes, value))
             self.state_hashes_changed.notify()
         elif key == records.USAGE_KEY:
             # Don't signal `changed`, since metrics change constantly.
-            _set(self._usage, node_id, self._decode_record(records.NodeUsage, value))
+            _set_or_remove(self._usage, node_id, self._decode_record(records.NodeUsage, value))
             self._observed = None
         elif key == records.USES_KEY:
-            _set(self._uses, node_id, self._decode_record(records.ServiceUseCounts, value))
+            _set_or_remove(self._service_use_counts, node_id, self._decode_record(records.ServiceUseCounts, value))
             self._observed = None
         elif (node := self._nodes.get(node_id)) is not None:
-            self._replace(self._with_record(node, key, value))
+            self._store_node(self._with_record(node, key, value))
 
     def _with_record(self, node: ObservedNode, key: str, value: bytes | None) -> ObservedNode:
+        """Return a copy of the node with the field for this record key updated, or reset if the record is gone."""
         if key == records.FACTS_KEY:
             return replace(node, facts=self._decode_record(records.NodeFacts, value))
         if key == records.LEVEL_KEY:
@@ -375,29 +393,31 @@ class Memberlist:
         return self._with_prefixed_record(node, key, value)
 
     def _with_prefixed_record(self, node: ObservedNode, key: str, value: bytes | None) -> ObservedNode:
+        """Return a copy of the node updated with a record about one task, service or volume. Ignore unknown keys."""
         if key.startswith(records.TASK_KEY_PREFIX):
             task = TaskId(key.removeprefix(records.TASK_KEY_PREFIX))
             tasks = dict(node.tasks)
-            _set(tasks, task, self._decode_record(records.TaskStatus, value))
+            _set_or_remove(tasks, task, self._decode_record(records.TaskStatus, value))
             return replace(node, tasks=tasks)
         if key.startswith(records.PROBLEM_KEY_PREFIX):
             service = ServiceId(key.removeprefix(records.PROBLEM_KEY_PREFIX))
             problems = dict(node.problems)
-            _set(problems, service, self._decode_record(records.ServiceProblem, value))
+            _set_or_remove(problems, service, self._decode_record(records.ServiceProblem, value))
             return replace(node, problems=problems)
         if key.startswith(records.CANARY_KEY_PREFIX):
             service = ServiceId(key.removeprefix(records.CANARY_KEY_PREFIX))
             canaries = dict(node.canaries)
-            _set(canaries, service, self._decode_record(records.CanaryCounts, value))
+            _set_or_remove(canaries, service, self._decode_record(records.CanaryCounts, value))
             return replace(node, canaries=canaries)
         if key.startswith(records.VOLUME_KEY_PREFIX):
             volume = VolumeId(key.removeprefix(records.VOLUME_KEY_PREFIX))
             volumes = dict(node.volumes)
-            _set(volumes, volume, self._decode_record(CopyReport, value))
+            _set_or_remove(volumes, volume, self._decode_record(CopyReport, value))
             return replace(node, volumes=volumes)
         return node
 
-    def _replace(self, node: ObservedNode) -> None:
+    def _store_node(self, node: ObservedNode) -> None:
+        """Store a node's new observed state, and notify the listeners."""
         self._nodes[node.id] = node
         self._observed = None
         self.changed.notify()
@@ -406,20 +426,20 @@ class Memberlist:
         """Decode as much as possible of a record that a newer agent may have written."""
         if value is None:
             return None
-        reading = decode_tolerantly(kind, value, faults_max=FAULTS_MAX)
-        if reading.value is not None and (field := find_invalid_field(reading.value)):
-            reading = DecodeResult(None, f"{field}: invalid value")
-        if reading.problem:
+        decoded = decode_tolerantly(kind, value, faults_max=FAULTS_MAX)
+        if decoded.value is not None and (field := find_invalid_field(decoded.value)):
+            decoded = DecodeResult(None, f"{field}: invalid value")
+        if decoded.problem:
             self.undecodable += 1
-            log.warning("gossip_record_undecodable", kind=kind.__name__, error=reading.problem)
-        return reading.value
+            log.warning("gossip_record_undecodable", kind=kind.__name__, error=decoded.problem)
+        return decoded.value
 
 
 KeyT = TypeVar("KeyT")
 ValueT = TypeVar("ValueT")
 
 
-def _set(mapping: dict[KeyT, ValueT], key: KeyT, value: ValueT | None) -> None:
+def _set_or_remove(mapping: dict[KeyT, ValueT], key: KeyT, value: ValueT | None) -> None:
     """Set a key, or remove it if the value is None."""
     if value is None:
         mapping.pop(key, None)

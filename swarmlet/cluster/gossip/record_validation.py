@@ -16,7 +16,8 @@ from swarmlet.model.volumes import CopyReport
 
 PORT_MAX = 65_535
 AMOUNT_MAX = 1 << 62
-CPUS_MAX = DEVICES_MAX = 1 << 32
+CPUS_MAX = 1 << 32
+DEVICES_MAX = 1 << 32
 WALL_TIME_MAX = 1e11
 """A Unix timestamp in the year 5138."""
 DIGEST = re.compile(r"([a-z0-9]+:[0-9a-f]+)?")
@@ -24,58 +25,65 @@ DIGEST = re.compile(r"([a-z0-9]+:[0-9a-f]+)?")
 
 def find_invalid_field(record: FrozenModel) -> str:
     """Return the name of the record's first field with an impossible value, or "" if there is none."""
-    return next((name for name, is_plausible in _checks(record).items() if not is_plausible), "")
+    return next((name for name, is_plausible in _check_fields(record).items() if not is_plausible), "")
 
 
 def _is_finite_series(series: Mapping[str, float]) -> bool:
     return all(map(math.isfinite, series.values()))
 
 
-def _checks(record: FrozenModel) -> dict[str, bool]:
+def _check_fields(record: FrozenModel) -> dict[str, bool]:
+    """Return, for each checked field of a peer's record, whether its value is plausible."""
     match record:
         case records.TaskStatus(address=address, endpoints=endpoints):
             return {
                 "address": not address or is_ip_address(address),
-                "endpoints": all(_within((endpoint.port, endpoint.target_port), PORT_MAX) for endpoint in endpoints),
-                "changed_at": _within([record.changed_at], WALL_TIME_MAX),
+                "endpoints": all(
+                    _all_in_range((endpoint.port, endpoint.target_port), PORT_MAX) for endpoint in endpoints
+                ),
+                "changed_at": _all_in_range([record.changed_at], WALL_TIME_MAX),
                 "image_digest": bool(DIGEST.fullmatch(record.image_digest)),
                 "last_crash": record.last_crash is None or _is_plausible_crash(record.last_crash),
-                "restarts": _within([record.restarts]),
+                "restarts": _all_in_range([record.restarts]),
             }
         case records.NodeFacts():
             return {
-                "cpus": _within([record.cpus], CPUS_MAX),
-                "memory_bytes": _within([record.memory_bytes]),
-                "devices": _within(record.devices.values(), DEVICES_MAX),
+                "cpus": _all_in_range([record.cpus], CPUS_MAX),
+                "memory_bytes": _all_in_range([record.memory_bytes]),
+                "devices": _all_in_range(record.devices.values(), DEVICES_MAX),
                 "vips": all(map(is_ip_address, (*record.vips, *record.configured_vips))),
             }
         case records.NodeConnectivity(other_addresses=addresses):
             return {"other_addresses": all(map(is_peer_address, addresses))}
         case records.HostPorts(agent=agent, others=others, foreign=foreign):
-            return {"agent": _within(agent, PORT_MAX), "others": _within((*others, *foreign), PORT_MAX)}
+            return {"agent": _all_in_range(agent, PORT_MAX), "others": _all_in_range((*others, *foreign), PORT_MAX)}
         case records.CanaryCounts(requests=requests, errors=errors, slow=slow):
-            return {"requests": _within((requests, errors, slow))}
+            return {"requests": _all_in_range((requests, errors, slow))}
         case CopyReport(snapshots=snapshots):
             sizes = (record.used_bytes or 0, record.free_bytes or 0, record.copied_bytes, record.total_bytes)
             return {
-                "epoch": _within([record.epoch]),
-                "bytes": _within(sizes),
-                "synced_at": _within([record.synced_at, record.replica_age_s or 0], WALL_TIME_MAX),
-                "snapshots": _within((snapshot.created_at for snapshot in snapshots), WALL_TIME_MAX),
+                "epoch": _all_in_range([record.epoch]),
+                "bytes": _all_in_range(sizes),
+                "synced_at": _all_in_range([record.synced_at, record.replica_age_s or 0], WALL_TIME_MAX),
+                "snapshots": _all_in_range((snapshot.created_at for snapshot in snapshots), WALL_TIME_MAX),
             }
         case records.NodeUsage(tasks=tasks, metrics=metrics):
             return {
-                "tasks": all(map(_within, tasks.values())),
+                "tasks": all(map(_all_in_range, tasks.values())),
                 "metrics": all(map(_is_finite_series, metrics.values())),
             }
     return {}
 
 
 def _is_plausible_crash(crash: records.LastCrash) -> bool:
-    is_named = re.fullmatch(r"[a-z_]{1,32}", crash.by) is not None
-    return is_named and _within((crash.at, crash.ran_s), WALL_TIME_MAX) and _within([crash.memory_peak_bytes or 0])
+    has_valid_cause = re.fullmatch(r"[a-z_]{1,32}", crash.by) is not None
+    return (
+        has_valid_cause
+        and _all_in_range((crash.at, crash.ran_s), WALL_TIME_MAX)
+        and _all_in_range([crash.memory_peak_bytes or 0])
+    )
 
 
-def _within(values: Iterable[float], highest: float = AMOUNT_MAX) -> bool:
+def _all_in_range(values: Iterable[float], highest: float = AMOUNT_MAX) -> bool:
     """Return whether all values are between 0 and `highest`. NaN is not."""
     return all(0 <= value <= highest for value in values)

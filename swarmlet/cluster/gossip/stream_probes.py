@@ -35,35 +35,39 @@ log = structlog.get_logger()
 class TcpProbeRunner:
     """Executor of the gossip core's TCP fallback probes."""
 
-    def __init__(self, network: PeerNetwork, tell: Callable[[TcpProbeFinished], object]) -> None:
+    def __init__(self, network: PeerNetwork, report_outcome: Callable[[TcpProbeFinished], object]) -> None:
         self._network = network
-        self._report = tell
+        self._report_outcome = report_outcome
         self.tasks = TaskScope("gossip probes")
         network.serve(PROBE, self._on_probe)
 
     def begin(self, probe: SendTcpProbe) -> None:
         """Start a probe in the background. Its outcome is passed to the callback."""
         if len(self.tasks) >= PROBES_MAX:
-            self._report(TcpProbeFinished(probe.probe, TcpProbeOutcome.SILENT))
+            self._report_outcome(TcpProbeFinished(probe.probe, TcpProbeOutcome.SILENT))
         else:
-            self.tasks.spawn(self._probe(probe) if probe.ping_agent else self._probe_host(probe))
+            self.tasks.spawn(self._probe_agent_and_host(probe) if probe.ping_agent else self._probe_host(probe))
 
-    async def _probe(self, probe: SendTcpProbe) -> None:
-        connecting = asyncio.create_task(self._probe_host(probe))
+    async def _probe_agent_and_host(self, probe: SendTcpProbe) -> None:
+        """Ping the peer's agent and connect to its host concurrently, and report each result as soon as it is known."""
+        host_probe = asyncio.create_task(self._probe_host(probe))
         try:
             outcome = await self._ping_agent(probe)
-            self._report(TcpProbeFinished(probe.probe, outcome))
+            self._report_outcome(TcpProbeFinished(probe.probe, outcome))
+            # If the agent is silent, the connection attempt still tells a stalled agent from a failed host.
             if outcome is TcpProbeOutcome.SILENT:
-                await connecting
+                await host_probe
         finally:
-            connecting.cancel()
-            await asyncio.gather(connecting, return_exceptions=True)
+            host_probe.cancel()
+            await asyncio.gather(host_probe, return_exceptions=True)
 
     async def _ping_agent(self, probe: SendTcpProbe) -> TcpProbeOutcome:
+        """Call the peer's agent over the peer connection, and classify the result."""
         try:
             await self._network.call(probe.node_id, PROBE, None, probe.timeout_s)
         except PeerUnavailable as error:
             if is_resource_exhaustion(error):
+                # This node is out of sockets or memory, which must not count as a failure of the peer's host.
                 return TcpProbeOutcome.ACCEPTED
             refused = isinstance(error.__cause__, ConnectionRefusedError)
             return TcpProbeOutcome.REFUSED if refused else TcpProbeOutcome.SILENT
@@ -76,18 +80,20 @@ class TcpProbeRunner:
         return TcpProbeOutcome.ANSWERED
 
     async def _probe_host(self, probe: SendTcpProbe) -> None:
+        """Report whether the peer's host accepts or refuses a TCP connection. Report nothing if it is silent."""
         try:
-            # The kernel of a host that cannot be dialled still acknowledges on the connection that it has opened.
+            # A host behind a NAT can't be dialled. If the connection that it has opened to this node is still up, its
+            # kernel still responds, which counts as accepting.
             is_accepted = self._network.has_offered_link(probe.node_id) or await accepts_connections(
                 probe.address, probe.timeout_s
             )
         except ConnectionRefusedError:
-            self._report(TcpProbeFinished(probe.probe, TcpProbeOutcome.REFUSED))
+            self._report_outcome(TcpProbeFinished(probe.probe, TcpProbeOutcome.REFUSED))
             return
         except OSError:
-            is_accepted = True
+            is_accepted = True  # this node lacks the resources to probe, which must not count against the peer
         if is_accepted:
-            self._report(TcpProbeFinished(probe.probe, TcpProbeOutcome.ACCEPTED))
+            self._report_outcome(TcpProbeFinished(probe.probe, TcpProbeOutcome.ACCEPTED))
 
     async def _on_probe(self, _sender: NodeId, _request: None) -> None:
         pass

@@ -32,19 +32,23 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 
 SIGNATURE_CHECKS_MAX = 256
-"""Signatures verified per exchange, about 40 ms of work. The rest comes from a voter or a later exchange."""
+"""Signatures verified per exchange, about 40 ms of work. Further claims are dropped and fetched again later."""
 
 
 class UnverifiedClaims(Struct):
     """Gossip statements about other nodes that the sender could not prove, and that this node should verify."""
 
     accused: list[NodeId] = []
+    """Nodes that a worker reports as failed, and that this node should probe."""
     incomplete: list[NodeId] = []
-    """Nodes whose records the sender could not fully prove."""
+    """Nodes for whose records the sender lacked valid signatures, and which should be fetched from another peer."""
 
 
 class UnauthorizedGossipFilter(GossipComponent):
-    """A filter that drops the gossip messages which their authenticated sender is not authorized to send."""
+    """A filter that drops the gossip messages which their authenticated sender is not authorized to send.
+
+    Raft voters are trusted about all nodes. Any other node (a worker) is trusted only about itself.
+    """
 
     def __init__(
         self, shared: SharedGossipState, signers: NodeSignatures, records: RecordStore, sender: NodeId
@@ -54,48 +58,51 @@ class UnauthorizedGossipFilter(GossipComponent):
         self._records = records
         self._sender = sender
         self._sender_is_voter = signers.is_voter(sender)
-        self._checks_left = SIGNATURE_CHECKS_MAX
+        self._signature_checks_left = SIGNATURE_CHECKS_MAX
         self.unverified = UnverifiedClaims()
 
     def filter_packet(self, packet: Packet) -> Packet:
         """Return the datagram without the messages that its sender is not authorized to send."""
-        passed = [self._message(message) for message in packet.messages]
-        return Packet(packet.sender, tuple([message for message in passed if message is not None]))
+        filtered = [self._filter_message(message) for message in packet.messages]
+        return Packet(packet.sender, tuple([message for message in filtered if message is not None]))
 
     def filter_exchange(self, state: ExchangeState) -> ExchangeState:
         """Return a push-pull state exchange without the members and record updates that its sender can't prove."""
         members = []
         for claim in state.members:
-            if member := self._member(claim.member):
+            if member := self._filter_member(claim.member):
                 members.append(replace(claim, member=member))
 
         deltas = []
         for delta in state.deltas:
-            if proven_delta := self._delta(delta):
+            if proven_delta := self._filter_delta(delta):
                 deltas.append(proven_delta)
         return replace(state, members=tuple(members), deltas=tuple(deltas))
 
-    def _message(self, message: messages.Message) -> messages.Message | None:
+    def _filter_message(self, message: messages.Message) -> messages.Message | None:
+        """Return the message, or the part of it that the sender is authorized to send, or None to drop it."""
         match message:
             case Member():
-                return self._member(message)
+                return self._filter_member(message)
             case LivenessVerdict():
-                return self._verdict(message)
+                return self._filter_verdict(message)
             case Record(node_id):
                 if self._is_trusted_about(node_id):
                     return message
                 return message if self._is_new(message) and self._verify_signature(message) else None
             case Digest(entries):
-                return Digest(tuple([entry for entry in entries if self._may_describe(entry.node_id)]))
+                return Digest(tuple([entry for entry in entries if self._accepts_digest_of(entry.node_id)]))
             case messages.PingRequest(_, target, address) if not self._sender_is_voter:
-                # Otherwise a worker could make this node send datagrams to any address.
+                # A worker may request a probe only of a member's known address. Otherwise it could make this node send
+                # datagrams to any address.
                 member = self._members.view.get(target)
                 return message if member is not None and member.address == address else None
         return message
 
     # Members
 
-    def _member(self, claimed: Member) -> Member | None:
+    def _filter_member(self, claimed: Member) -> Member | None:
+        """Return a claim about a member's state if the sender is trusted or the member has signed it, else None."""
         registered_name = self._signers.name_of(claimed.node_id)
         is_introduced_by_voter = registered_name is None and self._sender_is_voter
         if registered_name != claimed.name and not is_introduced_by_voter:
@@ -106,20 +113,22 @@ class UnauthorizedGossipFilter(GossipComponent):
 
         current = self._members.view.get(claimed.node_id)
         if current is None or current.liveness not in LIVE:
-            # A claim against a live peer is only forwarded to that peer, but any other claim would be applied as is.
+            # The sender is not trusted to report failures. A failure report about a live peer is harmless, because it
+            # is only forwarded to that peer. For any other node it would take effect, so drop it.
             if claimed.liveness is Liveness.DEAD:
                 return None
             if claimed.liveness is Liveness.SUSPECT:
                 claimed = replace(claimed, liveness=Liveness.ALIVE)
 
-        is_news = current is None or claimed.precedence > current.precedence
-        return claimed if is_news and self._verify_signature(claimed) else None
+        is_newer = current is None or claimed.precedence > current.precedence
+        return claimed if is_newer and self._verify_signature(claimed) else None
 
-    def _verdict(self, verdict: LivenessVerdict) -> LivenessVerdict | None:
+    def _filter_verdict(self, verdict: LivenessVerdict) -> LivenessVerdict | None:
+        """Return a verdict that a node is suspect, dead or has left if the verdict can be trusted, else None."""
         if self._is_trusted_about(verdict.node_id):
             return verdict
 
-        # Drop a verdict that is no news. A repeated suspicion is news: it confirms the first.
+        # Drop a verdict that is outdated or already known. A repeated suspicion is kept, as it confirms the first.
         current = self._members.view.get(verdict.node_id)
         if current is None or verdict.precedence < current.precedence:
             return None
@@ -131,12 +140,18 @@ class UnauthorizedGossipFilter(GossipComponent):
             return verdict if self._verify_signature(current.with_verdict(verdict)) else None
         if verdict.signature and self._signers.is_voter(verdict.accuser) and self._verify_signature(verdict):
             return verdict
-        return self._accusation(verdict, current)
+        return self._filter_worker_accusation(verdict, current)
 
-    def _accusation(self, verdict: LivenessVerdict, current: Member) -> LivenessVerdict | None:
+    def _filter_worker_accusation(self, verdict: LivenessVerdict, current: Member) -> LivenessVerdict | None:
+        """Handle a failure report that no voter vouches for, and return the verdict to apply, if any.
+
+        The report can't change a peer's liveness. It makes this node probe an alive peer, or counts as the sender's
+        confirmation of an existing suspicion.
+        """
         is_current = (verdict.generation, verdict.incarnation) == (current.generation, current.incarnation)
         if verdict.node_id == self._local.node_id:
-            # Refuting an invented incarnation would let a worker raise this node's counters at will.
+            # This node refutes a report about itself by raising its incarnation number above the reported one. Accept
+            # only the current number, or a worker could drive the number arbitrarily high.
             return verdict if is_current else None
         if current.liveness is Liveness.ALIVE:
             self.unverified.accused.append(verdict.node_id)
@@ -146,7 +161,8 @@ class UnauthorizedGossipFilter(GossipComponent):
 
     # Records
 
-    def _delta(self, delta: NodeDelta) -> NodeDelta | None:
+    def _filter_delta(self, delta: NodeDelta) -> NodeDelta | None:
+        """Reduce a batch of record writes from an untrusted sender to the new writes that their owner has signed."""
         owner = delta.node_id
         generation = delta.generation
         if self._is_trusted_about(owner):
@@ -156,26 +172,32 @@ class UnauthorizedGossipFilter(GossipComponent):
             return None
 
         new_writes = [entry for entry in delta.entries if self._is_new(entry.to_record(owner, generation))]
-        proven = tuple(entry for entry in new_writes if self._verify_signature(entry.to_record(owner, generation)))
+        signed_writes = tuple(
+            entry for entry in new_writes if self._verify_signature(entry.to_record(owner, generation))
+        )
         known_version = copy.version if generation == copy.generation else 0
-        top = max([known_version, *(entry.version for entry in proven)])
+        highest_proven_version = max([known_version, *(entry.version for entry in signed_writes)])
 
-        # The spans are accepted only if every new write is signed and they claim no version that is unproven here.
-        is_complete = len(proven) == len(new_writes) and all(last <= top for _, last in delta.spans)
+        # A delta's spans are the version ranges that the receiver marks as seen. Accept them only if every new write is
+        # signed and they end at or below the highest proven version.
+        is_complete = len(signed_writes) == len(new_writes) and all(
+            last <= highest_proven_version for _, last in delta.spans
+        )
         if is_complete and not delta.reset and not copy.has_diverged:
-            return NodeDelta(owner, generation, delta.spans, proven) if top else None
+            return NodeDelta(owner, generation, delta.spans, signed_writes) if highest_proven_version else None
 
         self.unverified.incomplete.append(owner)
-        # Without spans, the unproven versions stay missing and are requested again. Without `reset`, nothing is deleted
-        # by omission.
-        return NodeDelta(owner, generation, (), proven) if proven else None
+        # Keep only the signed writes. Dropping the spans leaves the other versions missing, so they are requested
+        # again. Dropping the `reset` flag prevents the sender from deleting records by omitting them.
+        return NodeDelta(owner, generation, (), signed_writes) if signed_writes else None
 
     def _is_new(self, record: Record) -> bool:
+        """Return whether a write is newer than the locally stored write to the same key."""
         copy = self._records.get_copy(record.node_id)
         return (record.generation, record.version) > (copy.generation, copy.version_of(record.key))
 
-    def _may_describe(self, owner: NodeId) -> bool:
-        """Return whether to accept the sender's digest of that node's records."""
+    def _accepts_digest_of(self, owner: NodeId) -> bool:
+        """Return whether to accept the sender's digest (summary) of the records of the node `owner`."""
         if self._is_trusted_about(owner):
             return True
         is_peer = owner != self._local.node_id and self._signers.name_of(owner) is not None
@@ -187,9 +209,11 @@ class UnauthorizedGossipFilter(GossipComponent):
         return (self._sender_is_voter or node == self._sender) and not self._signers.is_removed(node)
 
     def _verify_signature(self, claim: Member | Record | LivenessVerdict) -> bool:
-        if not self._checks_left:
+        """Return whether the claim has its author's valid signature. Return False once the check budget is spent."""
+        if not self._signature_checks_left:
             return False
-        self._checks_left -= 1
+        self._signature_checks_left -= 1
         is_proven = has_valid_signature(claim, self._signers)
-        self._counters.claims_refused += not is_proven
+        if not is_proven:
+            self._counters.claims_refused += 1
         return is_proven

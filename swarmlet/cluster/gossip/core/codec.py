@@ -58,6 +58,8 @@ BROADCAST_KINDS = frozenset(
 """Second byte of the encoded messages that are rebroadcast from node to node."""
 DECODE_CACHE_SIZE = 512
 """Size of the decode cache. Duplicates arrive within seconds or never, and an entry takes 0.7 KB."""
+HEADER_FIELD_COUNT = 3
+"""Number of list elements that precede the messages in a datagram: protocol version, cluster and sender."""
 LIST_HEADER_BYTES = 3
 """Size of msgpack's header for a list of 16 to 65,535 elements."""
 
@@ -98,15 +100,18 @@ class DigestRow(Struct, array_like=True, forbid_unknown_fields=True):
 
 
 def _list_decoder(*types: Any) -> Decoder[Any]:
+    """Return a decoder for a msgpack list whose elements have exactly the given types."""
     tuple_type: Any = tuple
     return Decoder(tuple_type[types])
 
 
+# The wire types of each message's fields, in the order in which `_to_fields` writes them.
 _BROADCAST_FIELDS: dict[MessageKind, tuple[Any, ...]] = {
     MessageKind.ALIVE: (Id, Name, str, Port, Number, Number, Number, Number),
     **dict.fromkeys(LIVENESS_BY_KIND, (Id, Number, Number, Id)),
     MessageKind.RECORD: (Id, Number, Number, Key, Value),
 }
+# A decoder for each message kind. The leading `int` of every message is the kind itself.
 _DECODERS: dict[int, Decoder[Any]] = {
     MessageKind.PING: _list_decoder(int, Number, Id),
     MessageKind.PING_REQUEST: _list_decoder(int, Number, Id, str, Port),
@@ -136,10 +141,12 @@ def _check_key(key: str) -> str:
 
 def encode_message(message: messages.Message) -> bytes:
     """Encode one message as a msgpack byte string that can be copied into any datagram."""
-    plain = _to_fields(message)
+    fields = _to_fields(message)
     if isinstance(message, (messages.Member, messages.LivenessVerdict, messages.Record)) and message.signature:
-        plain = [plain[0] + SIGNED, *plain[1:], message.signature]
-    return encode(encode(plain))
+        kind, *content = fields
+        fields = [kind + SIGNED, *content, message.signature]
+    # The outer encoding wraps the message in a byte string, so that receivers can cache its decoding by those bytes.
+    return encode(encode(fields))
 
 
 def packet_prefix(cluster: str, sender: NodeId, version: int = messages.SUPPORTED_VERSIONS.highest) -> bytes:
@@ -149,7 +156,7 @@ def packet_prefix(cluster: str, sender: NodeId, version: int = messages.SUPPORTE
 
 def encode_packet(prefix: bytes, encoded: Sequence[bytes]) -> bytes:
     """Assemble a datagram from its prefix and already encoded messages."""
-    header = msgpack.Packer().pack_array_header(3 + len(encoded))
+    header = msgpack.Packer().pack_array_header(HEADER_FIELD_COUNT + len(encoded))
     return b"".join((header, prefix, *encoded))
 
 
@@ -167,7 +174,8 @@ def decode_packet(
     sender = check_header(parts, cluster, versions)
 
     known_messages = []
-    for part in parts[3:]:  # after the header's version, cluster and sender
+    for part in parts[HEADER_FIELD_COUNT:]:
+        # A message's second byte is its kind. A broadcast arrives many times, so its decoding is cached.
         is_broadcast = type(part) is bytes and part[1:2] in BROADCAST_KINDS
         message = _decode_broadcast(part) if is_broadcast else _decode_message(part)
         if message is not None:
@@ -195,13 +203,14 @@ def _decode_untyped(payload: bytes) -> list[Any]:
 
 
 def to_digest_row(entry: messages.DigestEntry) -> list[Any]:
-    """Convert a digest entry to its wire form."""
-    plain = [entry.node_id, entry.generation, entry.fingerprint, entry.top]
-    return plain if entry.base == entry.top else [*plain, entry.base, entry.top_from]
+    """Convert a digest entry to its wire form, which omits `base` and `top_from` if no version is missing."""
+    fields = [entry.node_id, entry.generation, entry.fingerprint, entry.top]
+    return fields if entry.base == entry.top else [*fields, entry.base, entry.top_from]
 
 
 def from_digest_row(row: DigestRow) -> messages.DigestEntry:
     """Validate a digest row and convert it to a `DigestEntry`."""
+    # A row without `base` has no gap: its sender has seen every version up to `top`.
     base, top_from = (row.top, row.top) if row.base is None else (row.base, row.top_from)
     if top_from is None or base > row.top or top_from > row.top or row.fingerprint >= 1 << 64:
         raise MalformedPacket("not a digest of a node")
@@ -209,6 +218,7 @@ def from_digest_row(row: DigestRow) -> messages.DigestEntry:
 
 
 def _to_fields(message: messages.Message) -> list[Any]:
+    """Return a message as the list that is sent: its kind, followed by its fields without the signature."""
     match message:
         case messages.Ping(sequence, target):
             return [MessageKind.PING, sequence, target]
@@ -232,8 +242,10 @@ def _decode_message(packed: object) -> messages.Message | None:
     """Decode one message, or return None if its kind is unknown to this version."""
     if type(packed) is not bytes or len(packed) < 2:
         raise MalformedPacket("a message without a kind")
+    # The first byte is msgpack's list header, and the second byte is the message kind.
     decoder = _DECODERS.get(packed[1])
     if decoder is None:
+        # A newer agent may send unknown kinds. They are skipped, but must still be valid msgpack.
         _decode_untyped(packed)
         return None
 
@@ -249,6 +261,7 @@ def _decode_message(packed: object) -> messages.Message | None:
 
 
 def _from_fields(kind: MessageKind, fields: list[Any], signature: bytes) -> messages.Message:
+    """Build a message from its kind and its decoded fields. This is the inverse of `_to_fields`."""
     match kind:
         case MessageKind.ACK:
             return messages.Ack(*fields)
@@ -269,6 +282,7 @@ def _from_fields(kind: MessageKind, fields: list[Any], signature: bytes) -> mess
         case MessageKind.RECORD:
             node_id, generation, version, key, value = fields
             return messages.Record(node_id, generation, version, _check_key(key), value, signature)
+    # The remaining kinds are the verdicts SUSPECT, DEAD and LEFT.
     node_id, generation, incarnation, accuser = fields
     return messages.LivenessVerdict(node_id, LIVENESS_BY_KIND[kind], generation, incarnation, accuser, signature)
 
@@ -289,8 +303,9 @@ COMPRESSED_SIZE_BYTES_MAX = 1 << 20
 """Compressing larger bodies would block the agent for over 50 ms."""
 
 LIVENESS_CODES = (Liveness.ALIVE, Liveness.SUSPECT, Liveness.DEAD, Liveness.LEFT)
+"""A liveness is sent as its index in this tuple."""
 SPANS_MAX = 4
-Code = Annotated[int, Meta(ge=0, lt=len(LIVENESS_CODES))]
+LivenessCode = Annotated[int, Meta(ge=0, lt=len(LIVENESS_CODES))]
 Age = Annotated[float, Meta(ge=0, lt=1e12)]
 SpanRow = tuple[Annotated[int, Meta(ge=1, le=(1 << 63) - 1)], Number]
 
@@ -302,10 +317,11 @@ class MemberRow(Struct, array_like=True, forbid_unknown_fields=True):
     name: Name
     host: str
     port: Port
-    liveness: Code
+    liveness: LivenessCode
     generation: Number
     incarnation: Number
     age_s: Age
+    # The range of gossip protocol versions that the member supports.
     lowest: Number
     highest: Number
     signature: Signature = b""
@@ -322,23 +338,24 @@ class EntryRow(Struct, array_like=True, forbid_unknown_fields=True):
 
 
 DeltaRow = tuple[
-    Id,
-    Number,
+    Id,  # the node that owns the records
+    Number,  # generation
     Annotated[list[SpanRow], Meta(max_length=SPANS_MAX)],
     Annotated[list[EntryRow], Meta(max_length=settings.RECORDS_MAX + settings.TOMBSTONES_MAX)],
-    bool,
-    Number,
+    bool,  # reset
+    Number,  # floor
 ]
+"""The wire form of a batch of writes to one node's records (`NodeDelta`)."""
 _ROWS_MAX = Meta(max_length=settings.MEMBERS_MAX)
-_EXCHANGE = _list_decoder(
-    int,
-    str,
-    Id,
-    bool,
+_EXCHANGE_DECODER = _list_decoder(
+    int,  # protocol version
+    str,  # cluster
+    Id,  # sender
+    bool,  # wants_response
     Annotated[list[MemberRow], _ROWS_MAX],
     Annotated[list[DigestRow], _ROWS_MAX],
     Annotated[list[DeltaRow], _ROWS_MAX],
-    bool,
+    bool,  # truncated
 )
 
 
@@ -355,9 +372,9 @@ def encode_exchange(
             cluster,
             state.sender,
             state.wants_response,
-            [_member_row(claim) for claim in state.members],
+            [_to_member_row(claim) for claim in state.members],
             [to_digest_row(entry) for entry in state.digests],
-            [_delta_row(delta) for delta in state.deltas],
+            [_to_delta_row(delta) for delta in state.deltas],
             state.truncated,
         )
     )
@@ -379,62 +396,68 @@ def decode_exchange(
 
     body = _decompress(payload) if payload[:1] == COMPRESSED else payload
     try:
-        parts = _EXCHANGE.decode(body)
+        parts = _EXCHANGE_DECODER.decode(body)
     except (MsgspecError, UnicodeDecodeError) as error:
-        # Another cluster or version is the more useful error, if that is the cause.
+        # If the body is from another cluster or protocol version, raise that more specific error instead.
         check_header(_decode_untyped(body), cluster, versions)
         raise MalformedPacket(f"not an exchange: {error}") from error
 
     sender = check_header(parts, cluster, versions)
-    _, _, _, wants_answer, members, digests, deltas, truncated = parts
+    wants_response, members, digests, deltas, truncated = parts[HEADER_FIELD_COUNT:]
     return messages.ExchangeState(
         sender,
-        wants_answer,
-        tuple([_claim(row) for row in members]),
+        wants_response,
+        tuple([_claim_from_row(row) for row in members]),
         tuple([from_digest_row(row) for row in digests]),
-        tuple([_delta(*row) for row in deltas]),
+        tuple([_delta_from_row(*row) for row in deltas]),
         truncated,
     )
 
 
 def _decompress(payload: bytes) -> bytes:
-    expander = zlib.decompressobj()
+    """Decompress the body of an exchange, reading at most one byte beyond the size limit to resist zip bombs."""
+    decompressor = zlib.decompressobj()
     try:
-        body = expander.decompress(payload[1:], settings.EXCHANGE_SIZE_BYTES_MAX + 1)
+        body = decompressor.decompress(payload[len(COMPRESSED) :], settings.EXCHANGE_SIZE_BYTES_MAX + 1)
     except zlib.error as error:
         raise MalformedPacket("not zlib") from error
-    if len(body) > settings.EXCHANGE_SIZE_BYTES_MAX or not expander.eof or expander.unused_data:
+    if len(body) > settings.EXCHANGE_SIZE_BYTES_MAX or not decompressor.eof or decompressor.unused_data:
         raise MalformedPacket("a compressed body that is too long, truncated or has trailing data")
     return body
 
 
-def _member_row(claim: messages.MemberClaim) -> list[Any]:
+def _to_member_row(claim: messages.MemberClaim) -> list[Any]:
+    """Convert a member's state to its wire form, in the field order of `MemberRow`."""
     member = claim.member
     age_s = round(claim.age_s, 1)
-    located = [member.node_id, member.name, *member.address, LIVENESS_CODES.index(member.liveness)]
-    row = [*located, member.generation, member.incarnation, age_s, *member.versions]
+    identity = [member.node_id, member.name, *member.address]
+    liveness_code = LIVENESS_CODES.index(member.liveness)
+    row = [*identity, liveness_code, member.generation, member.incarnation, age_s, *member.versions]
     return [*row, member.signature] if member.signature else row
 
 
-def _claim(row: MemberRow) -> messages.MemberClaim:
-    located = NodeId(row.node_id), row.name, _parse_address(row.host, row.port)
+def _claim_from_row(row: MemberRow) -> messages.MemberClaim:
+    address = _parse_address(row.host, row.port)
     versions = messages.VersionRange(row.lowest, row.highest)
     liveness = LIVENESS_CODES[row.liveness]
-    member = messages.Member(*located, row.generation, row.incarnation, versions, liveness, row.signature)
+    member = messages.Member(
+        NodeId(row.node_id), row.name, address, row.generation, row.incarnation, versions, liveness, row.signature
+    )
     return messages.MemberClaim(member, row.age_s)
 
 
-def _delta_row(delta: messages.NodeDelta) -> list[Any]:
+def _to_delta_row(delta: messages.NodeDelta) -> list[Any]:
+    # The signature is an entry's last field, and is omitted if empty.
     entries = [astuple(entry) if entry.signature else astuple(entry)[:-1] for entry in delta.entries]
     return [delta.node_id, delta.generation, delta.spans, entries, delta.reset, delta.floor]
 
 
-def _delta(
+def _delta_from_row(
     node_id: NodeId, generation: int, spans: list[messages.Span], entries: list[EntryRow], reset: bool, floor: int
 ) -> messages.NodeDelta:
     if any(first > last for first, last in spans):
         raise MalformedPacket("a span that ends before it begins")
-    written = tuple(
+    record_entries = tuple(
         [messages.RecordEntry(_check_key(row.key), row.version, row.value, row.signature) for row in entries]
     )
-    return messages.NodeDelta(node_id, generation, tuple(spans), written, reset, floor)
+    return messages.NodeDelta(node_id, generation, tuple(spans), record_entries, reset, floor)

@@ -37,7 +37,10 @@ ADDRESS_FLAP_WINDOW_S = 60.0
 DUPLICATE_REFUTE_INTERVAL_S = 5.0
 """Minimum interval between refutations of a duplicate node."""
 EARLIER_RUNS_MAX = 3
-"""Number of newer announcements at our own address that earlier runs of this agent can explain."""
+"""How many announcements with this node's ID and address but a higher generation are tolerated per window.
+
+A few may be leftovers of earlier runs of this agent. More mean that a second agent is running with the same ID.
+"""
 EARLIER_RUNS_WINDOW_S = 30.0
 
 
@@ -49,6 +52,7 @@ class ProblemReporter(GossipComponent):
         self._reported: set[Hashable] = set()
 
     def _report_once(self, key: Hashable, effect: Effect) -> None:
+        """Emit the effect, unless a problem with this key was reported before or too many problems were."""
         if key not in self._reported and len(self._reported) < REPORTED_MAX:
             self._reported.add(key)
             self._effects.append(effect)
@@ -59,9 +63,10 @@ class ConflictDetector(ProblemReporter):
 
     def __init__(self, shared: SharedGossipState) -> None:
         super().__init__(shared)
-        self._answered_at = -inf
-        self._earlier_runs = 0
-        self._earlier_runs_since = -inf
+        self._duplicate_refuted_at = -inf
+        """When this node last refuted an announcement by another agent with the same node ID."""
+        self._higher_generation_count = 0
+        self._count_window_started_at = -inf
 
     def check_duplicate_name(self, member: Member) -> None:
         """Report a conflict if another live node has this member's name."""
@@ -74,6 +79,8 @@ class ConflictDetector(ProblemReporter):
         before = entry.member
         if before.address == member.address or before.generation == member.generation:
             return
+        # The peer seems to have restarted at another address. A quick return to the address before means that two
+        # agents take turns in announcing the same ID.
         if entry.moved_from == member.address and now - entry.moved_at < ADDRESS_FLAP_WINDOW_S:
             self._report(ConflictKind.NODE_ID, before, member)
         entry.moved_from = before.address
@@ -81,20 +88,26 @@ class ConflictDetector(ProblemReporter):
 
     def check_duplicate_node(self, local: Member, claimed: Member, now: float) -> bool:
         """Check whether another agent announced this node's ID, and return whether to refute the announcement now."""
-        if now - self._earlier_runs_since > EARLIER_RUNS_WINDOW_S:
-            self._earlier_runs = 0
-            self._earlier_runs_since = now
-        self._earlier_runs += claimed.generation > local.generation
-        if claimed.address == local.address and self._earlier_runs <= EARLIER_RUNS_MAX:
+        # Count recent announcements with a higher generation. A few of them at this node's own address may be leftovers
+        # of earlier runs of this agent, and are simply refuted.
+        if now - self._count_window_started_at > EARLIER_RUNS_WINDOW_S:
+            self._higher_generation_count = 0
+            self._count_window_started_at = now
+        if claimed.generation > local.generation:
+            self._higher_generation_count += 1
+        if claimed.address == local.address and self._higher_generation_count <= EARLIER_RUNS_MAX:
             return True
+
+        # Another agent runs with this ID. Limit the refutations, or the two agents would override each other nonstop.
         self._report(ConflictKind.NODE_ID, local, claimed)
-        if now - self._answered_at < DUPLICATE_REFUTE_INTERVAL_S:
+        if now - self._duplicate_refuted_at < DUPLICATE_REFUTE_INTERVAL_S:
             return False
-        self._answered_at = now
+        self._duplicate_refuted_at = now
         self._effects.append(DuplicateNodeSeen(claimed.address))
         return True
 
     def _report(self, kind: ConflictKind, first: Member, second: Member) -> None:
+        """Report a conflict between two nodes once, regardless of the order in which they are given."""
         by_name = kind is ConflictKind.NAME
         low, high = sorted((first.node_id, second.node_id) if by_name else (str(first.address), str(second.address)))
         self._report_once((kind, low, high), NodeIdentityConflict(kind, first.name, first, second))
@@ -112,12 +125,12 @@ class PacketDecoder(ProblemReporter):
     def decode_datagram(self, payload: bytes, source: Address, sender: NodeId | None) -> Packet | None:
         """Decode a datagram, or return None if it is invalid or not from the authenticated `sender`."""
         packet = self._try_decode(decode_packet, payload, source)
-        return packet if packet and self._is_sender(packet.sender, sender) else None
+        return packet if packet and self._is_authentic_sender(packet.sender, sender) else None
 
     def decode_exchange_state(self, payload: bytes, sender: NodeId | None) -> ExchangeState | None:
         """Decode a state exchange, or return None if it is invalid or not from the authenticated `sender`."""
         state = self._try_decode(decode_exchange, payload, None)
-        return state if state and self._is_sender(state.sender, sender) else None
+        return state if state and self._is_authentic_sender(state.sender, sender) else None
 
     def is_compatible(self, member: Member) -> bool:
         """Return whether the member shares a protocol version with this node, and report it if not."""
@@ -127,7 +140,8 @@ class PacketDecoder(ProblemReporter):
         self._report(member.node_id, member.address, member.versions)
         return False
 
-    def _is_sender(self, claimed: NodeId, authenticated: NodeId | None) -> bool:
+    def _is_authentic_sender(self, claimed: NodeId, authenticated: NodeId | None) -> bool:
+        """Return whether the sender named in a packet is the authenticated sender and has not been removed."""
         signers = self._local.signers
         if signers is None or (claimed == authenticated and not signers.is_removed(claimed)):
             return True
@@ -137,6 +151,7 @@ class PacketDecoder(ProblemReporter):
     def _try_decode(
         self, decode: Callable[[bytes, str, VersionRange], T], payload: bytes, source: Address | None
     ) -> T | None:
+        """Decode a payload with the given function. On failure, count the cause and return None."""
         try:
             return decode(payload, self._local.cluster, self._local.versions)
         except MalformedPacket:
@@ -149,4 +164,5 @@ class PacketDecoder(ProblemReporter):
         return None
 
     def _report(self, node_id: NodeId, address: Address | None, theirs: VersionRange) -> None:
+        """Report once that a node supports none of this node's gossip protocol versions."""
         self._report_once((node_id, theirs), IncompatiblePeer(node_id, address, theirs, self._local.versions))

@@ -11,6 +11,7 @@ from collections import deque
 from swarmlet.model.observed import DISTANT_MS
 
 SAMPLES_KEPT = 32
+# To raise the distance, at least this many samples, and this share of all samples, must be close to the shortest one.
 AGREEING_SAMPLES_MIN = 5
 AGREEING_SHARE_MIN = 0.5
 TOLERANCE = 1.3
@@ -30,12 +31,12 @@ class DistanceEstimator:
     def add_sample(self, round_trip_s: float) -> None:
         """Update the distance with a round-trip time sample."""
         self._samples_ms.append(round_trip_s * 1000)
-        least_ms = min(self._samples_ms)
-        agreeing_count = sum(sample_ms <= least_ms * TOLERANCE for sample_ms in self._samples_ms)
+        shortest_ms = min(self._samples_ms)
+        agreeing_count = sum(sample_ms <= shortest_ms * TOLERANCE for sample_ms in self._samples_ms)
         is_confirmed = agreeing_count >= max(AGREEING_SAMPLES_MIN, AGREEING_SHARE_MIN * len(self._samples_ms))
 
         # Delays only lengthen a sample, so one short sample proves nearness, but a greater distance needs many.
-        is_nearer = least_ms * TOLERANCE < self.distance_ms
-        is_farther = is_confirmed and least_ms > self.distance_ms * TOLERANCE
+        is_nearer = shortest_ms * TOLERANCE < self.distance_ms
+        is_farther = is_confirmed and shortest_ms > self.distance_ms * TOLERANCE
         if is_nearer or is_farther:
-            self.distance_ms = int(least_ms) if least_ms >= DISTANT_MS else 0
+            self.distance_ms = int(shortest_ms) if shortest_ms >= DISTANT_MS else 0

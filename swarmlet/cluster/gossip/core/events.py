@@ -100,12 +100,14 @@ class TcpProbeOutcome(StrEnum):
     ACCEPTED = "accepted"
     """The host accepted the connection but the agent did not respond: the host is up, the agent stalled."""
     SILENT = "silent"
+    """Neither the host nor the agent responded in time."""
 
 
 class TcpProbeFinished(Struct, frozen=True):
     """An event that reports the outcome of a TCP fallback probe of a peer."""
 
     probe: int
+    """The sequence number of the probe, copied from `SendTcpProbe`."""
     outcome: TcpProbeOutcome
 
 
@@ -142,6 +144,7 @@ class SendTcpProbe(Struct, frozen=True):
     """An instruction to probe a node over TCP because UDP got no ack. Report back with `TcpProbeFinished`."""
 
     probe: int
+    """The sequence number that identifies the probe."""
     node_id: NodeId
     address: Address
     timeout_s: float
@@ -179,7 +182,10 @@ class RecordChanged(Struct, frozen=True):
 
 
 class MemberForgotten(Struct, frozen=True):
-    """A node dropped from the member list: removed, or long dead or left. Its records were reported deleted first."""
+    """A node dropped from the member list, because it was removed from the cluster or has long been gone.
+
+    The deletion of its records is reported before this effect.
+    """
 
     node_id: NodeId
 

@@ -18,11 +18,12 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
 from swarmlet.model.voting import timeout_scale_factor
 
-GAIN = 1 / 8
+# The constants alpha, beta and K of TCP's round-trip time estimator (RFC 6298, section 2).
+MEAN_GAIN = 1 / 8
 VARIATION_GAIN = 1 / 4
-VARIATIONS = 4.0
+VARIATION_MULTIPLIER = 4.0
 RESPONSE_TIME_MAX_S = 1.0
-"""Bounds the timeouts that follow the round-trip time. It is enough for a geostationary satellite link."""
+"""Upper limit of a peer's estimated response time. It is enough for a geostationary satellite link."""
 
 
 class RoundTripEstimator:
@@ -42,15 +43,19 @@ class RoundTripEstimator:
             return
         error = sample_s - self._mean_s
         self._variation_s += VARIATION_GAIN * (abs(error) - self._variation_s)
-        self._mean_s += GAIN * error
+        self._mean_s += MEAN_GAIN * error
 
     @property
     def response_time_s(self) -> float:
         """The time within which nearly all responses arrive, or 0 if there is no sample yet."""
-        return min(RESPONSE_TIME_MAX_S, (self._mean_s or 0.0) + VARIATIONS * self._variation_s)
+        return min(RESPONSE_TIME_MAX_S, (self._mean_s or 0.0) + VARIATION_MULTIPLIER * self._variation_s)
 
     def timeout_s(self, min_s: float, max_s: float, stretch: float = 1.0) -> float:
-        """Return the probe timeout: within the stretched bounds, unless the peer usually takes longer."""
+        """Return how long to wait for this peer's ack.
+
+        The estimated response time is clamped to `min_s` and `max_s`, and multiplied by `stretch` if this node is slow
+        itself. The result is never below the response time, so that a distant peer has time to respond.
+        """
         bounded_s = max_s if self._mean_s is None else min(max_s, max(min_s, self.response_time_s))
         return max(stretch * bounded_s, self.response_time_s)
 
@@ -63,13 +68,15 @@ class MemberEntry(Struct):
 
     member: Member
     changed_at: float
+    """When the member's liveness last changed."""
     heard_at: float = float("-inf")
     """When the last datagram arrived directly from the member."""
     round_trip: RoundTripEstimator = field(default_factory=RoundTripEstimator)
     distance: DistanceEstimator = field(default_factory=DistanceEstimator)
     needs_stream: bool = False
-    """Whether its last probe succeeded only over a stream."""
+    """Whether the last probe of the member succeeded only over TCP, and not over UDP."""
     moved_from: Address | None = None
+    """The member's address before it last restarted at another address. Used to detect duplicate node IDs."""
     moved_at: float = float("-inf")
 
     @property
@@ -98,6 +105,7 @@ class MemberTable:
         self._by_name_or_address: dict[str | Address, tuple[NodeId, ...]] = {}
         """Node IDs by name and by address."""
         self._members: dict[NodeId, Member] = {}
+        # These three are caches, computed on first use and cleared by every change to the table.
         self._live: list[MemberEntry] | None = None
         self._dead: list[MemberEntry] | None = None
         self._common_version: int | None = None
@@ -122,7 +130,8 @@ class MemberTable:
         entry = self._entries.get(member.node_id)
         if entry is None:
             assert not self.full
-            entry = self._entries[member.node_id] = MemberEntry(member, now)
+            entry = MemberEntry(member, now)
+            self._entries[member.node_id] = entry
             self._index(member)
             if member.node_id != self._local:
                 self.probe_order.add(member.node_id)
@@ -135,27 +144,34 @@ class MemberTable:
                 self._unindex(before)
                 self._index(member)
         self._members[member.node_id] = member
-        self._live = self._dead = self._common_version = None
+        self._invalidate_caches()
         return entry
 
     def remove(self, node_id: NodeId) -> None:
         """Remove a node from the table."""
         self._unindex(self._members[node_id])
         del self._entries[node_id], self._members[node_id]
-        self._live = self._dead = self._common_version = None
+        self._invalidate_caches()
+
+    def _invalidate_caches(self) -> None:
+        self._live = None
+        self._dead = None
+        self._common_version = None
 
     @property
     def live(self) -> list[MemberEntry]:
         """The alive and suspected peers, excluding this node. Do not modify the list."""
         if self._live is None:
-            self._live = [e for e in self._entries.values() if e.liveness in LIVE and e.node_id != self._local]
+            self._live = [
+                entry for entry in self._entries.values() if entry.liveness in LIVE and entry.node_id != self._local
+            ]
         return self._live
 
     @property
     def dead(self) -> list[MemberEntry]:
         """The peers declared dead, excluding those that left. Do not modify the list."""
         if self._dead is None:
-            self._dead = [e for e in self._entries.values() if e.liveness is Liveness.DEAD]
+            self._dead = [entry for entry in self._entries.values() if entry.liveness is Liveness.DEAD]
         return self._dead
 
     def common_protocol_version(self, own: VersionRange) -> int:
@@ -167,7 +183,7 @@ class MemberTable:
 
     @property
     def node_count(self) -> int:
-        """The number of live nodes, including this one: the N in every log(N)."""
+        """The number of live nodes, including this node. Timeouts and retransmissions scale with its logarithm."""
         return len(self.live) + 1
 
     @property
@@ -205,10 +221,12 @@ class MemberTable:
         return [other for other in same_name if other.node_id != member.node_id and other.liveness in LIVE]
 
     def _index(self, member: Member) -> None:
+        """Add a member to the lookup by name and by address."""
         for key in (member.name, member.address):
             self._by_name_or_address[key] = (*self._by_name_or_address.get(key, ()), member.node_id)
 
     def _unindex(self, member: Member) -> None:
+        """Remove a member from the lookup by name and by address."""
         for key in (member.name, member.address):
             others = tuple(other for other in self._by_name_or_address.pop(key) if other != member.node_id)
             if others:
@@ -223,18 +241,18 @@ class ProbeOrder:
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
-        self._round: list[NodeId] = []
+        self._remaining_in_round: list[NodeId] = []
 
     def add(self, node_id: NodeId) -> None:
         """Insert a new member at a random position in the current round."""
-        self._round.insert(self._rng.randint(0, len(self._round)), node_id)
+        self._remaining_in_round.insert(self._rng.randint(0, len(self._remaining_in_round)), node_id)
 
     def next(self, candidates: list[NodeId], probeable: Callable[[NodeId], bool]) -> NodeId | None:
         """Return the next node that is still `probeable`, starting a new round of `candidates` if needed."""
-        while self._round:
-            node_id = self._round.pop()
+        while self._remaining_in_round:
+            node_id = self._remaining_in_round.pop()
             if probeable(node_id):
                 return node_id
-        self._round = list(candidates)
-        self._rng.shuffle(self._round)
-        return self._round.pop() if self._round else None
+        self._remaining_in_round = list(candidates)
+        self._rng.shuffle(self._remaining_in_round)
+        return self._remaining_in_round.pop() if self._remaining_in_round else None

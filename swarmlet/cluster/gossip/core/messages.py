@@ -66,19 +66,28 @@ class KnownVersions(Struct):
     def add(self, first: int, last: int) -> None:
         """Mark the versions from `first` to `last` as seen."""
         if first <= self.base + 1:
+            # The versions continue the lower range, 1 to `base`.
             self.base = max(self.base, last)
         elif self.has_no_gaps or first > self.top + 1:
+            # The versions lie above a new gap and become the upper range. Any previous upper range is forgotten.
             self.top_from = first
             self.top = last
         elif last >= self.top_from - 1:
+            # The versions touch or overlap the upper range, `top_from` to `top`.
             self.top_from = min(self.top_from, first)
             self.top = max(self.top, last)
+
+        # Merge the two ranges once no gap is left between them.
         if self.top_from <= self.base + 1:
-            self.base = self.top = self.top_from = max(self.base, self.top)
+            self.base = max(self.base, self.top)
+            self.top_from = self.base
+            self.top = self.base
 
     def clear(self) -> None:
         """Mark all versions as unseen."""
-        self.base = self.top_from = self.top = 0
+        self.base = 0
+        self.top_from = 0
+        self.top = 0
 
     def spans_missing_from(self, other: "KnownVersions") -> list[Span]:
         """Return the ranges of record versions that were seen here but not in `other`, oldest first."""
@@ -86,18 +95,20 @@ class KnownVersions(Struct):
         for first, last in other.spans():
             remaining: list[Span] = []
             for span in spans:
-                remaining += _without(span, first, last)
+                remaining += _subtract_range(span, first, last)
             spans = remaining
         return spans
 
 
-def _without(span: Span, first: int, last: int) -> list[Span]:
+def _subtract_range(span: Span, first: int, last: int) -> list[Span]:
     """Return the parts of a span that lie outside `first` to `last`."""
-    below = (span[0], min(span[1], first - 1))
-    above = (max(span[0], last + 1), span[1])
-    return [part for part in (below, above) if part[0] <= part[1]]
+    span_first, span_last = span
+    below = (span_first, min(span_last, first - 1))
+    above = (max(span_first, last + 1), span_last)
+    return [(start, end) for start, end in (below, above) if start <= end]
 
 
+# If two statements about a node are equally recent, the statement with the higher rank wins.
 RANK = {Liveness.ALIVE: 0, Liveness.SUSPECT: 1, Liveness.DEAD: 2, Liveness.LEFT: 3}
 Precedence = tuple[int, int, int]
 """Sort key of a statement about a node: (generation, incarnation, liveness rank). See `members`."""
@@ -112,6 +123,7 @@ class Member(Struct, frozen=True):
     generation: int
     """Increases with each start of the node's agent. Compared before `incarnation`."""
     incarnation: int = 0
+    """Increases within a generation whenever the node refutes a report of its failure or changes its address."""
     versions: VersionRange = SUPPORTED_VERSIONS
     liveness: Liveness = Liveness.ALIVE
     signature: bytes = b""
@@ -124,7 +136,9 @@ class Member(Struct, frozen=True):
 
     def with_verdict(self, verdict: "LivenessVerdict") -> "Member":
         """Return a copy of this member with the verdict's liveness applied."""
-        _, liveness, generation, incarnation, _, signature = astuple(verdict)
+        _node_id, liveness, generation, incarnation, _accuser, signature = astuple(verdict)
+        # A member stores only signatures made by the node itself. A LEFT verdict carries such a signature. For other
+        # verdicts, the existing signature is kept as long as it covers the same generation and incarnation.
         if liveness is not Liveness.LEFT:
             signature = self.signature if (generation, incarnation) == (self.generation, self.incarnation) else b""
         return replace(self, liveness=liveness, generation=generation, incarnation=incarnation, signature=signature)
@@ -177,7 +191,7 @@ class Ack(Struct, frozen=True):
 
 
 class Nack(Struct, frozen=True):
-    """A helper's report that the target of an indirect probe did not respond."""
+    """A report by a node that was asked to probe a target on the receiver's behalf: the target did not respond."""
 
     sequence: int
 
@@ -199,7 +213,10 @@ class Record(Struct, frozen=True):
 
 
 class DigestEntry(Struct, frozen=True):
-    """A compact summary of the sender's copy of one node's records, with versions as in `KnownVersions`."""
+    """A compact summary of the sender's copy of one node's records.
+
+    The sender has seen the record versions from 1 to `base` and from `top_from` to `top`.
+    """
 
     node_id: NodeId
     generation: int

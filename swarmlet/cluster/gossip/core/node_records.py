@@ -35,11 +35,13 @@ class NodeRecordsReplica(Struct, eq=False):
     generation: int = 0
     known: KnownVersions = field(default_factory=KnownVersions)
     floor: int = 0
+    """The highest version of a deletion whose tombstone has been purged."""
     fingerprint: int = 0
+    """The XOR of the hashes of all live records' keys and versions. Equal copies have equal fingerprints."""
     overfull: bool = False
     """Whether a write was rejected by the size limits, so that the copy can't match the owner's."""
     has_diverged: bool = False
-    """Whether the copy differed from the owner's digest despite lacking no version, and still does."""
+    """Whether this copy differs from the owner's records although it appeared to have every version."""
     size_bytes: int = 0
     values: dict[str, bytes] = field(default_factory=dict)
     _versions: dict[str, int] = field(default_factory=dict)
@@ -65,17 +67,18 @@ class NodeRecordsReplica(Struct, eq=False):
 
     def has_capacity(self, key: str, value: bytes) -> bool:
         """Return whether writing this value stays within the per-node limits on count and size."""
-        grown = self.size_bytes - self._size_of(key) + len(key) + len(value)
-        return grown <= RECORDS_BYTES_MAX and (key in self.values or len(self.values) < RECORDS_MAX)
+        new_size_bytes = self.size_bytes - self._size_of(key) + len(key) + len(value)
+        return new_size_bytes <= RECORDS_BYTES_MAX and (key in self.values or len(self.values) < RECORDS_MAX)
 
     def write(self, entry: RecordEntry, now: float) -> list[Change]:
         """Apply a write unless a newer one of its key is known, and return the changes."""
-        # Also for an overwritten write, whose version would otherwise remain a gap and be requested again.
+        # Mark the version as seen even if the write is outdated. Otherwise the version would be requested again.
         self.known.add(entry.version, entry.version)
         if entry.version <= self.version_of(entry.key):
             return []
+        # Replace the key's previous value or tombstone. A value of None is a deletion.
         before = self.values.get(entry.key)
-        self._forget(entry.key)
+        self._remove_value(entry.key)
         self._tombstones.pop(entry.key, None)
         if entry.signature:
             self._signatures[entry.key] = entry.signature
@@ -94,8 +97,11 @@ class NodeRecordsReplica(Struct, eq=False):
         """Discard all records because the owner restarted, and return the deletions."""
         changes: list[Change] = [(key, None) for key in self.values]
         self.generation = generation
-        self.floor = self.fingerprint = self.size_bytes = 0
-        self.overfull = self.has_diverged = False
+        self.floor = 0
+        self.fingerprint = 0
+        self.size_bytes = 0
+        self.overfull = False
+        self.has_diverged = False
         self.known.clear()
         self.values.clear()
         self._versions.clear()
@@ -103,26 +109,34 @@ class NodeRecordsReplica(Struct, eq=False):
         self._tombstones.clear()
         return changes
 
-    def prune(self, kept: Iterable[str], version: int) -> list[Change]:
-        """Delete the records up to `version` whose keys are not in `kept`, and return the deletions."""
-        gone = [key for key in self.values.keys() - set(kept) if self._versions[key] <= version]
-        for key in gone:
-            self._forget(key)
-        return [(key, None) for key in gone]
+    def prune(self, keys_to_keep: Iterable[str], version: int) -> list[Change]:
+        """Delete the records up to `version` whose keys are not in `keys_to_keep`, and return the deletions."""
+        deleted_keys = [key for key in self.values.keys() - set(keys_to_keep) if self._versions[key] <= version]
+        for key in deleted_keys:
+            self._remove_value(key)
+        return [(key, None) for key in deleted_keys]
 
     def purge_tombstones(self, learned_before: float) -> None:
         """Drop tombstones received before the given time.
 
-        Tombstones above a gap are kept, since an older missing write could otherwise revive the key.
+        A tombstone is kept while any older version is missing, since that missing write could bring the key back.
         """
-        base = self.known.base
-        for key in [k for k, (version, at) in self._tombstones.items() if at < learned_before and version <= base]:
+        complete_up_to = self.known.base
+        expired_keys = [
+            key
+            for key, (version, learned_at) in self._tombstones.items()
+            if learned_at < learned_before and version <= complete_up_to
+        ]
+        for key in expired_keys:
             self._drop_tombstone(key)
 
     def entries(self) -> list[RecordEntry]:
         """Return the latest write of every key, including tombstones."""
-        written = [*self._versions.items(), *((key, version) for key, (version, _) in self._tombstones.items())]
-        return [RecordEntry(key, at, self.values.get(key), self._signatures.get(key, b"")) for key, at in written]
+        deletions = [(key, version) for key, (version, _learned_at) in self._tombstones.items()]
+        writes = [*self._versions.items(), *deletions]
+        return [
+            RecordEntry(key, version, self.values.get(key), self._signatures.get(key, b"")) for key, version in writes
+        ]
 
     def delta_for(self, peer: DigestEntry | None) -> NodeDelta | None:
         """Return the writes that a peer with this digest lacks, if any. No digest means an empty copy."""
@@ -136,38 +150,49 @@ class NodeRecordsReplica(Struct, eq=False):
             peer_versions = peer.known_versions
             if peer_versions.base < self.floor:
                 # The peer may have missed a deletion whose tombstone is purged. Only the full state reveals that.
-                return self._reset()
+                return self._full_state_delta()
         elif not self.known.top:
-            return NodeDelta(self.node_id, self.generation, (), ())
+            # This generation has no writes yet. An empty delta still makes the peer discard the earlier generation.
+            return NodeDelta(self.node_id, self.generation, spans=(), entries=())
 
         spans = self.known.spans_missing_from(peer_versions)
-        return NodeDelta(self.node_id, self.generation, tuple(spans), self._within(spans)) if spans else None
+        return NodeDelta(self.node_id, self.generation, tuple(spans), self._entries_in_spans(spans)) if spans else None
 
     def is_behind(self, peer: DigestEntry) -> bool:
         """Return whether a peer with this digest has writes that are missing here."""
         if peer.generation != self.generation:
+            # A newer generation matters only if it has writes, or if it invalidates values that are stored here.
             return peer.generation > self.generation and bool(peer.top or self.values)
         return bool(peer.known_versions.spans_missing_from(self.known))
 
     def compare_digest(self, peer: DigestEntry, from_owner: bool) -> bool:
-        """Compare these records with a peer's summary, closing any version gap on a match.
+        """Compare this copy with a peer's digest, and return False only if that proves this copy to be wrong.
 
-        Return False if they differ.
+        If both copies have the same content, the versions that are missing here are marked as seen.
         """
         known = self.known
+        # Fingerprints are comparable only if the peer lacks no version and both copies end at the same version.
         if peer.generation != self.generation or peer.base != peer.top or peer.top != known.top:
             return True
         if peer.fingerprint == self.fingerprint:
             known.add(1, known.top)
-            self.has_diverged &= not from_owner
+            if from_owner:
+                self.has_diverged = False
             return True
-        return not (known.has_no_gaps and from_owner) or self.overfull
 
-    def _reset(self) -> NodeDelta:
-        entries = self._within([(1, self.known.top)])
-        return NodeDelta(self.node_id, self.generation, tuple(self.known.spans()), entries, True, self.floor)
+        # Only the owner's digest is authoritative, and missing or rejected writes would explain the difference.
+        should_match = from_owner and known.has_no_gaps and not self.overfull
+        return not should_match
 
-    def _within(self, spans: list[Span]) -> tuple[RecordEntry, ...]:
+    def _full_state_delta(self) -> NodeDelta:
+        """Return a delta with this whole copy, which tells the receiver to delete the keys that the delta omits."""
+        entries = self._entries_in_spans([(1, self.known.top)])
+        return NodeDelta(
+            self.node_id, self.generation, tuple(self.known.spans()), entries, reset=True, floor=self.floor
+        )
+
+    def _entries_in_spans(self, spans: list[Span]) -> tuple[RecordEntry, ...]:
+        """Return the writes whose versions lie in any of the ranges, newest first."""
         matching = []
         for entry in self.entries():
             if any(first <= entry.version <= last for first, last in spans):
@@ -179,7 +204,8 @@ class NodeRecordsReplica(Struct, eq=False):
     def _size_of(self, key: str) -> int:
         return len(key) + len(self.values[key]) if key in self.values else 0
 
-    def _forget(self, key: str) -> None:
+    def _remove_value(self, key: str) -> None:
+        """Remove a key's value and signature without leaving a tombstone, and update the size and the fingerprint."""
         self._signatures.pop(key, None)
         version = self._versions.pop(key, None)
         if version is not None:
@@ -188,6 +214,7 @@ class NodeRecordsReplica(Struct, eq=False):
             del self.values[key]
 
     def _drop_tombstone(self, key: str) -> None:
+        """Purge a tombstone, and raise `floor`, the version up to which deletions may have been forgotten."""
         version, _ = self._tombstones.pop(key)
         self._signatures.pop(key, None)
         self.floor = max(self.floor, version)

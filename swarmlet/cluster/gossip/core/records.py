@@ -1,6 +1,6 @@
 """Storage and broadcasting of gossip records: this node's own, which only it writes, and copies of all others.
 
-Records may arrive before their node is known as a member. They are kept and reported once it is.
+Records may arrive before their node is known as a member. They are stored, and reported once the node is a member.
 """
 
 from collections.abc import Mapping
@@ -41,7 +41,7 @@ class RecordStore:
     def digest(self, node_id: NodeId) -> DigestEntry:
         """Return the digest of a node's records, all zeros if none are stored."""
         copy = self._copies.get(node_id)
-        return copy.digest() if copy else DigestEntry(node_id, 0, 0, 0, 0, 0)
+        return copy.digest() if copy else DigestEntry(node_id, generation=0, base=0, top_from=0, top=0, fingerprint=0)
 
     def get_copy(self, node_id: NodeId) -> NodeRecordsReplica:
         """Return the stored copy of a node's records, or a temporary empty copy."""
@@ -53,7 +53,7 @@ class RecordStore:
         """Write a record of this node and return the write to broadcast, or None if the value is unchanged."""
         if self.own.values.get(key) == value:
             return None
-        self._check(key, value)
+        self._check_limits(key, value)
         return self._write_own(key, value, now)
 
     def delete_local_record(self, key: str, now: float) -> Record | None:
@@ -65,16 +65,19 @@ class RecordStore:
         values = dict(self.own.values)
         if generation != self.own.generation:
             self.own.begin_generation(generation)
-        return [self._write_own(key, value, 0.0) for key, value in values.items()]
+        # The time of a write matters only for deletions, and there are none here.
+        return [self._write_own(key, value, now=0.0) for key, value in values.items()]
 
     def _write_own(self, key: str, value: bytes | None, now: float) -> Record:
+        """Sign and store a write of this node under the next version number. A `value` of None deletes the key."""
         record = sign_message(
             Record(self.own.node_id, self.own.generation, self.own.version + 1, key, value), self._signers
         )
         self.own.write(record.entry, now)
         return record
 
-    def _check(self, key: str, value: bytes) -> None:
+    def _check_limits(self, key: str, value: bytes) -> None:
+        """Raise `RecordRefused` if the key, the value or this node's records in total would exceed a size limit."""
         try:
             key_size_bytes = len(key.encode())
         except UnicodeEncodeError:
@@ -94,30 +97,37 @@ class RecordStore:
         """Apply a broadcast write and return the changes, or None if it is a duplicate, outdated or over a limit."""
         entry = record.entry
         span = (record.version, record.version)
-        changes, news = self.merge(NodeDelta(record.node_id, record.generation, (span,), (entry,)), from_owner, now)
-        return changes if news or changes else None
+        delta = NodeDelta(record.node_id, record.generation, spans=(span,), entries=(entry,))
+        changes, new_writes = self.merge(delta, from_owner, now)
+        return changes if new_writes or changes else None
 
     def merge(self, delta: NodeDelta, from_owner: bool, now: float) -> tuple[list[Change], list[Record]]:
-        """Apply a peer's delta, and return the changes and the writes that were new."""
+        """Apply a batch of writes to one node's records, and return the changed values and the new writes.
+
+        `from_owner` says whether the batch came directly from the node that wrote the records.
+        """
         copy = self._copy_to_write(delta.node_id)
         if copy is None or delta.generation < copy.generation:
             return [], []
 
+        # A higher generation means that the owner has restarted, which discards all its earlier records.
         changes = [] if delta.generation == copy.generation else copy.begin_generation(delta.generation)
         new_writes: list[Record] = []
         for entry in delta.entries:
-            if self._is_new(copy, entry, from_owner):
+            if self._should_apply(copy, entry, from_owner):
                 changes += copy.write(entry, now)
                 new_writes.append(entry.to_record(delta.node_id, delta.generation))
 
         if delta.reset:
-            # A third party's copy may have gaps, so above its floor an absent key does not prove a deletion.
-            known_to = max((last for _, last in delta.spans), default=0) if from_owner else delta.floor
-            changes += copy.prune((entry.key for entry in delta.entries), known_to)
+            # The delta is the sender's full copy, so keys that it omits were deleted. Only the owner knows every write,
+            # though. Another sender proves deletions only up to `floor`, its highest purged tombstone.
+            complete_up_to_version = max((last for _, last in delta.spans), default=0) if from_owner else delta.floor
+            changes += copy.prune((entry.key for entry in delta.entries), complete_up_to_version)
             copy.floor = max(copy.floor, delta.floor)
         for first, last in delta.spans:
             copy.known.add(first, last)
-        # Keep the last change per key: a key that a new generation dropped and rewrote changed only once.
+        # Keep only the last change per key, so that a key which a new generation has discarded and written again is not
+        # reported as deleted.
         return list(dict(changes).items()), new_writes
 
     def forget(self, node_id: NodeId) -> list[Change]:
@@ -131,7 +141,7 @@ class RecordStore:
             copy.purge_tombstones(learned_before)
 
     def _copy_to_write(self, node_id: NodeId) -> NodeRecordsReplica | None:
-        """Return the copy to update, or None for this node's own records or beyond the node limit."""
+        """Return or create the copy of a peer's records. Return None for this node, or if the store is full."""
         if node_id == self.own.node_id:
             return None
         copy = self._copies.get(node_id)
@@ -139,14 +149,17 @@ class RecordStore:
             if len(self._copies) >= settings.MEMBERS_MAX:
                 self._counters.records_refused += 1
                 return None
-            copy = self._copies[node_id] = NodeRecordsReplica(node_id)
+            copy = NodeRecordsReplica(node_id)
+            self._copies[node_id] = copy
         return copy
 
-    def _is_new(self, copy: NodeRecordsReplica, entry: RecordEntry, from_owner: bool) -> bool:
+    def _should_apply(self, copy: NodeRecordsReplica, entry: RecordEntry, from_owner: bool) -> bool:
+        """Return whether to apply a received write: it must be newer than the stored one and within the size limits."""
         known_version = copy.version_of(entry.key)
         if entry.version <= known_version:
             return False
-        # An unknown key below the floor may be a delayed write whose tombstone is purged. It must stay deleted.
+        # Deletions up to version `floor` are no longer remembered. An old write to an unknown key may therefore be a
+        # delayed write to a deleted key, and must not bring the key back.
         if known_version == 0 and entry.version <= copy.floor and not from_owner:
             return False
         if entry.value is not None and not copy.has_capacity(entry.key, entry.value):
@@ -183,31 +196,34 @@ class RecordPublisher(GossipComponent):
         changes = self._records.apply_write(record, sender == record.node_id, now)
         if changes is not None:
             self._broadcast(record)
-            self._report(record.node_id, changes)
+            self._report_changes(record.node_id, changes)
 
     def merge(self, delta: NodeDelta, sender: NodeId, now: float) -> None:
         """Apply a delta from a state exchange and report the changes."""
         changes, new_writes = self._records.merge(delta, sender == delta.node_id, now)
         if sender == delta.node_id:
-            # Writes that a third party already holds are spreading anyway.
+            # Broadcast only writes that came from their owner. Writes from any other node are spreading already.
             for record in new_writes:
                 self._broadcast(record)
-        self._report(delta.node_id, changes)
+        self._report_changes(delta.node_id, changes)
 
     def report_early_records(self, node_id: NodeId) -> None:
         """Report the records that arrived before their node became a member."""
-        self._report(node_id, list(self._records.values(node_id).items()))
+        self._report_changes(node_id, list(self._records.values(node_id).items()))
 
     def drop_earlier_generations(self, node_id: NodeId, generation: int, now: float) -> None:
         """Drop the records that a node wrote before it restarted, without waiting for its first new one."""
-        changes, _ = self._records.merge(NodeDelta(node_id, generation, (), ()), False, now)
-        self._report(node_id, changes)
+        # Merging any delta of a newer generation discards the records of the earlier generations.
+        empty_delta = NodeDelta(node_id, generation, spans=(), entries=())
+        changes, _ = self._records.merge(empty_delta, from_owner=False, now=now)
+        self._report_changes(node_id, changes)
 
     def forget(self, node_id: NodeId) -> None:
         """Drop a node's records and report them as deleted."""
-        self._report(node_id, self._records.forget(node_id))
+        self._report_changes(node_id, self._records.forget(node_id))
 
     def _publish(self, record: Record | None) -> bool:
+        """Report and broadcast a write of this node, if there is one. Return False if it is too large to broadcast."""
         if record is None:
             return True
         self._effects.append(RecordChanged(record.node_id, record.key, record.value))
@@ -215,9 +231,11 @@ class RecordPublisher(GossipComponent):
         return self._broadcast(record)
 
     def _broadcast(self, record: Record) -> bool:
+        """Queue a write in place of any queued write to the same key. Return False if it is too large."""
         return self._broadcaster.queue_broadcast(("record", record.node_id, record.key), record)
 
-    def _report(self, node_id: NodeId, changes: list[Change]) -> None:
+    def _report_changes(self, node_id: NodeId, changes: list[Change]) -> None:
+        """Emit a `RecordChanged` effect for each change, unless the node is not yet known as a member."""
         if self._members.get(node_id) is not None:
             for key, value in changes:
                 self._effects.append(RecordChanged(node_id, key, value))

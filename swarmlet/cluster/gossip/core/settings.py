@@ -31,7 +31,7 @@ RECORDS_BYTES_MAX = 1 << 20
 TOMBSTONES_MAX = 1024
 """Maximum number of tombstones per node. Beyond it the oldest are purged early."""
 RECORDS_QUEUED_MIN = 64
-"""Minimum size of the record broadcast queue: about ten datagrams, enough for a failed node's tasks."""
+"""Minimum size of the record broadcast queue: about ten datagrams, enough for the tasks of a failed node."""
 DIGEST_ENTRIES_MAX = 8
 """Maximum number of digests per datagram: the sender's own and a few random ones."""
 
@@ -49,9 +49,9 @@ class GossipSettings(Struct, frozen=True):
     """Number of peers asked to probe indirectly. More tolerates more packet loss."""
 
     suspicion_min_s: float = 1.0
-    """Suspicion timeout once enough peers have confirmed. Multiplied by log10(N) from 10 nodes up."""
+    """Time until a suspect is declared dead once enough peers confirm. Multiplied by log10(N) from 10 nodes up."""
     suspicion_max_s: float = 2.0
-    """Suspicion timeout without any confirmation."""
+    """Time until a suspect is declared dead if no other peer confirms the suspicion."""
     suspicion_refused_s: float = 0.75
     """Suspicion timeout if the port is closed, meaning that the host is up and the agent is gone."""
     suspicion_confirmations: int = 3
@@ -59,12 +59,12 @@ class GossipSettings(Struct, frozen=True):
     prompted_peers: float = 3.0
     """Average number of peers that immediately probe a suspect or exchange with a returning node.
 
-    All peers at once would overload it.
+    If all peers did so at once, they would overload that node.
     """
     evidence_s: float = 0.5
-    """A node heard from this recently is only suspected when a peer declares it dead."""
+    """If a peer declares a node dead that was heard from this recently, the node is only marked as suspect."""
     awareness_max: int = 8
-    """Lifeguard's S: the maximum local health score, by which a slow node stretches its timeouts."""
+    """Maximum local health score (Lifeguard's S). A node that is slow itself multiplies its timeouts by score + 1."""
     stall_patience_s: float = 3.0
     """Wait before suspecting a peer whose host accepts connections while its agent is silent.
 
@@ -76,9 +76,9 @@ class GossipSettings(Struct, frozen=True):
     """A wake-up delayed by more than this is a local stall, and running timeouts are extended by the delay."""
 
     pace_step_s: float = 0.004
-    """An average wake-up delay of n times this multiplies the broadcast and exchange intervals by n."""
+    """If timers fire on average n times this late, the CPU is overloaded and gossip slows down by the factor n."""
     pace_max: float = 10.0
-    """Upper bound of that multiplier."""
+    """The highest factor by which gossip slows down on an overloaded CPU."""
 
     gossip_interval_s: float = 0.1
     """Interval at which pending broadcasts are sent to `gossip_fanout` random peers."""
@@ -90,12 +90,12 @@ class GossipSettings(Struct, frozen=True):
     retransmit_mult: int = 4
     """Each broadcast is transmitted this many times ceil(log10(N + 1))."""
     own_sends: int = 6
-    """Number of transmissions that justify dedicated datagrams.
+    """How often a broadcast is transmitted before it stops triggering datagrams of its own.
 
-    After that only one peer in 400 has missed the broadcast, and the remaining transmissions are piggybacked on probes.
+    By then only one peer in 400 has missed the broadcast. The remaining transmissions are piggybacked on probes.
     """
     queue_max: int = 4096
-    """Size of a broadcast queue. On overflow the most transmitted items are left to exchanges."""
+    """Size of a broadcast queue. On overflow the most transmitted items are dropped; state exchanges carry them."""
     leave_fanout: int = 10
     """Number of peers notified when this node leaves."""
     reclaim_interval_s: float = 1.0
@@ -116,7 +116,7 @@ class GossipSettings(Struct, frozen=True):
     forget_dead_after_s: float = 86_400.0
     forget_left_after_s: float = 3_600.0
     tombstone_retention_s: float = 3_600.0
-    """How long tombstones are kept. A peer that was away for longer is corrected by the owner."""
+    """How long tombstones are kept. A peer that was away for longer gets a full copy of the records instead."""
     sweep_interval_s: float = 10.0
     """Interval between sweeps for expired members and tombstones."""
 
@@ -124,14 +124,14 @@ class GossipSettings(Struct, frozen=True):
     nacks: bool = True
     """Whether a missing nack counts against this node itself (Lifeguard, section IV-A)."""
     buddy_system: bool = True
-    """Whether a suspect is told so in every datagram to it (Lifeguard, section IV-C)."""
+    """Whether every datagram to a suspected peer tells the peer of the suspicion (Lifeguard, section IV-C)."""
     stream_probes: bool = True
     """Whether a peer that is unreachable over UDP is probed over TCP before it is suspected."""
 
     def records_queued_max(self, nodes: int) -> int:
         """Return the size of the record broadcast queue for a cluster of this size.
 
-        Every node retransmits every item, so a large cluster leaves bursts to exchanges sooner.
+        Every node retransmits every item, so a large cluster has a smaller queue. State exchanges carry the rest.
         """
         return min(self.queue_max, max(RECORDS_QUEUED_MIN, 2 * self.queue_max // nodes))
 

@@ -27,6 +27,7 @@ class LocalNode:
         self.member = member
         """The state that this node currently announces."""
         self.signers = signers
+        """Signs and verifies gossip messages. None in the simulator, where every peer is trusted."""
 
     @property
     def has_left(self) -> bool:
@@ -40,7 +41,8 @@ class LocalNode:
     def raise_incarnation_above(self, generation: int, incarnation: int) -> None:
         """Raise this node's generation or incarnation number, so that its state overrides a gossiped claim about it.
 
-        A higher generation stems from an earlier run of the agent whose number was lost.
+        The generation counts the starts of the agent, and the incarnation counts its announcements since the start.
+        A claim can have a higher generation than this node if the agent has lost the number of its previous run.
         """
         if generation > self.member.generation:
             self.member = replace(self.member, generation=generation + 1, incarnation=0)
@@ -51,7 +53,8 @@ class LocalNode:
 class LocalHealthScore:
     """Lifeguard's local health score (section IV-A): a node that seems slow itself gives peers more time.
 
-    The score rises on missing nacks, refutations, local stalls and late acks. It falls with each timely probe.
+    0 is healthy. The score rises on signs that this node is slow: missing nacks, late acks, stalls of this process and
+    false reports of its failure. The score falls with each probe that is answered in time.
     """
 
     def __init__(self, score_max: int) -> None:
@@ -69,6 +72,7 @@ class LocalHealthScore:
 
 
 LATENESS_GAIN = 1 / 8
+"""Weight of a new sample in the moving average of timer delays."""
 
 
 class CpuBackoff:
@@ -81,16 +85,18 @@ class CpuBackoff:
     def __init__(self, settings: GossipSettings) -> None:
         self._step_s = settings.pace_step_s
         self._multiplier_max = settings.pace_max
-        self._lateness_s = 0.0
+        self._average_delay_s = 0.0
 
     def record_timer_delay(self, late_s: float) -> None:
         """Record how late a timer fired. The sample is capped, so a single long stall has little effect."""
-        self._lateness_s += LATENESS_GAIN * (min(late_s, self._step_s * self._multiplier_max) - self._lateness_s)
+        self._average_delay_s += LATENESS_GAIN * (
+            min(late_s, self._step_s * self._multiplier_max) - self._average_delay_s
+        )
 
     @property
     def multiplier(self) -> float:
         """The factor, at least 1, applied to the intervals between gossip rounds and triggered exchanges."""
-        return max(1.0, self._lateness_s / self._step_s)
+        return max(1.0, self._average_delay_s / self._step_s)
 
 
 class GossipCounters(Struct):
@@ -120,6 +126,7 @@ class GossipCounters(Struct):
     stalled_probes: int = 0
     """Probes repeated because the peer's host accepted a connection while its agent was silent."""
     refused_ports: int = 0
+    """Reports that a live peer's gossip port is closed."""
     suspicions: int = 0
     failures: int = 0
     """Peers that this node itself declared dead."""
@@ -135,7 +142,7 @@ class GossipCounters(Struct):
     members_refused: int = 0
     records_refused: int = 0
     copies_diverged: int = 0
-    """Record copies fetched again because they differed from the owner's despite lacking no version."""
+    """Local copies of a peer's records that were fetched again because they seemed complete but differed."""
 
 
 class SharedGossipState:
@@ -148,8 +155,8 @@ class SharedGossipState:
         self.rng = rng
         self.local = LocalNode(local, cluster, signers)
         self.members = MemberTable(self.local.node_id, rng)
-        self.awareness = LocalHealthScore(settings.awareness_max)
-        self.pace = CpuBackoff(settings)
+        self.local_health = LocalHealthScore(settings.awareness_max)
+        self.cpu_backoff = CpuBackoff(settings)
         self.effects: list[Effect] = []
         """Effects emitted by the components, drained at the end of each step."""
         self.counters = GossipCounters()
@@ -161,9 +168,9 @@ class GossipComponent:
     def __init__(self, shared: SharedGossipState) -> None:
         self._settings = shared.settings
         self._rng = shared.rng
-        self._pace = shared.pace
+        self._cpu_backoff = shared.cpu_backoff
         self._local = shared.local
         self._members = shared.members
-        self._awareness = shared.awareness
+        self._local_health = shared.local_health
         self._effects = shared.effects
         self._counters = shared.counters

@@ -14,6 +14,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 
 PURPOSE = "gossip"
+"""Signed together with each message, so that a gossip signature is not valid in any other protocol."""
 
 SignedT = TypeVar("SignedT", Member, Record, LivenessVerdict)
 
@@ -53,6 +54,7 @@ def has_valid_signature(message: Member | Record | LivenessVerdict, signers: Nod
 
 
 def _signed_bytes(message: Member | Record | LivenessVerdict) -> bytes:
+    """Return the bytes that a message's signature covers. A leading tag distinguishes the message types."""
     match message:
         case Member(node_id, name, address, generation, incarnation, versions, liveness):
             kind = "left" if liveness is Liveness.LEFT else "alive"

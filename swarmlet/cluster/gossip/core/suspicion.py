@@ -29,12 +29,13 @@ class Suspicion(Struct):
         """Start a suspicion with timeouts scaled to the cluster size, plus the round trip that a refutation takes."""
         # A broadcast needs log(N) rounds to reach all nodes, so a refutation gets proportionally more time.
         scale = max(1.0, math.log10(max(1, nodes)))
+        possible_confirmations = max(0, nodes - 2)  # all nodes except the suspect and the first accuser
         return cls(
-            now,
-            settings.suspicion_min_s * scale + round_trip_s,
-            settings.suspicion_max_s * scale + round_trip_s,
-            min(settings.suspicion_confirmations, max(0, nodes - 2)),
-            {accuser},
+            since=now,
+            min_s=settings.suspicion_min_s * scale + round_trip_s,
+            max_s=settings.suspicion_max_s * scale + round_trip_s,
+            confirmations_expected=min(settings.suspicion_confirmations, possible_confirmations),
+            accusers={accuser},
         )
 
     @property
@@ -51,11 +52,12 @@ class Suspicion(Struct):
         """Return the suspicion timeout for the current number of confirmations."""
         if self.confirmations_expected == 0:
             return self.max_s
+        # The timeout falls from `max_s` to `min_s` with the logarithm of the confirmations.
         share = math.log(self.confirmations + 1) / math.log(self.confirmations_expected + 1)
         return max(self.min_s, self.max_s - (self.max_s - self.min_s) * share)
 
     def confirm(self, accuser: NodeId) -> bool:
-        """Add an accuser. Return True if it is new and still counts, and so is worth broadcasting."""
+        """Add an accuser. Return True if the accuser is new and shortens the timeout, and so is worth broadcasting."""
         if accuser in self.accusers or self.confirmations >= self.confirmations_expected:
             return False
         self.accusers.add(accuser)
@@ -68,8 +70,9 @@ class Suspicion(Struct):
 
 
 SILENT_INTERVALS = 2
-"""Probe intervals of silence that indicate isolation. With three peers, several packets are due in them."""
+"""Probe intervals without any packet after which this node is isolated. Three peers would have sent several."""
 PEERS_MIN = 3
+"""With fewer peers, total silence is not taken as isolation, since all peers may really have failed."""
 
 
 class IsolationDetector:
@@ -80,7 +83,7 @@ class IsolationDetector:
     - After `isolation_max_s` this node trusts its own observations again.
     - When contact resumes, running suspicions are extended by the time in which no refutation could arrive.
 
-    This is the network counterpart of `Gossip._notice_stall`, which handles a stalled process.
+    This is the network counterpart of `Gossip._compensate_for_stall`, which handles a stalled process.
     """
 
     def __init__(self, settings: GossipSettings, now: float) -> None:

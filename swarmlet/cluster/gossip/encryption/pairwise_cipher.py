@@ -34,9 +34,10 @@ RESET = bytes([GOSSIP_ENCRYPTION_VERSION, 1])
 """The prefix of a packet whose body is the ID of a session that its sender does not know."""
 SESSION_ID_BYTES = 8
 KEY_BYTES = 32
-SENT_BYTES = 4
+SEND_TIME_BYTES = 4
+"""Size of the send time that precedes each payload, in milliseconds since the session began."""
 HEADER = struct.Struct(f"!{len(DATA)}s{SESSION_ID_BYTES}sI")
-OVERHEAD_BYTES = HEADER.size + SENT_BYTES + datagram_security.TAG_SIZE_BYTES
+OVERHEAD_BYTES = HEADER.size + SEND_TIME_BYTES + datagram_security.TAG_SIZE_BYTES
 RENEWAL_GRACE_S = 3600.0
 SESSIONS_PER_NODE_MAX = 6
 """Sessions kept per peer. Both ends may start one at once, and a host may send from a second address."""
@@ -61,9 +62,10 @@ class EncryptionSession(Struct):
     keys: SessionKeys
     began_at: float
     address: Address | None = None
-    """Where its last datagram was sent."""
+    """The address to which this session's last datagram was sent."""
     window: ReplayWindow = field(default_factory=lambda: ReplayWindow(0))
     counter: int = 0
+    """The number of packets sent in this session. It is also the nonce of the last packet."""
 
 
 class DestinationState(Struct):
@@ -71,6 +73,7 @@ class DestinationState(Struct):
 
     session_id: bytes = b""
     recent: list[tuple[float, bytes]] = []
+    """The last payloads as (send time, payload), to be resent if new keys turn out to be needed."""
 
 
 class PairwiseCipher:
@@ -82,18 +85,19 @@ class PairwiseCipher:
     def __init__(self, signers: GossipSigners) -> None:
         self.signers = signers
         self.on_keys_needed: Callable[[Address], object] = lambda _address: None
-        """Asks for a later call of `accept_keys`. It must not block."""
+        """Called when keys for an address are needed. It must not block, and leads to a later `accept_keys`."""
         self._sessions: dict[bytes, EncryptionSession] = {}
         """Oldest first."""
-        self._sessions_of: dict[NodeId, deque[bytes]] = {}
-        self._routes: OrderedDict[Address, DestinationState] = OrderedDict()
+        self._session_ids_by_peer: dict[NodeId, deque[bytes]] = {}
+        self._destinations: OrderedDict[Address, DestinationState] = OrderedDict()
 
     # Keys
 
     def issue_keys(self, peer: NodeId, now: float) -> SessionKeys:
         """Begin a session with an authenticated peer, and return the peer's keys."""
         keys = SessionKeys(os.urandom(SESSION_ID_BYTES), os.urandom(KEY_BYTES), os.urandom(KEY_BYTES))
-        self._begin(EncryptionSession(peer, keys, now))
+        self._add_session(EncryptionSession(peer, keys, now))
+        # Swap the directions: the peer sends with the key with which this node receives.
         return SessionKeys(keys.session_id, keys.receiving, keys.sending)
 
     def accept_keys(self, peer: NodeId, address: Address, keys: SessionKeys, now: float) -> list[bytes]:
@@ -101,20 +105,21 @@ class PairwiseCipher:
         # Session IDs are visible on the wire, and a peer must not replace another peer's session.
         if keys.session_id in self._sessions or not self.signers.name_of(peer):
             return []
-        route = self._route(address)
+        destination = self._destination_state(address)
         session = EncryptionSession(peer, keys, now, address)
-        self._begin(session)
-        route.session_id = keys.session_id
-        return [_encrypt(session, payload, now) for _, payload in _recent_payloads(route, now)]
+        self._add_session(session)
+        destination.session_id = keys.session_id
+        return [_encrypt(session, payload, now) for _, payload in _recent_payloads(destination, now)]
 
-    def _begin(self, session: EncryptionSession) -> None:
-        of_peer = self._sessions_of.setdefault(session.peer, deque())
+    def _add_session(self, session: EncryptionSession) -> None:
+        """Store a session, and drop the peer's oldest session if the peer has too many."""
+        peer_session_ids = self._session_ids_by_peer.setdefault(session.peer, deque())
         self._sessions[session.keys.session_id] = session
-        of_peer.append(session.keys.session_id)
-        if len(of_peer) > SESSIONS_PER_NODE_MAX:
-            self._sessions.pop(of_peer.popleft(), None)
+        peer_session_ids.append(session.keys.session_id)
+        if len(peer_session_ids) > SESSIONS_PER_NODE_MAX:
+            self._sessions.pop(peer_session_ids.popleft(), None)
 
-    def _session(self, session_id: bytes, now: float) -> EncryptionSession | None:
+    def _find_session(self, session_id: bytes, now: float) -> EncryptionSession | None:
         """Discard expired sessions, then look one up."""
         expired_before = now - datagram_security.SESSION_S - RENEWAL_GRACE_S
         while self._sessions and (oldest := next(iter(self._sessions.values()))).began_at < expired_before:
@@ -125,10 +130,13 @@ class PairwiseCipher:
 
     def encrypt(self, payload: bytes, address: Address, now: float) -> bytes | None:
         """Return the packet for a payload, or None if the payload must wait for keys."""
-        route = self._route(address)
-        earlier_payloads = _recent_payloads(route, now)[1 - datagram_security.RESEND_PAYLOADS_MAX :]
-        route.recent = [*earlier_payloads, (now, payload)]
-        session = self._session(route.session_id, now)
+        destination = self._destination_state(address)
+        # Remember the last few payloads, so that they can be resent once new keys arrive.
+        earlier_payloads = _recent_payloads(destination, now)[1 - datagram_security.RESEND_PAYLOADS_MAX :]
+        destination.recent = [*earlier_payloads, (now, payload)]
+
+        # A session is unusable once its nonces are exhausted, or its peer is no longer a known member.
+        session = self._find_session(destination.session_id, now)
         if (
             session is None
             or session.counter >= datagram_security.COUNTER_MAX
@@ -137,19 +145,20 @@ class PairwiseCipher:
             self.on_keys_needed(address)
             return None
 
-        # An old session still serves while its successor is fetched.
+        # Request new keys for an old session, but keep using the session until they arrive.
         if now - session.began_at >= datagram_security.SESSION_S:
             self.on_keys_needed(address)
         session.address = address
         return _encrypt(session, payload, now)
 
-    def _route(self, address: Address) -> DestinationState:
-        if address not in self._routes:
-            self._routes[address] = DestinationState()
-            if len(self._routes) > ROUTES_MAX:
-                self._routes.popitem(last=False)
-        self._routes.move_to_end(address)
-        return self._routes[address]
+    def _destination_state(self, address: Address) -> DestinationState:
+        """Return or create the sending state for an address, evicting the least recently used state if needed."""
+        if address not in self._destinations:
+            self._destinations[address] = DestinationState()
+            if len(self._destinations) > ROUTES_MAX:
+                self._destinations.popitem(last=False)
+        self._destinations.move_to_end(address)
+        return self._destinations[address]
 
     # Receiving
 
@@ -163,14 +172,17 @@ class PairwiseCipher:
         return DatagramDecryptResult(refusal=DropReason.MALFORMED if has_own_version else DropReason.FOREIGN_VERSION)
 
     def _on_data(self, packet: bytes, source: Address, now: float) -> DatagramDecryptResult:
+        """Authenticate and decrypt a data packet. If its session is unusable, the result carries a RESET reply."""
         _, session_id, counter = HEADER.unpack_from(packet)
-        unproven = DatagramDecryptResult(refusal=DropReason.UNPROVEN, reply=RESET + session_id)
-        session = self._session(session_id, now)
+        needs_new_keys = DatagramDecryptResult(refusal=DropReason.UNPROVEN, reply=RESET + session_id)
+        session = self._find_session(session_id, now)
         if session is None:
-            return unproven
+            return needs_new_keys
         peer = session.peer
         if not self.signers.name_of(peer):
-            return DatagramDecryptResult(refusal=DropReason.REMOVED) if self.signers.is_removed(peer) else unproven
+            return (
+                DatagramDecryptResult(refusal=DropReason.REMOVED) if self.signers.is_removed(peer) else needs_new_keys
+            )
 
         header = packet[: HEADER.size]
         ciphertext = packet[HEADER.size :]
@@ -181,40 +193,47 @@ class PairwiseCipher:
         except InvalidTag:
             return DatagramDecryptResult(refusal=DropReason.FOREIGN)
 
-        # An authentic packet may still be a replay, or have been held back.
+        # An authentic packet may still be a replay, or may have been delayed by an attacker.
         if not session.window.accept_if_new(counter):
             return DatagramDecryptResult(refusal=DropReason.REPLAYED)
-        sent_at = session.began_at + int.from_bytes(plaintext[:SENT_BYTES]) / 1000
+        sent_at = session.began_at + int.from_bytes(plaintext[:SEND_TIME_BYTES]) / 1000
         if abs(now - sent_at) > datagram_security.DATAGRAM_AGE_MAX_S:
-            return unproven
+            return needs_new_keys
 
-        # A source address can be forged, so it never displaces another peer's session.
-        route = self._route(source)
-        current = self._sessions.get(route.session_id)
+        # Use this session for replies to the source address. Source addresses can be forged, so replace only an older
+        # session of the same peer, never another peer's session.
+        destination = self._destination_state(source)
+        current = self._sessions.get(destination.session_id)
         if current is None or (current.peer == peer and current.began_at < session.began_at):
-            route.session_id = session_id
-        return DatagramDecryptResult(payload=plaintext[SENT_BYTES:], sender=peer)
+            destination.session_id = session_id
+        return DatagramDecryptResult(payload=plaintext[SEND_TIME_BYTES:], sender=peer)
 
     def _on_reset(self, session_id: bytes, now: float) -> DatagramDecryptResult:
-        session = self._session(session_id, now)
+        """Handle a peer's report that it doesn't know a session: request new keys if there are payloads to resend.
+
+        A RESET is unauthenticated, so it is ignored unless it names a session that is currently used for sending.
+        """
+        session = self._find_session(session_id, now)
         if session is None or session.address is None:
             return DatagramDecryptResult(refusal=DropReason.REPLAYED)
-        route = self._route(session.address)
-        if route.session_id != session_id:
+        destination = self._destination_state(session.address)
+        if destination.session_id != session_id:
             return DatagramDecryptResult(refusal=DropReason.REPLAYED)
-        if _recent_payloads(route, now):
+        if _recent_payloads(destination, now):
             self.on_keys_needed(session.address)
         return DatagramDecryptResult()
 
 
-def _recent_payloads(route: DestinationState, now: float) -> list[tuple[float, bytes]]:
-    return [sent for sent in route.recent if now - sent[0] < datagram_security.RESEND_WINDOW_S]
+def _recent_payloads(destination: DestinationState, now: float) -> list[tuple[float, bytes]]:
+    """Return the (send time, payload) pairs that are recent enough to be resent."""
+    return [sent for sent in destination.recent if now - sent[0] < datagram_security.RESEND_WINDOW_S]
 
 
 def _encrypt(session: EncryptionSession, payload: bytes, now: float) -> bytes:
+    """Build a session's next packet: an authenticated header, followed by the encrypted send time and payload."""
     session.counter += 1
     header = HEADER.pack(DATA, session.keys.session_id, session.counter)
-    plaintext = int((now - session.began_at) * 1000).to_bytes(SENT_BYTES) + payload
+    plaintext = int((now - session.began_at) * 1000).to_bytes(SEND_TIME_BYTES) + payload
     return header + AESGCM(session.keys.sending).encrypt(
         session.counter.to_bytes(datagram_security.NONCE_SIZE_BYTES), plaintext, header
     )

@@ -39,16 +39,21 @@ class GossipSigners:
         self._key = key
         self._trust = trust
         self._wall_clock = wall_clock
-        self._introduced: dict[NodeId, tuple[NodeIdentity, tuple[str, ...]]] = {}
-        """Identities learned from certificates, with the roots at that time. Only the cluster CA can grow it."""
+        self._certificate_identities: dict[NodeId, tuple[NodeIdentity, tuple[str, ...]]] = {}
+        """Identities of peers that the local Raft log lacks, learned from their certificates.
+
+        Each is stored with the root CAs that verified it. Only certificates of the cluster's CA can add entries.
+        """
 
     @property
     def certificate(self) -> str:
         """This node's leaf certificate."""
-        return "".join(self._trust.certificate.partition(END_OF_CERTIFICATE)[:2])
+        leaf, end_marker, _rest_of_chain = self._trust.certificate.partition(END_OF_CERTIFICATE)
+        return leaf + end_marker
 
     def add_peer_certificate(self, node: NodeId, certificate: str) -> None:
         """Learn a peer's identity from the certificate that it presents. An invalid certificate is ignored."""
+        # The Raft log takes precedence. And a root CA whose key a removed voter may know can't vouch for anyone.
         if node in self._trust.current.identities or self._trust.current.has_exposed_root(self._trust.roots):
             return
         try:
@@ -58,7 +63,7 @@ class GossipSigners:
         if verified.node == node and verified.is_valid_at(self._wall_clock()):
             keys = PublicKeys(signing=verified.signing_key, wrapping="")
             identity = NodeIdentity(node=node, name=verified.name, role=NodeRole.NODE, keys=keys)
-            self._introduced[node] = identity, self._trust.roots
+            self._certificate_identities[node] = identity, self._trust.roots
 
     def name_of(self, node: NodeId) -> str | None:
         """Return a node's registered name, or None if it is unknown or removed."""
@@ -84,8 +89,10 @@ class GossipSigners:
         return identity is not None and is_signed_by(identity.keys, purpose, message, signature)
 
     def _identity(self, node: NodeId) -> NodeIdentity | None:
+        """Return a node's identity from the Raft log, or else from its certificate. None if unknown or removed."""
         identity = self._trust.current.identities.get(node)
         if identity is not None:
             return None if identity.is_removed else identity
-        identity, roots = self._introduced.get(node, (None, ()))
+        # An identity from a certificate is valid only as long as the root CAs are unchanged.
+        identity, roots = self._certificate_identities.get(node, (None, ()))
         return identity if roots == self._trust.roots else None

@@ -136,7 +136,7 @@ def test_a_node_refutes_its_own_suspicion_immediately() -> None:
 
     assert Member(node("a"), "a", address("a"), 1, 1) in sent(effects, Member)
     assert core.members()[node("a")].incarnation == 1
-    assert core._awareness.score == 1
+    assert core._local_health.score == 1
 
 
 def test_an_answer_to_a_peer_that_suspects_us_carries_the_refutation() -> None:
