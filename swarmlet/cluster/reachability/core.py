@@ -1,4 +1,4 @@
-"""Decisions about addresses. Pure.
+"""Pure decisions on which address this node advertises, and at which address it dials each peer.
 
 An address counts only after a TLS handshake has proved which node is behind it. Private addresses repeat from one
 network to the next, and the public address of a home leads to its router.
@@ -14,17 +14,18 @@ from swarmlet.model.ids import NO_ADDRESS, Address, is_private_address
 from swarmlet.model.observed import Liveness, ObservedNode
 
 RECHECK_BACKOFF = Backoff(initial_s=2.0, max_s=15.0)
-"""Between the checks of a peer that does not respond."""
+"""The delay between address checks of a peer that does not respond."""
 IMPROVE_EVERY_S = 300.0
-"""Between the attempts to find a better address than the one that works."""
+"""The interval between attempts to find a better address for a peer that is already reachable."""
 
 
 class DialBackReport(Struct, frozen=True):
-    """A voter's attempt to connect to the node that asked for it."""
+    """The result of a Raft voter's attempt to connect back to a node, at that node's request."""
 
     source: Address | None
     """The address from which the request came, with the node's peer port."""
     reached: tuple[Address, ...]
+    """The node's addresses at which the voter could connect to it."""
 
 
 def find_public_address(
@@ -32,7 +33,7 @@ def find_public_address(
 ) -> Address | None:
     """Return the address to advertise instead of the configured one, if a voter needs another.
 
-    `NO_ADDRESS` means that some voter cannot connect to this node at all, through no fault of its own.
+    None means that the configured address is fine. `NO_ADDRESS` means that this node does not accept connections.
     """
     if not reports:
         return previous
@@ -40,22 +41,33 @@ def find_public_address(
     reached: set[Address] = set()
     for report in reports:
         reached.update(report.reached)
+    # If a voter reached no address, and the addresses that work for others are of no use from its network, this node
+    # can't be dialled from there.
     if any(not report.reached and not _should_reach(report.source, reached) for report in reports):
         return NO_ADDRESS
 
-    # Find the voters that missed the configured address, but reached the one that this node connects from.
-    missed = (report for report in reports if configured not in report.reached)
-    needed = [report.source for report in missed if report.source in report.reached]
-    # A neighbor finds a private address among the others, and nobody else could use it.
-    usable = [address for address in needed if address and (_is_private(configured) or not _is_private(address))]
+    # Find the voters that could not reach the configured address, but reached this node at the source address of its
+    # request, such as the public address of a NAT with port forwarding.
+    failed_reports = (report for report in reports if configured not in report.reached)
+    working_sources = [report.source for report in failed_reports if report.source in report.reached]
+    # Never replace a public address with a private one. Only nodes in the same network could use it, and they find it
+    # among this node's other addresses.
+    usable = [
+        address for address in working_sources if address and (_is_private(configured) or not _is_private(address))
+    ]
     if usable:
+        # Prefer a public address.
         return min(usable, key=lambda address: (_is_private(address), address))
-    # The voter that needed the previous address may only be absent.
+    # Keep the previous address while it works, since the voter that needed it may be only temporarily absent.
     return previous if previous in reached else None
 
 
 def _should_reach(source: Address | None, reached: Set[Address]) -> bool:
-    """Return whether a voter that sees this node as `source` could use an address that works for another voter."""
+    """Return whether a voter ought to be able to use any of the addresses that other voters have reached.
+
+    `source` is this node's address as that voter sees it. It reveals the voter's IP family, and whether the voter is in
+    the same private network.
+    """
     if source is None:
         return not all(map(_is_private, reached))
     same_family = (address for address in reached if (":" in address.host) == (":" in source.host))
@@ -73,11 +85,12 @@ def list_candidates(node: ObservedNode, seed: Address | None) -> tuple[Address, 
 
 
 class PeerRoute(Struct):
-    """What this node has found out about one peer's addresses."""
+    """The results of this node's checks of one peer's addresses."""
 
     candidates: tuple[Address, ...] = ()
     liveness: Liveness = Liveness.ALIVE
     verified: Address | None = None
+    """The best address at which the peer was last reached."""
     checked_at: float = -inf
     failures: int = 0
     """Consecutive checks in which no address worked."""
@@ -85,7 +98,7 @@ class PeerRoute(Struct):
     """Whether the peer has failed to respond since the last check."""
 
     def update(self, candidates: tuple[Address, ...], liveness: Liveness) -> None:
-        """Take in what gossip reports. New addresses, and those of a peer that has returned, are checked at once."""
+        """Apply the peer's addresses and liveness from gossip. A check is due at once if they changed or it is back."""
         has_returned = liveness is Liveness.ALIVE and self.liveness is not Liveness.ALIVE and self.failures
         if candidates != self.candidates or has_returned:
             self.checked_at = -inf
@@ -95,11 +108,16 @@ class PeerRoute(Struct):
         self.liveness = liveness
 
     def is_check_due(self, now: float, *, may_be_indirect: bool) -> bool:
-        """Return whether to check the peer's addresses now. There is no need without an alternative."""
+        """Return whether to test the peer's addresses now.
+
+        `may_be_indirect` says whether the peer could also be reached without dialling it, such as through a gateway
+        node. A peer with a single address and no such alternative is never tested.
+        """
         if len(self.candidates) == 1 and not may_be_indirect:
             return False
         if self.is_doubted or self.liveness is Liveness.DEAD:
             return now - self.checked_at >= RECHECK_BACKOFF.delay_s(self.failures + 1)
+        # The candidates are sorted by preference. If a worse one is in use, retry the better ones occasionally.
         is_best = self.verified == self.candidates[0] and not self.failures
         return self.checked_at == -inf or (not is_best and now - self.checked_at >= IMPROVE_EVERY_S)
 
@@ -107,12 +125,16 @@ class PeerRoute(Struct):
         """Record the best address that works, if any."""
         self.checked_at = now
         self.is_doubted = False
-        self.verified, self.failures = (working, 0) if working else (self.verified, self.failures + 1)
+        if working:
+            self.verified = working
+            self.failures = 0
+        else:
+            self.failures += 1
 
     def select(self, node: ObservedNode, *, may_be_indirect: bool) -> Address:
         """Return the address to dial, or `NO_ADDRESS` to rely on the peer's own connections or on a gateway.
 
-        Without that alternative, the last address that worked is kept: the data plane may still respond there.
+        Without `may_be_indirect`, the last working address is kept even if it fails: the data plane may still respond.
         """
         is_unproven = self.verified is None and node.connectivity.is_outbound_only
         if may_be_indirect and (self.failures or is_unproven):

@@ -23,7 +23,7 @@ DIAL_BACK = Rpc("node.dial_back", _DialBackRequest, DialBackReport, TrustLevel.C
 
 
 class DialBackRpc:
-    """The client and server of the call."""
+    """The client and server of the RPC with which a node tests at which addresses Raft voters can reach it."""
 
     def __init__(self, network: PeerNetwork) -> None:
         self._network = network
@@ -41,7 +41,9 @@ class DialBackRpc:
             return None
 
     async def _on_call(self, sender: NodeId, request: _DialBackRequest) -> DialBackReport:
+        """Try to connect to the caller at each of its addresses, and report which of them work."""
         claimed = request.addresses
+        # Also try the address that the caller's newest connection came from, which may be its NAT's public address.
         hosts = self._network.inbound.list_source_hosts(sender)
         source = Address(hosts[-1], claimed[0].port) if hosts else None
         distinct_addresses = dict.fromkeys((*claimed, source))

@@ -22,7 +22,10 @@ log = structlog.get_logger()
 
 
 class RouteFinder:
-    """The service that chooses routes, and offers connections to the peers while this node accepts none."""
+    """The service that chooses the address at which to dial each peer.
+
+    If this node accepts no connections, as behind a NAT, the service also opens connections for its peers to use.
+    """
 
     def __init__(self, network: PeerNetwork, membership: Memberlist, is_voter: Callable[[NodeId], bool]) -> None:
         self._network = network
@@ -30,11 +33,12 @@ class RouteFinder:
         self._is_voter = is_voter
         self._routes: dict[NodeId, PeerRoute] = {}
         self._checking: set[NodeId] = set()
-        membership.on_unanswered = self._doubt
+        membership.on_unanswered = self._on_ping_unanswered
         network.tunnels.list_gateways = self._list_gateways
         network.tunnels.is_alive = lambda node: membership.observed().liveness(node) is Liveness.ALIVE
 
     def _list_gateways(self) -> list[NodeId]:
+        """Return the Raft voters that accept connections and can thus forward tunnels, the nearest first."""
         nodes = self._membership.observed().nodes
         return [voter for voter in self.list_voters() if not nodes[voter].connectivity.is_outbound_only]
 
@@ -50,25 +54,27 @@ class RouteFinder:
         """Keep the routes current until cancelled."""
         checks = TaskScope("route checks")
         try:
-            with subscribe_to_signals(self._membership.connectivity_changed) as woken:
+            with subscribe_to_signals(self._membership.connectivity_changed) as connectivity_changed:
                 while True:
-                    woken.clear()
-                    for node in self._update(time.monotonic())[: CHECKS_MAX - len(self._checking)]:
+                    connectivity_changed.clear()
+                    due_peers = self._update_routes(time.monotonic())
+                    free_slots = CHECKS_MAX - len(self._checking)
+                    for node in due_peers[:free_slots]:
                         self._checking.add(node)
-                        checks.spawn(self._check(node, self._routes[node]))
-                    await wait_for_event(woken, POLL_S)
+                        checks.spawn(self._check_addresses(node, self._routes[node]))
+                    await wait_for_event(connectivity_changed, POLL_S)
         finally:
             await checks.close()
 
-    def _update(self, now: float) -> list[NodeId]:
-        """Apply the current routes and offers, and return the peers that are due for a check."""
+    def _update_routes(self, now: float) -> list[NodeId]:
+        """Select each peer's address, and return the peers whose addresses are due for a check, oldest first."""
         membership = self._membership
         nodes = membership.observed().nodes
         peers = {peer_id: node for peer_id, node in nodes.items() if peer_id != self._network.node_id}
         self._routes = {peer_id: self._routes.get(peer_id) or PeerRoute() for peer_id in peers}
 
         due_peers = []
-        offers = {}
+        offer_counts = {}
         for peer_id, node in peers.items():
             route = self._routes[peer_id]
             may_be_indirect = self._may_be_indirect(node)
@@ -81,22 +87,25 @@ class RouteFinder:
             if peer_id not in self._checking and route.is_check_due(now, may_be_indirect=may_be_indirect):
                 due_peers.append(peer_id)
 
-            # A peer cannot dial a node that accepts no connections, so that node offers one.
+            # If this node accepts no connections, it opens one connection to each dialable peer, for the peer to use.
             if membership.is_outbound_only and address.host and not node.connectivity.is_outbound_only:
-                offers[peer_id] = 1
+                offer_counts[peer_id] = 1
 
-        self._network.offered_links.maintain(offers)
+        self._network.offered_links.maintain(offer_counts)
         return sorted(due_peers, key=lambda peer_id: self._routes[peer_id].checked_at)
 
     def _may_be_indirect(self, node: ObservedNode) -> bool:
-        # The voters are the gateways, so a route to one through another would only delay the recovery from an outage.
+        """Return whether a peer may be reached without dialling it: over its own connection or through a gateway."""
+        # The Raft voters are the gateways. Routing to a voter through another would only delay recovery from an outage.
         return node.connectivity.is_outbound_only or (self._membership.is_outbound_only and not self._is_voter(node.id))
 
-    def _doubt(self, node: NodeId) -> None:
+    def _on_ping_unanswered(self, node: NodeId) -> None:
+        """Mark a peer's addresses for another check, because the peer did not answer a ping."""
         if (route := self._routes.get(node)) is not None:
             route.is_doubted = True
 
-    async def _check(self, node: NodeId, route: PeerRoute) -> None:
+    async def _check_addresses(self, node: NodeId, route: PeerRoute) -> None:
+        """Test a peer's addresses, and record the result unless the addresses have changed in the meantime."""
         candidates = route.candidates
         try:
             working = await self._find_first_working(node, candidates)
@@ -107,6 +116,7 @@ class RouteFinder:
         self._membership.connectivity_changed.notify()
 
     async def _find_first_working(self, node: NodeId, candidates: tuple[Address, ...]) -> Address | None:
+        """Dial all addresses concurrently, and return the earliest in the list that reaches the node, if any."""
         async with asyncio.TaskGroup() as group:
             attempts = {address: group.create_task(self._network.is_at(node, address)) for address in candidates}
             for address, attempt in attempts.items():
