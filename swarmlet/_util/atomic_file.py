@@ -25,17 +25,19 @@ def write_atomically(path: Path, content: bytes) -> None:
 
 
 @contextmanager
-def open_atomic_replacement(path: Path, beside: Path) -> Iterator[BinaryIO]:
-    """Open a temporary file (mode 0600) at `beside`, and rename it to `path` if the block succeeds."""
-    beside.unlink(missing_ok=True)
+def open_atomic_replacement(path: Path, temporary_path: Path) -> Iterator[BinaryIO]:
+    """Open a temporary file (mode 0600) at `temporary_path`, and rename it to `path` if the block succeeds."""
+    temporary_path.unlink(missing_ok=True)
     try:
-        with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
+        with os.fdopen(
+            os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb"
+        ) as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
-        beside.replace(path)
+        temporary_path.replace(path)
     except BaseException:
-        beside.unlink(missing_ok=True)
+        temporary_path.unlink(missing_ok=True)
         raise
     sync_directory(path.parent)
 

@@ -30,16 +30,16 @@ async def copy_messages(source: Channel, sink: Channel) -> None:
         await sink.send(await source.receive())
 
 
-async def run_with_background(main: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, object]) -> T:
+async def run_with_background(main: Coroutine[Any, Any, T], *background: Coroutine[Any, Any, object]) -> T:
     """Run `main` with background coroutines, cancel them when it finishes, and return its result.
 
     The first failure of any of them is raised directly, not in an exception group.
     """
     try:
         async with asyncio.TaskGroup() as group:
-            running = [group.create_task(coroutine) for coroutine in others]
+            tasks = [group.create_task(coroutine) for coroutine in background]
             result = await main
-            for task in running:
+            for task in tasks:
                 task.cancel()
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
@@ -50,7 +50,7 @@ async def run_all(*coroutines: Coroutine[Any, Any, Any]) -> list[Any]:
     """Run coroutines concurrently and return their results. The first failure cancels the others and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
-            running = [group.create_task(coroutine) for coroutine in coroutines]
+            tasks = [group.create_task(coroutine) for coroutine in coroutines]
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
-    return [task.result() for task in running]
+    return [task.result() for task in tasks]

@@ -29,23 +29,27 @@ class ChildProcess:
     @property
     def stdin(self) -> asyncio.StreamWriter:
         """The child's standard input."""
-        return self._streams["stdin"][1]
+        _, writer = self._streams["stdin"]
+        return writer
 
     @property
     def stdout(self) -> asyncio.StreamReader:
         """The child's standard output."""
-        return self._streams["stdout"][0]
+        reader, _ = self._streams["stdout"]
+        return reader
 
     @property
     def stderr(self) -> asyncio.StreamReader:
         """The child's standard error."""
-        return self._streams["stderr"][0]
+        reader, _ = self._streams["stderr"]
+        return reader
 
     async def wait(self) -> int:
         """Wait for the child to exit, and return its status, or the negated number of the signal that killed it."""
         if self._process.poll() is None:
             loop = asyncio.get_running_loop()
             exited = asyncio.Event()
+            # A pidfd becomes readable when its process exits.
             pidfd = os.pidfd_open(self.pid)
             try:
                 loop.add_reader(pidfd, exited.set)
@@ -67,15 +71,18 @@ async def start_child(
     """
     options.setdefault("stdin", DEVNULL)
     streams: dict[str, Streams] = {}
-    with ExitStack() as our_ends:
-        with ExitStack() as their_ends:
+    # Each requested pipe is a socket pair. This process closes the child's ends as soon as the child has started.
+    with ExitStack() as parent_ends:
+        with ExitStack() as child_ends:
             for name in ("stdin", "stdout", "stderr"):
                 if options.get(name) == PIPE:
-                    ours, theirs = socket.socketpair()
-                    options[name] = their_ends.enter_context(theirs).fileno()
-                    streams[name] = await asyncio.open_unix_connection(sock=ours, limit=line_bytes_max)
-                    our_ends.callback(streams[name][1].close)
-            # Not in a thread: a parent-death signal fires when the thread that started the child ends.
+                    parent_socket, child_socket = socket.socketpair()
+                    options[name] = child_ends.enter_context(child_socket).fileno()
+                    streams[name] = await asyncio.open_unix_connection(sock=parent_socket, limit=line_bytes_max)
+                    _, writer = streams[name]
+                    parent_ends.callback(writer.close)
+            # Start the child in this thread. If the child asks for a signal on its parent's death (PR_SET_PDEATHSIG),
+            # it gets the signal when the starting thread ends, even if this process lives on.
             process = subprocess.Popen(argv, **options)  # noqa: ASYNC220
 
         child = ChildProcess(process, streams)

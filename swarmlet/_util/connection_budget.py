@@ -16,23 +16,24 @@ from swarmlet._util.shares import SharedLimit, is_within_share
 
 DESCRIPTORS_USED_MAX = 65_536
 """The process could not serve more connections, even if the system allows more descriptors."""
-CONTROL_PART = 0.25
+# The fraction of all descriptors, and the maximum number, that is reserved for the agent's own work.
+CONTROL_FRACTION = 0.25
 CONTROL_MAX = 2_048
 
 # Fractions of what remains after the control plane's share. Published ports get the remainder.
-API_PART = 0.10
+API_FRACTION = 0.10
 API_MAX = 1_024
-PEERS_PART = 0.15
+PEERS_FRACTION = 0.15
 PEERS_MAX = 4_096
-RELAYS_PART = 0.25
+RELAYS_FRACTION = 0.25
 RELAYS_MAX = 8_192
-DATAGRAMS_PART = 0.05
+DATAGRAMS_FRACTION = 0.05
 DATAGRAMS_MAX = 4_096
-UNAUTHENTICATED_PART = 0.05
+UNAUTHENTICATED_FRACTION = 0.05
 UNAUTHENTICATED_MAX = 256
 
 PORT_FACTOR = 3
-"""A port may take three quarters of what the other ports have left."""
+"""A published port may hold up to this multiple of the free descriptors: 3/4 of what other ports leave."""
 WARNING_DURATION_S = 30.0
 """How long `status` reports a refused connection."""
 
@@ -40,34 +41,34 @@ WARNING_DURATION_S = 30.0
 class DescriptorReservation:
     """A reference-counted reservation of file descriptors for one client."""
 
-    __slots__ = ("_account", "_descriptors", "_holders", "_stack")
+    __slots__ = ("_descriptors", "_quota", "_reference_count", "_stack")
 
-    def __init__(self, account: "DescriptorQuota", descriptors: int, stack: str) -> None:
-        self._account = account
+    def __init__(self, quota: "DescriptorQuota", descriptors: int, stack: str) -> None:
+        self._quota = quota
         self._stack = stack
         self._descriptors = descriptors
-        self._holders = 1
+        self._reference_count = 1
 
     def add_reference(self) -> "DescriptorReservation":
         """Increment the reference count and return self."""
-        self._holders += 1
+        self._reference_count += 1
         return self
 
-    def transfer_to(self, account: "DescriptorQuota", now: float) -> bool:
+    def transfer_to(self, quota: "DescriptorQuota", now: float) -> bool:
         """Move the reservation to another quota. Return False and change nothing if that quota is exhausted."""
-        if account is not self._account:
-            if account.reserve(self._descriptors, now, self._stack) is None:
+        if quota is not self._quota:
+            if quota.reserve(self._descriptors, now, self._stack) is None:
                 return False
-            self._account.give_back(self._stack, self._descriptors)
-            self._account = account
+            self._quota.give_back(self._stack, self._descriptors)
+            self._quota = quota
         return True
 
     def release(self) -> None:
         """Decrement the reference count, and free the descriptors when it reaches zero."""
-        assert self._holders > 0, "released more often than acquired"
-        self._holders -= 1
-        if not self._holders:
-            self._account.give_back(self._stack, self._descriptors)
+        assert self._reference_count > 0, "released more often than acquired"
+        self._reference_count -= 1
+        if not self._reference_count:
+            self._quota.give_back(self._stack, self._descriptors)
 
 
 class DescriptorQuota(SharedLimit):
@@ -76,24 +77,28 @@ class DescriptorQuota(SharedLimit):
     def __init__(self, clients: str, limit: int) -> None:
         """Create a quota. `clients` is its label in `status`."""
         super().__init__(limit)
-        self._clients = clients
+        self._label = clients
         self.refused = 0
         self._refused_at = float("-inf")
 
-    def reserve(self, descriptors: int, now: float, stack: str = "", held: int = 0) -> DescriptorReservation | None:
+    def reserve(
+        self, descriptors: int, now: float, stack: str = "", port_descriptors: int = 0
+    ) -> DescriptorReservation | None:
         """Reserve descriptors for a stack, or count a refusal and return None if the quota is exhausted.
 
-        `held` is what the requesting port already has.
+        `port_descriptors` is the number of descriptors that the requesting published port already holds.
         """
-        if not self.has_capacity(descriptors, stack, held):
+        if not self.has_capacity(descriptors, stack, port_descriptors):
             self.record_refusal(now)
             return None
         self.take(stack, descriptors)
         return DescriptorReservation(self, descriptors, stack)
 
-    def has_capacity(self, descriptors: int, stack: str = "", held: int = 0) -> bool:
+    def has_capacity(self, descriptors: int, stack: str = "", port_descriptors: int = 0) -> bool:
         """Return whether a reservation fits within the limit and the shares of its stack and port."""
-        return self.has_room(stack, descriptors) and is_within_share(held, self.limit - self.used, PORT_FACTOR)
+        return self.has_room(stack, descriptors) and is_within_share(
+            port_descriptors, self.limit - self.used, PORT_FACTOR
+        )
 
     def record_refusal(self, now: float) -> None:
         """Count a refused connection."""
@@ -105,7 +110,7 @@ class DescriptorQuota(SharedLimit):
         if now - self._refused_at > WARNING_DURATION_S:
             return None
         return (
-            f"{self._clients}: {self.refused} connections were refused so far, the last one just now: "
+            f"{self._label}: {self.refused} connections were refused so far, the last one just now: "
             f"their limit of {self.limit} file descriptors is reached (raise `ulimit -n`, or LimitNOFILE= of its unit)"
         )
 
@@ -131,12 +136,12 @@ class ConnectionBudget(Struct, frozen=True):
     def from_descriptor_limit(cls, descriptors: int, memory_bytes_max: int = BASE_BYTES) -> "ConnectionBudget":
         """Divide the process's descriptor limit (RLIMIT_NOFILE) into quotas."""
         total = min(descriptors, DESCRIPTORS_USED_MAX)
-        remaining = total - min(int(total * CONTROL_PART), CONTROL_MAX)
-        api = min(int(remaining * API_PART), API_MAX)
-        peers = min(int(remaining * PEERS_PART), PEERS_MAX)
-        relays = min(int(remaining * RELAYS_PART), RELAYS_MAX)
-        datagrams = min(int(remaining * DATAGRAMS_PART), DATAGRAMS_MAX)
-        strangers = min(int(remaining * UNAUTHENTICATED_PART), UNAUTHENTICATED_MAX)
+        remaining = total - min(int(total * CONTROL_FRACTION), CONTROL_MAX)
+        api = min(int(remaining * API_FRACTION), API_MAX)
+        peers = min(int(remaining * PEERS_FRACTION), PEERS_MAX)
+        relays = min(int(remaining * RELAYS_FRACTION), RELAYS_MAX)
+        datagrams = min(int(remaining * DATAGRAMS_FRACTION), DATAGRAMS_MAX)
+        strangers = min(int(remaining * UNAUTHENTICATED_FRACTION), UNAUTHENTICATED_MAX)
         return cls(
             api=DescriptorQuota("API", api),
             published=DescriptorQuota("published ports", remaining - api - peers - relays - datagrams - strangers),
@@ -148,8 +153,11 @@ class ConnectionBudget(Struct, frozen=True):
         )
 
     def problems(self, now: float) -> list[str]:
-        """Return warnings about recent refusals and shedding. Refused strangers are harmless and omitted."""
-        accounts = (self.api, self.published, self.peers, self.relays, self.datagrams)
-        warnings = [account.refusal_warning(now) for account in accounts]
+        """Return warnings about connections that were recently refused, or closed for lack of memory.
+
+        Refusals of unauthenticated clients are harmless and omitted.
+        """
+        quotas = (self.api, self.published, self.peers, self.relays, self.datagrams)
+        warnings = [quota.refusal_warning(now) for quota in quotas]
         warnings.append(self.memory.shedding_warning(now))
         return [warning for warning in warnings if warning is not None]

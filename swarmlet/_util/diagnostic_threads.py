@@ -18,6 +18,7 @@ _POOL = ThreadPoolExecutor(THREADS, "side")
 
 def start_diagnostic_threads() -> None:
     """Start the pool's threads before the event loop runs, because starting a thread blocks until it is scheduled."""
+    # The pool starts a new thread only if none is idle, so keep each thread busy until all exist.
     all_started = threading.Event()
     try:
         for _ in range(THREADS):

@@ -15,15 +15,15 @@ async def find_first_result(
 
     The next attempt starts when one returns None, or after `delay_s`. Each attempt must set its own timeout.
     """
-    waiting = list(options)
-    waiting.reverse()  # so that `pop` takes the first
+    untried = list(options)
+    untried.reverse()  # so that `pop` takes the first
     running = set[asyncio.Task[ResultT | None]]()
     try:
-        while waiting or running:
-            if waiting:
-                running.add(asyncio.create_task(attempt(waiting.pop())))
+        while untried or running:
+            if untried:
+                running.add(asyncio.create_task(attempt(untried.pop())))
             done, running = await asyncio.wait(
-                running, timeout=delay_s if waiting else None, return_when=asyncio.FIRST_COMPLETED
+                running, timeout=delay_s if untried else None, return_when=asyncio.FIRST_COMPLETED
             )
             for task in done:
                 if (result := task.result()) is not None:

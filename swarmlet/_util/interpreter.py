@@ -37,7 +37,8 @@ def tune_interpreter() -> None:
     """
     faulthandler.enable(STANDARD_ERROR)  # show a Python traceback if a C library crashes the process
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.set_threshold(GC_THRESHOLD, *gc.get_threshold()[1:])
+    _, *older_generation_thresholds = gc.get_threshold()
+    gc.set_threshold(GC_THRESHOLD, *older_generation_thresholds)
     gc.freeze()
 
 
@@ -47,7 +48,8 @@ def forbid_core_dumps() -> None:
     Child processes inherit the rlimit, but the kernel ignores it when it pipes dumps to a program (core(5)). The
     dumpable flag covers that case and also blocks debuggers of the same user.
     """
-    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_CORE)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, hard_limit))
     prctl(PR_SET_DUMPABLE, 0)
 
 

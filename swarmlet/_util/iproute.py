@@ -23,6 +23,7 @@ def run_iproute_batch(program: str, commands: Iterable[str]) -> None:
 
 
 def _run(argv: list[str], batch: str = "") -> str:
+    """Run an iproute2 program with `batch` as its input, and return its output. Raises `OSError` on failure."""
     environment = {"PATH": f"{os.environ.get('PATH', os.defpath)}:{SYSTEM_PROGRAMS}"}
     try:
         result = subprocess.run(

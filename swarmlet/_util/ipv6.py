@@ -9,6 +9,7 @@ IPV6_SETTINGS = Path("/proc/sys/net/ipv6/conf")
 OUTSIDE = ("2001:db8::1", 9)
 """A documentation address (RFC 3849), which only a default route covers."""
 ADDRESSES = Path("/proc/net/if_inet6")
+"""One line per address: the address in hex, interface index, prefix length, scope, flags and interface name."""
 GLOBAL_SCOPE = "00"
 IFA_F_TEMPORARY = 0x01
 
@@ -16,17 +17,18 @@ IFA_F_TEMPORARY = 0x01
 def list_ipv6_addresses() -> list[str]:
     """Return this host's IPv6 addresses, public ones first, except link-local and temporary ones. Blocks."""
     rows = map(str.split, ADDRESSES.read_text().splitlines()) if ADDRESSES.exists() else ()
-    lasting = set()
+    stable_addresses = set()
     for hex_address, _, _, scope, flags, _ in rows:
         if scope == GLOBAL_SCOPE and not int(flags, 16) & IFA_F_TEMPORARY:
-            lasting.add(IPv6Address(bytes.fromhex(hex_address)))
-    return [str(address) for address in sorted(lasting)]
+            stable_addresses.add(IPv6Address(bytes.fromhex(hex_address)))
+    return [str(address) for address in sorted(stable_addresses)]
 
 
 def find_ipv6_source() -> str:
     """Return the address that this host uses with its default IPv6 route, or "" if it has only a link-local one."""
     try:
         with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
+            # Connecting a UDP socket sends nothing, but makes the kernel choose a route and a source address.
             probe.connect(OUTSIDE)
             source: str = probe.getsockname()[0]
     except OSError:

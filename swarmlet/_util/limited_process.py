@@ -46,7 +46,7 @@ class ProcessLimits(NamedTuple):
     timeout_s: float
     """Wall time, which only a stopped or starved child reaches before `cpu_s`."""
     idle_s: float
-    """How long the child waits for another call."""
+    """How long an idle child is kept for another call before it is stopped."""
 
 
 class LimitExceeded(SwarmletError):
@@ -64,8 +64,10 @@ class LimitedProcess:
         self._limits = limits
         self._calls: queue.SimpleQueue[Future[Any]] = queue.SimpleQueue()
         self._functions: dict[Future[Any], Callable[[], Any]] = {}
-        """Kept outside the queue, so that a cancelled call releases its input at once."""
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """The function of each queued call. It is not in the queue, so that a cancelled call frees its input at once.
+        """
+        self._caller_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """One lock per caller, which limits each caller to one queued call."""
         self._thread = threading.Thread(target=self._dispatch, name="limited process", daemon=True)
         self._child: tuple[subprocess.Popen[bytes], Connection] | None = None
 
@@ -76,7 +78,7 @@ class LimitedProcess:
             LimitExceeded: If the call exceeds a limit.
             ChildFailed: If the function raises an exception, or the child cannot run.
         """
-        async with self._turns.setdefault(caller, asyncio.Lock()):
+        async with self._caller_locks.setdefault(caller, asyncio.Lock()):
             if self._thread.ident is None:
                 self._thread.start()
             result: Future[T] = Future()
@@ -88,6 +90,7 @@ class LimitedProcess:
                 del self._functions[result]
 
     def _dispatch(self) -> None:
+        """Run the queued calls one after another, and stop the child when it is idle. Runs in the thread."""
         while True:
             try:
                 self._complete(self._calls.get(timeout=self._limits.idle_s if self._child else None))
@@ -95,6 +98,7 @@ class LimitedProcess:
                 self._stop_child()
 
     def _complete(self, result: Future[Any]) -> None:
+        """Run a call and set its future's result, unless the caller has cancelled it."""
         if (function := self._functions.get(result)) and result.set_running_or_notify_cancel():
             try:
                 result.set_result(self._run(function))
@@ -102,8 +106,12 @@ class LimitedProcess:
                 result.set_exception(error)
 
     def _run(self, function: Callable[[], T]) -> T:
-        if self._child is not None and self._child[0].poll() is not None:
-            self._stop_child()
+        """Send a function to the child and return its result. Raises `LimitExceeded` or `ChildFailed`."""
+        if self._child is not None:
+            previous_child, _ = self._child
+            has_exited = previous_child.poll() is not None
+            if has_exited:
+                self._stop_child()
         self._child = self._child or _start_child()
         child, connection = self._child
 
@@ -115,6 +123,7 @@ class LimitedProcess:
                     result: T = connection.recv()
                     return result
             except (EOFError, ConnectionError):
+                # The child is exiting. Let it finish, so that killing it does not replace its exit status.
                 child.wait(limits.timeout_s)
 
         # No result has arrived. The child's exit status tells which limit it has exceeded.
@@ -128,21 +137,26 @@ class LimitedProcess:
         raise ChildFailed(f"a helper process ended with status {status}: try again, and see the agent's log")
 
     def _stop_child(self) -> int:
+        """Kill the child if it still runs, and return its exit status."""
         assert self._child is not None
-        (child, connection), self._child = self._child, None
+        child, connection = self._child
+        self._child = None
         connection.close()
         child.kill()
         return child.wait()
 
 
 def _start_child() -> tuple[subprocess.Popen[bytes], Connection]:
-    ours, theirs = Pipe()
+    """Start a Python child that runs `serve_parent`, and return it with the connection to it."""
+    parent_end, child_end = Pipe()
     command = (sys.executable, "-P", "-c", f"from {__name__} import serve_parent; serve_parent()")
     try:
-        with theirs:
-            return subprocess.Popen(command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, process_group=0), ours
+        with child_end:
+            return subprocess.Popen(
+                command, stdin=child_end.fileno(), stdout=subprocess.DEVNULL, process_group=0
+            ), parent_end
     except OSError as error:
-        ours.close()
+        parent_end.close()
         raise ChildFailed(f"can't start a helper process ({error}): check the node with 'swarmlet doctor'") from error
 
 
@@ -150,6 +164,7 @@ def serve_parent() -> None:
     """Run the calls that arrive on standard input, until the parent closes it. This is the child's entry point."""
     forbid_core_dumps()  # the input may hold secrets
     gc.set_threshold(GC_THRESHOLD)
+    # The CPU timer sends SIGPROF, whose default action kills the process, even inside C code.
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     connection = Connection(0)
     try:
@@ -162,6 +177,7 @@ def serve_parent() -> None:
 
 
 def _run_within_limits(limits: ProcessLimits, function: Callable[[], object]) -> bytes:
+    """Run a function under the memory and CPU limits, and return its pickled result. Runs in the child."""
     resource.setrlimit(resource.RLIMIT_DATA, (limits.memory_bytes, limits.memory_bytes))
     signal.setitimer(signal.ITIMER_PROF, limits.cpu_s)
     result = pickle.dumps(function())

@@ -16,9 +16,10 @@ GROUPS_MAX = 20
 
 MEMORY_BYTES_MAX = 256 << 10
 MATCHES_MAX = 32
-"""Matches per text. The search for each may read all the remaining text."""
+"""Maximum number of matches per text, since the search for each match may read all the remaining text."""
 RESULT_BYTES_MAX = 32 << 10
 _REFERENCE = re.compile(rb"\$(?:(\$)|(\w+)|\{(\w+)\})")
+"""A reference in a replacement. Group 1 matches `$$` (a literal dollar), group 2 `$name` and group 3 `${name}`."""
 
 
 class Substitution:
@@ -30,12 +31,15 @@ class Substitution:
             raise ValueError(f"it is longer than {PATTERN_BYTES_MAX} characters")
         self._regex = _compile(pattern, MEMORY_BYTES_MAX, is_by_line=False)
         self._replacement = replacement.encode()
-        self._groups = {b"%d" % number: number for number in range(self._regex.groups + 1)} | self._regex.groupindex
+        # A replacement may refer to a group by its number or by its name.
+        self._group_numbers = {
+            b"%d" % number: number for number in range(self._regex.groups + 1)
+        } | self._regex.groupindex
 
     def apply(self, text: bytes) -> bytes | None:
         """Replace all matches, or return None if there is none. Raises `ValueError` if a limit is exceeded."""
         result = b""
-        end = -1
+        end = -1  # the end of the previous match, or -1 before the first
         for number, match in enumerate(islice(self._regex.finditer(text), MATCHES_MAX + 1)):
             if match.end() > end:  # Go skips an empty match that directly follows another match
                 text_before = text[max(end, 0) : match.start()]
@@ -46,9 +50,12 @@ class Substitution:
         return None if end < 0 else result + text[end:]
 
     def _expand(self, groups: tuple[bytes, ...]) -> bytes:
+        """Return the replacement for one match, with references filled in. An unknown group yields nothing."""
+
         def resolve(reference: re.Match[bytes]) -> bytes:
-            number = self._groups.get(reference[2] or reference[3])
-            return reference[1] or (b"" if number is None else groups[number])
+            literal_dollar, bare_name, braced_name = reference.groups()
+            number = self._group_numbers.get(bare_name or braced_name)
+            return literal_dollar or (b"" if number is None else groups[number])
 
         return _REFERENCE.sub(resolve, self._replacement)
 
@@ -62,7 +69,8 @@ class LineFinder:
 
     def find(self, text: bytes) -> Iterator[tuple[int, bytes]]:
         """Yield the index and content of each matching line. Searching them all at once is many times faster."""
-        number = start = 0
+        number = 0  # the index of the line that begins at `start`
+        start = 0
         while start <= len(text) and (match := self._regex.search(text, start)):
             number += text.count(b"\n", start, match.start())
             end = text.find(b"\n", match.start())
@@ -75,18 +83,21 @@ class LineFinder:
 
 
 def _compile(pattern: str, memory_bytes_max: int, *, is_by_line: bool) -> Any:
+    """Compile a pattern with RE2. With `is_by_line`, no match may span lines. Raises `ValueError`."""
     import re2
 
     options = re2.Options()
     options.max_mem = memory_bytes_max
     options.log_errors = False
-    options.never_nl = options.never_capture = is_by_line
+    options.never_nl = is_by_line
+    options.never_capture = is_by_line
     try:
         regex = re2.compile(pattern.encode(), options)
     except re2.error as error:
         raise ValueError(error.args[0].decode(errors="replace")) from None
     if regex.programsize > INSTRUCTIONS_MAX or regex.groups > GROUPS_MAX:
         raise ValueError("it is too complex")
+    # `\C` matches any byte, even a newline. Escaped backslashes are removed first, as `\\C` is harmless.
     if is_by_line and r"\C" in pattern.replace("\\\\", ""):
         raise ValueError(r"\C could match across lines")
     return regex

@@ -1,4 +1,4 @@
-"""A limit on the memory that clients make a process hold. Pure: the holders measure and close their connections.
+"""A limit on the memory that client connections use in a process, enforced by shedding (aborting) connections.
 
 - Each connection has an account, and charges it with an upper bound whenever it may have grown. Nothing is refunded.
   Instead, the charged connections are measured after every `MEASURE_INTERVAL_BYTES`. A charge therefore costs one
@@ -15,18 +15,19 @@ from typing import Protocol
 BASE_BYTES = 40 << 20
 """The lowest limit. The process can grow by twice as much, since Python and malloc do not share freed memory."""
 ALLOWANCE_BYTES = 224 << 10
-"""Enough for a slow HTTP/2 download from a task on another node."""
-HOST_PART = 0.1
+"""How much each connection adds to the limit: enough for a slow HTTP/2 download from a task on another node."""
+HOST_MEMORY_FRACTION = 0.1
 """The part of a host's memory that the clients of all its data plane processes may hold."""
 ACCOUNT_BYTES_MAX = 24 << 20
 """A connection that holds more is shed, even if the process has room."""
 ACCOUNT_TIGHT_BYTES = 2 << 20
 """A connection that holds more reads in small pieces, even if the process has room."""
 MEASURE_INTERVAL_BYTES = 4 << 20
-KEPT_PART = 7 / 8
-"""Shedding continues down to this part of the limit, because each round has to measure all connections."""
+"""The connections are measured again once they may have grown by this much in total."""
+SHED_TARGET_FRACTION = 7 / 8
+"""Shedding continues down to this fraction of the limit, so that the costly rounds of shedding are rare."""
 STALL_MAX_S = 10.0
-"""Longer stalls count as this long, so that age alone cannot outweigh size."""
+"""When choosing connections to shed, longer stalls count as this long, so that they cannot outweigh size."""
 WARNING_DURATION_S = 30.0
 """How long `status` reports a shed connection."""
 
@@ -38,7 +39,7 @@ class MemoryHolder(Protocol):
         """Return an estimate of the bytes held now."""
 
     def measure_stall_s(self) -> float:
-        """Return how long the connection has made no progress, or 0 if it is a stream that has nothing to say."""
+        """Return how long the connection has made no progress, or 0 for a stream that is merely idle."""
 
     def shed(self) -> None:
         """Abort the connection and free its memory at once."""
@@ -72,12 +73,12 @@ class MemoryAccount:
             budget.enforce()
 
     def charge_later(self, size_bytes: int) -> None:
-        """Record growth where shedding is not safe. The next `charge` of any account acts on it."""
+        """Record possible growth like `charge`, but close no connection now. The next `charge` enforces the limit."""
         self._budget.charged.add(self)
         self._budget.unmeasured_bytes += size_bytes
 
     def hand_over(self, holder: MemoryHolder) -> None:
-        """Replace the holder when the connection changes its protocol."""
+        """Replace the object that measures and closes the connection, when the connection changes its protocol."""
         self._budget.replace_holder(self, holder)
 
     def close(self) -> None:
@@ -98,6 +99,7 @@ class MemoryBudget:
         self._allowances_bytes = 0
         self.held_bytes = 0
         self.is_tight = False
+        """Whether more than half of the limit is used, so that all connections should read in small pieces."""
         self.shed_count = 0
         self._reported_shed_count = 0
         self._warn_until = float("-inf")
@@ -138,7 +140,7 @@ class MemoryBudget:
         self.is_tight = self.held_bytes > self.limit_bytes // 2
 
     def tick(self) -> None:
-        """Notice connections that have drained since their last charge. Call about once a second."""
+        """Measure the connections that may have freed memory since their last charge. Call about once a second."""
         for account in self._holders:
             if self.is_tight or account.held_bytes > account.allowance_bytes:
                 self.charged.add(account)
@@ -158,6 +160,7 @@ class MemoryBudget:
         )
 
     def _measure(self, accounts: list[MemoryAccount]) -> None:
+        """Update the accounts with their memory use, and abort any connection above the per-connection limit."""
         for account in accounts:
             holder = self._holders.get(account)
             if holder is None:
@@ -169,22 +172,28 @@ class MemoryBudget:
                 self._shed(account)
 
     def _shed_to_limit(self) -> None:
-        self._measure(list(self._holders))  # no connection may be shed for memory that another has already freed
-        # Fixed beforehand: the limit falls with each shed connection, and following it could shed nearly all.
-        target_bytes = self.limit_bytes * KEPT_PART
+        """Abort the largest and longest stalled connections until the total is safely below the limit."""
+        # Measure all connections first, so that none is aborted because of memory that has been freed since.
+        self._measure(list(self._holders))
+        # Compute the target once. The limit falls with each aborted connection, so tracking it could abort nearly all.
+        target_bytes = self.limit_bytes * SHED_TARGET_FRACTION
         if self.held_bytes <= target_bytes:
             return
-        for account in sorted(self._holders, key=self._rank, reverse=True):
+        for account in sorted(self._holders, key=self._shedding_priority, reverse=True):
             self._shed(account)
             if self.held_bytes <= target_bytes:
                 return
 
-    def _rank(self, account: MemoryAccount) -> tuple[bool, float]:
-        """Return a key by which the first connection to shed is the greatest."""
+    def _shedding_priority(self, account: MemoryAccount) -> tuple[bool, float]:
+        """Return a sort key that is greatest for the connection to abort first.
+
+        Connections above their allowance come first. Within each group, size is weighted by the duration of the stall.
+        """
         stall_s = min(self._holders[account].measure_stall_s(), STALL_MAX_S)
         return account.held_bytes > account.allowance_bytes, account.held_bytes * (1 + stall_s)
 
     def _shed(self, account: MemoryAccount) -> None:
+        """Abort a connection to free its memory, unless it is closed already."""
         holder = self._holders.get(account)
         if holder is not None:  # shedding one side of a proxied connection may have closed the other
             self.close_account(account)
@@ -194,4 +203,4 @@ class MemoryBudget:
 
 def compute_bytes_max(host_bytes: int, processes: int) -> int:
     """Return the most that the clients of one of a host's data plane processes may hold."""
-    return max(BASE_BYTES, int(host_bytes * HOST_PART) // processes)
+    return max(BASE_BYTES, int(host_bytes * HOST_MEMORY_FRACTION) // processes)

@@ -20,6 +20,7 @@ NETLINK_NETFILTER = 12
 LIBRARY = "libnftables.so.1"
 SYSTEM_PROGRAMS = "/usr/sbin:/sbin"
 FD_SETSIZE = 1024
+"""select(2), which libnftables uses, handles only file descriptors below this number."""
 PROGRAM_TIMEOUT_S = 30.0
 WITH_HANDLES = 1 << 3
 """NFT_CTX_OUTPUT_HANDLE: libnftables(3)"""
@@ -63,6 +64,8 @@ class Nftables:
 
 
 class _LibraryNftables(Nftables):
+    """An nftables client that calls libnftables in this process instead of running `nft`."""
+
     def __init__(self, library: ctypes.CDLL) -> None:
         super().__init__()
         self._library = library
@@ -77,8 +80,8 @@ class _LibraryNftables(Nftables):
         with self.lock, _LIBRARY_LOCK:
             status = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
             output = self._library.nft_ctx_get_output_buffer(self._context)
-            problem = self._library.nft_ctx_get_error_buffer(self._context)
-        return _outcome(status, output, problem)
+            error_output = self._library.nft_ctx_get_error_buffer(self._context)
+        return _output_or_raise(status, output, error_output)
 
     def list_table(self, table: str) -> str:
         with self.lock:
@@ -96,6 +99,7 @@ def open_nftables() -> Nftables:
     """
     with suppress(OSError):  # fall back to `nft`, which reports what is missing
         library = ctypes.CDLL(LIBRARY)
+        # Find out which descriptor the library's socket would get. If it is too high, the library aborts the process.
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as probe:
             next_descriptor = probe.fileno()
         if next_descriptor < FD_SETSIZE:
@@ -104,19 +108,21 @@ def open_nftables() -> Nftables:
 
 
 def _run_program(*arguments: str, commands: str = "") -> str:
+    """Run `nft` with `commands` as its input, and return its output. Raises `NftablesError`."""
     program = shutil.which("nft", path=f"{os.environ.get('PATH', os.defpath)}:{SYSTEM_PROGRAMS}")
     if program is None:
         raise NftablesError("nft is missing: install nftables")
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [program, *arguments], input=commands.encode(), capture_output=True, timeout=PROGRAM_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise NftablesError(f"nft can't be run: {error}") from error
-    return _outcome(done.returncode, done.stdout, done.stderr)
+    return _output_or_raise(result.returncode, result.stdout, result.stderr)
 
 
-def _outcome(status: int, output: bytes, problem: bytes) -> str:
+def _output_or_raise(status: int, output: bytes, error_output: bytes) -> str:
+    """Return the decoded output, or raise `NftablesError` with the error text if the status is not 0."""
     if status:
-        raise NftablesError(" ".join(problem.decode(errors="replace").split()) or "nftables gives no reason")
+        raise NftablesError(" ".join(error_output.decode(errors="replace").split()) or "nftables gives no reason")
     return output.decode(errors="replace")

@@ -14,8 +14,8 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 NEW_DIRECTORY_MODE = 0o755
-_LOOK_UP = getattr(os, "O_PATH", os.O_RDONLY)
-"""The CLI also runs on macOS, which has no O_PATH."""
+_O_PATH = getattr(os, "O_PATH", os.O_RDONLY)
+"""The flag that opens a path without reading it. The CLI also runs on macOS, which has no O_PATH."""
 
 
 class LinkFound(OSError):
@@ -37,9 +37,9 @@ def open_host_path(path: str, *, creates_directories: bool = False) -> int:
         LinkFound: If any other component is a link, also in the destination of that link.
         OSError: If a component is missing or cannot be opened or created.
     """
-    descriptor = os.open("/", _LOOK_UP | os.O_DIRECTORY)
+    descriptor = os.open("/", _O_PATH | os.O_DIRECTORY)
     opened_path = PurePosixPath("/")
-    for name in _split(path):
+    for name in _split_resolving_root_link(path):
         parent = descriptor
         opened_path /= name
         try:
@@ -57,7 +57,7 @@ def open_regular_file(real_path: Path) -> io.BufferedReader:
     """
     directory = open_host_path(str(real_path.parent))
     try:
-        # O_NONBLOCK, or a pipe would wait for its writer.
+        # Without O_NONBLOCK, opening a named pipe would block until it has a writer.
         descriptor = os.open(real_path.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
     except OSError as error:
         raise OSError(error.errno, error.strerror, str(real_path)) from None
@@ -69,7 +69,7 @@ def open_regular_file(real_path: Path) -> io.BufferedReader:
     return os.fdopen(descriptor, "rb")
 
 
-def _split(path: str) -> list[str]:
+def _split_resolving_root_link(path: str) -> list[str]:
     """Return the components of a path, with a link in `/` replaced by its destination."""
     names = _list_names(path)
     if ".." in names:
@@ -79,7 +79,8 @@ def _split(path: str) -> list[str]:
     try:
         destination = os.readlink(f"/{names[0]}")  # noqa: PTH115
     except OSError:
-        return names  # opening it reports any error other than that it is no link
+        # The first component is not a link. Any other problem is reported when the component is opened.
+        return names
     return _list_names(os.path.normpath(f"/{destination}")) + names[1:]
 
 
@@ -88,16 +89,19 @@ def _list_names(path: str) -> list[str]:
 
 
 def _open_component(parent: int, path: PurePosixPath, creates_directory: bool) -> int:
+    """Open the last component of `path` in the directory `parent`. Raises `LinkFound` if it is a symbolic link."""
     try:
         # Without O_DIRECTORY, O_PATH would not trigger an automount.
-        return os.open(path.name, _LOOK_UP | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=parent)
+        return os.open(path.name, _O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=parent)
     except FileNotFoundError:
         if not creates_directory:
             raise
         _create_directory(parent, path.name)
     except NotADirectoryError:
         pass  # a link, or a file to mount
-    descriptor = os.open(path.name, _LOOK_UP | os.O_NOFOLLOW, dir_fd=parent)
+
+    # Open the entry whatever its type, and then check the descriptor, which can't be swapped for a link any more.
+    descriptor = os.open(path.name, _O_PATH | os.O_NOFOLLOW, dir_fd=parent)
     if stat.S_ISLNK(os.fstat(descriptor).st_mode):
         os.close(descriptor)
         raise LinkFound(str(path))
@@ -105,7 +109,7 @@ def _open_component(parent: int, path: PurePosixPath, creates_directory: bool) -
 
 
 def _create_directory(parent: int, name: str) -> None:
-    # Another process may create or replace the entry meanwhile. The caller sees that when it opens it.
+    # Another process may create or replace the entry concurrently. The caller detects that when it opens the entry.
     with suppress(FileExistsError, NotADirectoryError):
         os.mkdir(name, NEW_DIRECTORY_MODE, dir_fd=parent)
         descriptor = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)

@@ -41,6 +41,7 @@ class PackedWheelFinder:
 
 
 def _unpack(wheel: Path, target: Path) -> None:
+    """Extract a wheel into a temporary directory, flush it to disk, and rename it to `target` atomically."""
     target.parent.mkdir(parents=True, exist_ok=True)
     with zipfile.ZipFile(wheel) as archive, tempfile.TemporaryDirectory(".new", target.name, target.parent) as staging:
         needed_bytes = sum(member.file_size for member in archive.infolist()) + RESERVE_BYTES

@@ -6,7 +6,7 @@ for shared-memory packet switches" (1998).
 """
 
 STACK_FACTOR = 7
-"""A stack may take seven eighths of what the other stacks have left."""
+"""A stack may hold up to this multiple of what is free, which is 7/8 of what the other stacks leave."""
 
 
 def is_within_share(held: float, free: float, factor: int = STACK_FACTOR) -> bool:
@@ -20,25 +20,25 @@ class SharedLimit:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.used = 0
-        self._held: dict[str, int] = {}
+        self._used_by_stack: dict[str, int] = {}
 
     def has_room(self, stack: str, count: int = 1) -> bool:
         """Return whether a stack may take `count` more units."""
         free = self.limit - self.used
-        return count <= free and (not stack or is_within_share(self._held.get(stack, 0), free))
+        return count <= free and (not stack or is_within_share(self._used_by_stack.get(stack, 0), free))
 
     def limit_for(self, stack: str) -> int:
         """Return the part of the limit that other owners do not hold."""
-        return self.limit - self.used + self._held.get(stack, 0)
+        return self.limit - self.used + self._used_by_stack.get(stack, 0)
 
     def take(self, stack: str, count: int = 1) -> None:
         """Charge units to a stack, without checking the limit."""
         self.used += count
-        self._held[stack] = self._held.get(stack, 0) + count
+        self._used_by_stack[stack] = self._used_by_stack.get(stack, 0) + count
 
     def give_back(self, stack: str, count: int = 1) -> None:
         """Free units that were charged to a stack."""
         self.used -= count
-        self._held[stack] -= count
-        if not self._held[stack]:
-            del self._held[stack]
+        self._used_by_stack[stack] -= count
+        if not self._used_by_stack[stack]:
+            del self._used_by_stack[stack]

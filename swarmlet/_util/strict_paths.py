@@ -48,6 +48,7 @@ def is_mount(path: Path) -> bool:
 
 
 def _read_mode(path: Path, *, follow_symlinks: bool = True) -> int | None:
+    """Return a path's `st_mode`, or None if nothing exists there. Raises `OSError` for any other failure."""
     try:
         return path.stat(follow_symlinks=follow_symlinks).st_mode
     except ValueError:  # no file has such a name, for example one with a null character

@@ -40,7 +40,8 @@ class LoopSupervisor:
                 failures = 1 if self._clock() - started_at >= RECOVERED_AFTER_S else failures + 1
                 delay_s = RESTART_BACKOFF.delay_s(failures)
                 log.exception("loop_failed", loop=name, retry_s=delay_s)
-                # Every user can read problems, and the error's text may quote a tenant's data.
+                # Store only the error's type. Every user can see `problems()`, and the error's message may quote a
+                # tenant's data.
                 self._failures[name] = self._clock() + delay_s, type(error).__name__
             await asyncio.sleep(delay_s)
 

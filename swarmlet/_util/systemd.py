@@ -37,6 +37,7 @@ async def has_logged_oom_kill(unit: str, since: float) -> bool:
 
 
 async def _output_of(*argv: str) -> str:
+    """Run a program and return its output, or "" if it can't be run or times out."""
     try:
         _, output = await run_child(argv, QUERY_TIMEOUT_S)
     except OSError:

@@ -26,17 +26,17 @@ class TaskScope:
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def spawn(self, work: Coroutine[Any, Any, T], *, is_heard: bool = False) -> asyncio.Task[T]:
+    def spawn(self, work: Coroutine[Any, Any, T], *, is_error_handled: bool = False) -> asyncio.Task[T]:
         """Start a task in this scope.
 
         After `close` the task is cancelled before it starts, since data may still arrive during shutdown. Set
-        `is_heard` if the caller checks the result, so that a failure is not logged here.
+        `is_error_handled` if the caller checks the result, so that a failure is not logged here.
         """
         if self._loop is None:
             self._loop = asyncio.get_running_loop()  # cached, because each lookup costs a system call
         task = self._loop.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard if is_heard else self._on_task_done)
+        task.add_done_callback(self._tasks.discard if is_error_handled else self._on_task_done)
         if self._closed:
             task.cancel()
         return task

@@ -24,17 +24,18 @@ class DeadlineTimer:
     """
 
     def __init__(self) -> None:
-        self._at = inf
+        self._deadline = inf
         self._timer: asyncio.TimerHandle | None = None
         self._fired = asyncio.Event()
 
     def set(self, at: float) -> None:
         """Schedule the timer for a monotonic time, replacing the previous deadline."""
-        if self._at <= at <= self._at + EARLY_S_MAX:
+        # If the deadline has moved only slightly later, keep the running timer and let it fire early.
+        if self._deadline <= at <= self._deadline + EARLY_S_MAX:
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._at = at
+        self._deadline = at
         delay_s = max(at - time.monotonic(), 0.0) + TIMER_STEP_S
         self._timer = asyncio.get_running_loop().call_later(delay_s, self.fire)
 
@@ -42,7 +43,7 @@ class DeadlineTimer:
         """Fire the timer now and clear its deadline."""
         if self._timer is not None:
             self._timer.cancel()
-        self._at = inf
+        self._deadline = inf
         self._timer = None
         self._fired.set()
 
@@ -114,14 +115,15 @@ class AwaitableCounter:
     def __init__(self, value: int = 0) -> None:
         self.value = value
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
-        self._order = count()
+        """A heap of (target value, arrival number, future). The arrival number breaks ties between equal targets."""
+        self._arrival_numbers = count()
         self._abandoned_count = 0
         """Number of waiters in the heap that timed out or were cancelled."""
 
     def advance(self, value: int) -> None:
         """Raise the counter, and wake the coroutines that wait for a value that it has now reached."""
         self.value = value
-        while self._waiting and self._waiting[0][0] <= value:
+        while self._waiting and self._waiting[0][0] <= value:  # the lowest target value
             _, _, reached = heappop(self._waiting)
             if reached.done():
                 self._abandoned_count -= 1
@@ -133,7 +135,7 @@ class AwaitableCounter:
         if self.value >= value:
             return True
         reached: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        heappush(self._waiting, (value, next(self._order), reached))
+        heappush(self._waiting, (value, next(self._arrival_numbers), reached))
         try:
             async with asyncio.timeout(max(timeout_s, 0.0)):
                 await reached
@@ -147,7 +149,10 @@ class AwaitableCounter:
     def _prune_abandoned(self) -> None:
         """Occasionally remove abandoned waiters, so that they do not accumulate while the value stands still."""
         self._abandoned_count += 1
+        # Rebuild the heap only once most of it is abandoned, which keeps the amortized cost constant.
         if 2 * self._abandoned_count > len(self._waiting):
-            self._waiting = [waiter for waiter in self._waiting if not waiter[2].done()]
+            self._waiting = [
+                (target, arrival, future) for target, arrival, future in self._waiting if not future.done()
+            ]
             heapify(self._waiting)
             self._abandoned_count = 0

@@ -102,7 +102,7 @@ class _MeteredConnection(asyncio.Protocol):
             self.account.charge(len(data))
         elif not self._is_anonymous:
             if self._reader is not None:
-                self._reader.gauge = None
+                self._reader.budget = None
             self._server.data_received(data)
         elif self._clients.memory.is_tight and _estimate_bytes(len(data), data.count(b"\n")) > PROMPT_BYTES_MAX:
             assert self._transport is not None

@@ -191,7 +191,7 @@ class Term:
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Start work that outlasts the step. Its end starts a round, and its exception fails the duty."""
-        self._background.spawn(work, is_heard=True).add_done_callback(self._on_background_done)
+        self._background.spawn(work, is_error_handled=True).add_done_callback(self._on_background_done)
 
     def _on_background_done(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()

@@ -37,23 +37,24 @@ class Acceptor:
         self._batch_max = batch_max
         self._on_accepted = on_accepted
         self._loop = asyncio.get_running_loop()
-        self._pause: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
         self._logged_at = -LOG_INTERVAL_S
         self._resume()
 
     def close(self) -> None:
         """Close the listening socket. The kernel resets connections still in the backlog."""
-        if self._pause is not None:
-            self._pause.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         elif self._listener.fileno() >= 0:
             self._loop.remove_reader(self._listener)
         self._listener.close()
 
     def _resume(self) -> None:
-        self._pause = None
-        self._loop.add_reader(self._listener, self._accept_some)
+        self._resume_timer = None
+        self._loop.add_reader(self._listener, self._accept_batch)
 
-    def _accept_some(self) -> None:
+    def _accept_batch(self) -> None:
+        """Accept up to one batch of waiting connections."""
         for _ in range(self._batch_max):
             try:
                 accepted, source = self._listener.accept()
@@ -63,12 +64,13 @@ class Acceptor:
                 return
             accepted.setblocking(False)
             self._on_accepted(accepted, source)
-            if self._listener.fileno() < 0:
+            if self._listener.fileno() < 0:  # the callback has closed the listener
                 return
 
     def _back_off(self, error: OSError) -> None:
+        """Stop accepting for `PAUSE_S` after an error such as running out of file descriptors."""
         self._loop.remove_reader(self._listener)
-        self._pause = self._loop.call_later(PAUSE_S, self._resume)
+        self._resume_timer = self._loop.call_later(PAUSE_S, self._resume)
         if self._loop.time() - self._logged_at >= LOG_INTERVAL_S:
             self._logged_at = self._loop.time()
             log.warning("accept_failed", listener=self._listener.getsockname(), problem=error.strerror)

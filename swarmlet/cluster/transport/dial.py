@@ -52,19 +52,21 @@ class DialLimiter:
     async def acquire_slot(self) -> AsyncIterator[None]:
         """Hold a dial slot until the block ends or `SLOT_HOLD_MAX_S` has passed."""
         await self._free.acquire()
+        # The timer closes the exit stack early, which releases the slot. The stack runs each callback only once.
         with ExitStack() as slot:
             slot.callback(self._free.release)
-            slot.callback(asyncio.get_running_loop().call_later(SLOT_HOLD_MAX_S, slot.close).cancel)
+            release_timer = asyncio.get_running_loop().call_later(SLOT_HOLD_MAX_S, slot.close)
+            slot.callback(release_timer.cancel)
             yield
 
 
 class _PendingProtocol(asyncio.Protocol):
     """Placeholder protocol that buffers early data until the peer is authenticated."""
 
-    early = b""
+    early_data = b""
 
     def data_received(self, data: bytes) -> None:
-        self.early += data
+        self.early_data += data
 
 
 async def dial(
@@ -72,75 +74,79 @@ async def dial(
     address: Address,
     context: ssl.SSLContext,
     protocol: PeerProtocol,
-    bars: Callable[[AuthenticatedPeer], PeerRejection | None],
+    check_peer: Callable[[AuthenticatedPeer], PeerRejection | None],
     *,
-    is_patient: bool = True,
+    allows_slow_handshake: bool = True,
     is_relay: bool = False,
 ) -> None:
     """Connect to a peer, authenticate it and attach the protocol to the connection.
 
-    `bars` returns a reason to reject the peer, if any. Without `is_patient`, the handshake gets the same short timeout
-    as the TCP connect. A relay carries users' traffic, so it gets the TLS transport whose memory is bounded.
+    Args:
+        check_peer: Returns a reason to reject the authenticated peer, if any.
+        allows_slow_handshake: If False, the TLS handshake gets the same short timeout as the TCP connect.
+        is_relay: Whether the connection carries users' traffic, and so needs the TLS transport with bounded memory.
 
     Raises:
         PeerUnavailable: On any failure, within the two timeouts.
     """
-    handshake_s = HANDSHAKE_TIMEOUT_S if is_patient else CONNECT_TIMEOUT_S
-    undecided = _PendingProtocol()
-    failure: type[PeerUnavailable] = NoConnection
+    handshake_timeout_s = HANDSHAKE_TIMEOUT_S if allows_slow_handshake else CONNECT_TIMEOUT_S
+    placeholder = _PendingProtocol()
+    # The error type and message depend on the phase that fails: first the TCP connect, then the TLS handshake.
+    error_type: type[PeerUnavailable] = NoConnection
     timeout_message = f"no connection to {address} within {CONNECT_TIMEOUT_S:g} s"
     try:
         # Let the loop create the socket. If we passed one in and the dial were cancelled, both uvloop and we would
         # close it. Its number could be reused in between, and libuv aborts when that descriptor is closed under it.
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            plain, _ = await asyncio.get_running_loop().create_connection(lambda: undecided, *address)
-        failure = PeerUnavailable
-        timeout_message = f"{address} accepted the connection but did not respond within {handshake_s:g} s"
+            tcp_transport, _ = await asyncio.get_running_loop().create_connection(lambda: placeholder, *address)
+        error_type = PeerUnavailable
+        timeout_message = f"{address} accepted the connection but did not respond within {handshake_timeout_s:g} s"
         try:
-            if plain.is_closing():
+            if tcp_transport.is_closing():
                 raise ConnectionResetError("it closed the connection immediately")
-            async with asyncio.timeout(handshake_s):
-                transport, proof = await _tls_handshake(plain, context, is_relay)
+            async with asyncio.timeout(handshake_timeout_s):
+                transport, identity = await _tls_handshake(tcp_transport, context, is_relay)
         except BaseException:
-            plain.abort()
+            tcp_transport.abort()
             raise
     except TimeoutError as error:
-        raise failure(target, timeout_message) from error
+        raise error_type(target, timeout_message) from error
     except ssl.SSLCertVerificationError as error:
         raise UntrustedPeer(target, address, is_out_of_date=error.verify_code in CERTIFICATE_TIME_ERRORS) from error
     except ConnectionRefusedError as error:
         raise PeerRefused(target, f"{address}: {describe_os_error(error)}") from error
     except (OSError, SwarmletError) as error:
-        raise failure(target, f"{address}: {describe_os_error(error)}") from error
+        raise error_type(target, f"{address}: {describe_os_error(error)}") from error
 
-    # The certificate is valid, but it may be of the wrong node, or of one that is no longer admitted.
-    if not isinstance(target, Address) and proof.node != target:
+    # The certificate is valid, but it may belong to another node than the target, or to a removed node.
+    if not isinstance(target, Address) and identity.node != target:
         transport.abort()
-        raise PeerUnavailable(target, f"{address} belongs to node {proof.node} now")
-    if (rejection := bars(proof)) is not None:
+        raise PeerUnavailable(target, f"{address} belongs to node {identity.node} now")
+    if (rejection := check_peer(identity)) is not None:
         transport.abort()
-        raise PeerUnavailable(target, f"node {proof.node} at {address} {rejection}")
+        raise PeerUnavailable(target, f"node {identity.node} at {address} {rejection}")
     if transport.is_closing():
         raise PeerUnavailable(target, f"{address} closed the connection immediately")
 
-    protocol.attach(transport, proof)
-    if undecided.early:
-        cast(asyncio.Protocol, transport.get_protocol()).data_received(undecided.early)  # it may have handed over
+    protocol.attach(transport, identity)
+    if placeholder.early_data:
+        # Ask the transport for its protocol, since `attach` may have passed the connection on to another one.
+        cast(asyncio.Protocol, transport.get_protocol()).data_received(placeholder.early_data)
     transport.resume_reading()
 
 
 async def _tls_handshake(
-    plain: asyncio.Transport, context: ssl.SSLContext, is_relay: bool
+    tcp_transport: asyncio.Transport, context: ssl.SSLContext, is_relay: bool
 ) -> tuple[asyncio.Transport, AuthenticatedPeer]:
     """Perform the TLS handshake and identify the peer. Raises `OSError` or `UnknownPeer`."""
-    protocol = cast(asyncio.Protocol, plain.get_protocol())
+    protocol = cast(asyncio.Protocol, tcp_transport.get_protocol())
     transport: asyncio.Transport | None
     if is_relay:
         transport = TlsTransport(protocol, context, is_server=False, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)
-        await transport.start(plain, HANDSHAKE_TIMEOUT_S)
+        await transport.start(tcp_transport, HANDSHAKE_TIMEOUT_S)
     else:
         loop = asyncio.get_running_loop()
-        transport = await loop.start_tls(plain, protocol, context, ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S)
+        transport = await loop.start_tls(tcp_transport, protocol, context, ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S)
     if transport is None or (connection := transport.get_extra_info("ssl_object")) is None:
         raise ConnectionResetError("it closed the connection immediately")
     return transport, identify_peer(connection)

@@ -16,8 +16,9 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 MEMBER_HANDSHAKES_MAX = 512
-"""Pool size per member address. With a thousand, some would not finish in time."""
+"""Maximum number of concurrent handshakes per member address. With a thousand, some would time out."""
 EVICTABLE_AFTER_S = 2.0
+# The token bucket that limits the handshakes of each subnet of unknown hosts.
 RATE_PER_S = 32.0
 BURST = 64.0
 UNKNOWN_HOSTS_POOL = ""
@@ -43,7 +44,7 @@ class Handshake(Struct, eq=False):
 class HandshakeAdmission(Struct, frozen=True):
     """The admission decision for an incoming connection."""
 
-    begun: Handshake | None
+    admitted: Handshake | None
     """The admitted handshake, or None if the connection is rejected."""
     evicted: Handshake | None = None
     """The evicted handshake, whose connection must be closed."""
@@ -95,16 +96,19 @@ class HandshakeLimiter:
 
     def end(self, handshake: Handshake) -> None:
         """Release a handshake's slot. Safe to call for an evicted handshake."""
-        under_way = self._pools.get(handshake.pool_key, {})
-        under_way.pop(handshake, None)
-        if not under_way:
+        pool = self._pools.get(handshake.pool_key, {})
+        pool.pop(handshake, None)
+        if not pool:
             self._pools.pop(handshake.pool_key, None)
 
-    def _fullest_pool(self, of_members: bool) -> Iterable[Handshake]:
-        pools = [pool for name, pool in self._pools.items() if (name != UNKNOWN_HOSTS_POOL) == of_members]
+    def _fullest_pool(self, is_member: bool) -> Iterable[Handshake]:
+        """Return the handshakes of the member address that has the most, or else those of all unknown hosts."""
+        pools = [pool for name, pool in self._pools.items() if (name != UNKNOWN_HOSTS_POOL) == is_member]
         return max(pools, key=len, default=())
 
     def _take_token(self, network: str, now: float) -> bool:
+        """Take a token from a subnet's bucket, and return whether its rate limit allows another handshake."""
+        # Removing and reinserting the entry keeps the least recently used subnet first, for eviction.
         tokens, updated_at = self._rates.pop(network, (BURST, now))
         tokens = min(BURST, tokens + (now - updated_at) * RATE_PER_S)
         if len(self._rates) >= NETWORKS_MAX:

@@ -37,7 +37,7 @@ class PeerLink:
         credentials: PeerTlsContexts,
         scope: TaskScope,
         rng: Random,
-        turns: DialLimiter,
+        dial_limiter: DialLimiter,
         on_failed: Callable[[PeerUnavailable], None],
         tunnels: Tunnels,
     ) -> None:
@@ -46,7 +46,7 @@ class PeerLink:
         self._resolve = resolve
         self._credentials = credentials
         self._scope = scope
-        self._dial_limiter = turns
+        self._dial_limiter = dial_limiter
         self._report_failed = on_failed
         self._tunnels = tunnels
         self._redial = RedialPolicy(rng)
@@ -54,10 +54,11 @@ class PeerLink:
         self._loop = asyncio.get_running_loop()
         self._client: RpcClient | None = None
         """The client that is connected or being dialled."""
-        self._dial: asyncio.Task[None] | None = None
+        self._dial_task: asyncio.Task[None] | None = None
         self._address: Address | None = None
         """The address of the current connection or dial."""
         self._needs_detour = False
+        """Whether the last dial could not reach the host, so that the next should try a tunnel through another node."""
         self.is_detour = False
         """Whether the connection or dial leads through a tunnel, although the peer has an address."""
         self.used_at = self._loop.time()
@@ -65,17 +66,17 @@ class PeerLink:
     @property
     def connection(self) -> RpcClient | None:
         """The connected RPC client, or None while disconnected or dialling."""
-        return self._client if self._dial is None else None
+        return self._client if self._dial_task is None else None
 
     @property
     def is_offered(self) -> bool:
-        """Whether the link is on a connection that the peer has opened."""
+        """Whether the link uses a connection that the peer has opened for this node, rather than one dialled here."""
         return self.connection is not None and self.connection.proof is not None and self.connection.proof.is_offered
 
     @property
     def is_busy(self) -> bool:
         """Whether a dial or a request is in progress."""
-        return self._dial is not None or (self._client is not None and not self._client.is_idle)
+        return self._dial_task is not None or (self._client is not None and not self._client.is_idle)
 
     def notify(self, method: str, body: bytes, urgency: StreamPriority) -> bool:
         """Send a one-way message without blocking. Return False if it was dropped."""
@@ -86,19 +87,23 @@ class PeerLink:
     def client(self) -> RpcClient:
         """Return an RPC client for immediate use, dialling if necessary. Raises `PeerUnavailable`."""
         self.used_at = self._loop.time()
-        if not self._follow_address():
+        if not self._handle_address_change():
             raise PeerUnavailable(self._target, "its address is not known")
         return self._client or self._start_dial()
 
     def adopt(self, transport: asyncio.BaseTransport, proof: AuthenticatedPeer) -> None:
-        """Use a connection that the peer offers. It offers one only when it has none, so an earlier one is dead."""
-        if self._dial is not None:
-            self._dial.cancel()  # its client keeps the queued requests
+        """Switch to a connection that the peer has opened for this node's requests.
+
+        The peer opens such a connection only after it has lost the previous one, so any existing connection is dead.
+        """
+        if self._dial_task is not None:
+            self._dial_task.cancel()  # the client is kept, so that its queued requests go over the new connection
         elif self._client is not None:
             self._client.abort()
             self._client = None
         self._client = self._client or RpcClient(self._target, self._on_lost)
-        self._dial = self._address = None
+        self._dial_task = None
+        self._address = None
         self.is_detour = False
         self._client.attach(transport, proof)
         self._redial.reset()
@@ -112,38 +117,45 @@ class PeerLink:
     def close(self) -> None:
         """Close the link and fail its pending requests."""
         self._closed = True
-        if self._dial is not None:
-            self._dial.cancel()
+        if self._dial_task is not None:
+            self._dial_task.cancel()
         if self._client is not None:
             self._client.end(PeerUnavailable(self._target, STOPPING))
 
-    def _follow_address(self) -> bool:
+    def _handle_address_change(self) -> bool:
         """Abort any connection or dial to an outdated address. Return False if the peer has no address."""
         address = self._resolve()
         if address == self._address or self._address is None:
             return address is not None
+
+        # The address has changed. A running dial restarts and keeps its client, which holds the queued requests.
         self._address = None
         self._redial.reset()
         if self._client is not None:
             self._client.abort()
-        if self._dial is None:
+        if self._dial_task is None:
             self._client = None
         self._restart_dial()
         return address is not None
 
     def _start_dial(self) -> RpcClient:
-        client = self._client = RpcClient(self._target, self._on_lost)
-        self._dial = self._scope.spawn(self._dial_once(client))
+        """Create a client that queues requests, and connect it in the background."""
+        client = RpcClient(self._target, self._on_lost)
+        self._client = client
+        self._dial_task = self._scope.spawn(self._dial_once(client))
         return client
 
     def _restart_dial(self) -> None:
-        if self._dial is not None and self._client is not None:
-            self._dial.cancel()
-            self._dial = self._scope.spawn(self._dial_once(self._client))
+        """Replace a running dial, if any, so that a new address or a shorter backoff takes effect."""
+        if self._dial_task is not None and self._client is not None:
+            self._dial_task.cancel()
+            self._dial_task = self._scope.spawn(self._dial_once(self._client))
 
     async def _dial_once(self, client: RpcClient) -> None:
+        """Wait for the backoff to pass, then make one attempt to connect the client."""
         await asyncio.sleep(self._redial.remaining_backoff_s(self._loop.time()))
-        address = self._address = self._resolve()
+        address = self._resolve()
+        self._address = address
         try:
             if address is None:
                 raise PeerUnavailable(self._target, "its address is not known")
@@ -152,18 +164,18 @@ class PeerLink:
                 context = self._credentials.context_for(ALPN_RPC)
                 await dial(self._target, address, context, client, self._credentials.check_rpc_peer)
         except PeerUnavailable as error:
-            self._on_failed(client, error)
+            self._on_dial_failed(client, error)
             return
         except Exception as error:
             # A bug rather than a network failure, but waiting callers must still get a result.
             log.exception("dial_failed_unexpectedly", target=str(self._target))
-            self._on_failed(client, PeerUnavailable(self._target, f"{type(error).__name__} while connecting"))
+            self._on_dial_failed(client, PeerUnavailable(self._target, f"{type(error).__name__} while connecting"))
             return
-        self._dial = None
+        self._dial_task = None
         self._redial.on_connected(self._loop.time())
 
     async def _select_path(self, address: Address) -> Address:
-        """Return the peer's own address, or the entrance of a tunnel to it. Raises `NoConnection`."""
+        """Return the address to dial: the peer's own, or the local end of a tunnel. Raises `NoConnection`."""
         needs_detour = self._needs_detour
         self._needs_detour = False
         self.is_detour = False
@@ -171,13 +183,17 @@ class PeerLink:
             return address
         if address == NO_ADDRESS:
             return await self._tunnels.open(self._target)
-        entrance = await self._tunnels.open_detour(self._target) if needs_detour else None
-        self.is_detour = entrance is not None
-        return entrance or address
+        tunnel_address = await self._tunnels.open_detour(self._target) if needs_detour else None
+        self.is_detour = tunnel_address is not None
+        return tunnel_address or address
 
-    def _on_failed(self, client: RpcClient, error: PeerUnavailable) -> None:
+    def _on_dial_failed(self, client: RpcClient, error: PeerUnavailable) -> None:
+        """Fail the requests that waited for a failed dial, and dial again if the redial policy says so."""
+        # A refused connection shows that the network path works, so a tunnel would not help.
         self._needs_detour = isinstance(error, NoConnection) and not isinstance(error, PeerRefused)
-        self._client = self._dial = self._address = None
+        self._client = None
+        self._dial_task = None
+        self._address = None
         self.is_detour = False
         client.end(error)
         if self._redial.on_dial_failed(self._loop.time(), refused=isinstance(error, PeerRefused)):
@@ -185,8 +201,10 @@ class PeerLink:
         self._report_failed(error)
 
     def _on_lost(self, client: RpcClient) -> None:
+        """Handle the loss of the current connection, and dial again if the redial policy says so."""
         if self.connection is client:
-            self._client = self._address = None
+            self._client = None
+            self._address = None
             self.is_detour = False
             if not self._closed and self._redial.on_connection_lost(self._loop.time(), answered=client.has_responded):
                 self._start_dial()

@@ -45,6 +45,7 @@ from swarmlet.model.ids import Address, NodeId
 FIRST_BYTES_TIMEOUT_S = 2.0
 HELLO_TIMEOUT_S = 2.0
 REMOVED_NOTICE_S = 1.0
+"""How long a removed node stays connected and gets error responses, so that it learns of its removal."""
 LOG_INTERVAL_S = 10.0
 AUTHENTICATED_HOSTS_MAX = 4_096
 IPV4_MAPPED = "::ffff:"
@@ -64,7 +65,7 @@ class ListenerCounters(Struct):
     empty_connections: int = 0
     """Connections closed without any data: port scans and peers' TCP probes (`accepts_connections`)."""
     rejected: int = 0
-    """Connections with a valid certificate that the gate refused."""
+    """Connections with a valid certificate whose node is not authorized, for example because it was removed."""
     over_limit: int = 0
     handshakes_evicted: int = 0
     """Stalled handshakes that were evicted for newer connections."""
@@ -75,12 +76,12 @@ class ServedConnection(PeerProtocol):
 
     def __init__(self, listener: "PeerListener") -> None:
         self._listener = listener
-        self._relays: RelayServer | None = None
+        self._relay_server: RelayServer | None = None
 
     @property
     def is_idle(self) -> bool:
         """Whether this is a relay connection that is waiting for its next relay."""
-        return self._relays is not None and self._relays.is_idle
+        return self._relay_server is not None and self._relay_server.is_idle
 
     def serve(self, transport: asyncio.BaseTransport, *, is_rpc: bool) -> None:
         """Hand the connection to an RPC or relay server, once its peer is authorized."""
@@ -92,7 +93,8 @@ class ServedConnection(PeerProtocol):
         if is_rpc:
             server = RpcServer(*server_args)
         else:
-            server = self._relays = RelayServer(*server_args)
+            server = RelayServer(*server_args)
+            self._relay_server = server
             server.on_request = self.on_relay_requested
         transport.set_protocol(server)
         server.connection_made(transport)
@@ -106,13 +108,14 @@ class ServedConnection(PeerProtocol):
         self._listener.forget(self)
 
     def _on_hello(self) -> None:
+        """Stop the hello timeout, and count the connection against the limit for RPC or relay connections."""
         if self.timer is not None:
             self.close_after(None)
-            self._listener.admit(self, is_relay=self._relays is not None)
+            self._listener.admit(self, is_relay=self._relay_server is not None)
 
 
 class InboundConnection(ServedConnection):
-    """An accepted connection. It is served once the peer is authenticated, unless the peer offers to serve it."""
+    """An accepted connection, from the TLS handshake until it is handed to its server or client."""
 
     def __init__(self, listener: "PeerListener", accepted: socket.socket, handshake: Handshake) -> None:
         super().__init__(listener)
@@ -132,17 +135,19 @@ class InboundConnection(ServedConnection):
         is_rpc = self.proof.protocol == ALPN_RPC
         rejection = self._listener.rejection_reason(self.proof)
         if rejection is not None:
-            says_why = rejection is PeerRejection.REMOVED and is_rpc and not self.proof.is_offered
-            self._reject(transport, says_why=says_why)
+            explains_removal = rejection is PeerRejection.REMOVED and is_rpc and not self.proof.is_offered
+            self._reject(transport, explains_removal=explains_removal)
         elif self.proof.is_offered:
+            # The peer can't be dialled, and has opened this connection for requests from this node to the peer.
             self._listener.forget(self)
             self._listener.on_offer(transport, self.proof)
         else:
             self._listener.on_peer(self.peer)
             self.serve(transport, is_rpc=is_rpc)
 
-    def _reject(self, transport: asyncio.BaseTransport, *, says_why: bool) -> None:
-        if not says_why:
+    def _reject(self, transport: asyncio.BaseTransport, *, explains_removal: bool) -> None:
+        """Disconnect a peer. With `explains_removal`, first answer its calls for a moment with a "removed" error."""
+        if not explains_removal:
             self.abort()
             return
         self.timer = asyncio.get_running_loop().call_later(REMOVED_NOTICE_S, self.abort)
@@ -163,7 +168,11 @@ class PeerListener:
         on_peer: Callable[[NodeId], None],
         on_offer: Callable[[asyncio.BaseTransport, AuthenticatedPeer], None],
     ) -> None:
-        """Create an unbound listener. `on_peer` is told of every client, and `on_offer` takes offered connections."""
+        """Create an unbound listener.
+
+        `on_peer` is called for each peer that connects as a client. `on_offer` takes over the connections that peers
+        open for this node's own requests.
+        """
         self.listener: socket.socket | None = None
         """The listening socket, which the owner binds and sets once."""
         self._credentials = credentials
@@ -197,6 +206,7 @@ class PeerListener:
     def open(self) -> None:
         """Start accepting. Call once the handlers are ready; until then peers wait in the kernel's backlog."""
         assert self.listener is not None, "not started"
+        # Limit the segment size, since a VPN on the path may drop large packets silently. Loopback has no such path.
         if not self.listener.getsockname()[0].startswith("127."):
             self.listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES_MAX)
         self._acceptor = Acceptor(self.listener, self._on_accepted, self.batch_max)
@@ -229,26 +239,26 @@ class PeerListener:
 
     def rejection_reason(self, proof: AuthenticatedPeer) -> PeerRejection | None:
         """Return why an authenticated peer is rejected, or None. Rejections are counted and logged."""
-        barred = self._credentials.check_peer(proof)
-        if barred is not None:
+        rejection = self._credentials.check_peer(proof)
+        if rejection is not None:
             self.counters.rejected += 1
-            self._log("peer_rejected", peer=proof.node, problem=f"it {barred}")
-        return barred
+            self._log_rate_limited("peer_rejected", peer=proof.node, problem=f"it {rejection}")
+        return rejection
 
     def admit(self, connection: ServedConnection, *, is_relay: bool) -> None:
         """Count a peer connection against the RPC or relay connection limit, and abort it if the limit is reached."""
-        account = self._budget.relays if is_relay else self._budget.peers
-        grant = self.connections.get(connection)
-        if grant is None or not grant.transfer_to(account, asyncio.get_running_loop().time()):
+        quota = self._budget.relays if is_relay else self._budget.peers
+        reservation = self.connections.get(connection)
+        if reservation is None or not reservation.transfer_to(quota, asyncio.get_running_loop().time()):
             self.counters.over_limit += 1
             connection.abort()
 
     def track(self, connection: ServedConnection) -> bool:
-        """Count a connection that this node has offered, and return whether the budget allows it."""
-        grant = self._budget.peers.reserve(1, asyncio.get_running_loop().time())
-        if grant is not None:
-            self.connections[connection] = grant
-        return grant is not None
+        """Register a connection that this node has dialled to serve a peer on. Return False if over the limit."""
+        reservation = self._budget.peers.reserve(1, asyncio.get_running_loop().time())
+        if reservation is not None:
+            self.connections[connection] = reservation
+        return reservation is not None
 
     def list_source_hosts(self, peer: NodeId) -> list[str]:
         """Return the addresses from which a peer's open connections came, the newest last."""
@@ -257,38 +267,42 @@ class PeerListener:
 
     def forget(self, connection: ServedConnection) -> None:
         """Stop tracking a connection and release its share of the budget."""
-        grant = self.connections.pop(connection, None)
-        if grant is not None:
-            grant.release()
+        reservation = self.connections.pop(connection, None)
+        if reservation is not None:
+            reservation.release()
 
     def _on_accepted(self, accepted: socket.socket, source: tuple[str, int]) -> None:
+        """Start the TLS handshake on a new connection, or refuse the connection if a limit is reached."""
         now = asyncio.get_running_loop().time()
         host = source[0].removeprefix(IPV4_MAPPED)
+        # Unknown hosts have their own, smaller quota of file descriptors, so that they can't lock out members.
         is_member = host in self.member_hosts or host in self._authenticated_hosts
         quota = self._budget.peers if is_member else self._budget.strangers
 
         admission = self._handshakes.begin(host, is_member, now, has_descriptor=quota.used < quota.limit)
         if admission.evicted is not None:
             self._evict(admission.evicted)
-        if admission.begun is None:
+        if admission.admitted is None:
             self._refuse(accepted)
             if is_member:
                 quota.record_refusal(now)
             else:
-                self._log("too_many_unauthenticated_connections", source=host, refused=self.counters.over_limit)
+                self._log_rate_limited(
+                    "too_many_unauthenticated_connections", source=host, refused=self.counters.over_limit
+                )
             return
 
         reservation = quota.reserve(1, now)
         if reservation is None:
-            self._handshakes.end(admission.begun)
+            self._handshakes.end(admission.admitted)
             self._refuse(accepted)
             return
 
-        connection = InboundConnection(self, accepted, admission.begun)
+        connection = InboundConnection(self, accepted, admission.admitted)
         self.connections[connection] = reservation
-        self._handshaking[admission.begun] = connection
+        self._handshaking[admission.admitted] = connection
         authentication = self.scope.spawn(self._authenticate(connection))
-        authentication.add_done_callback(partial(self._ended, connection))
+        authentication.add_done_callback(partial(self._on_authentication_done, connection))
 
     def _evict(self, handshake: Handshake) -> None:
         """Evict a handshake by shutting down its socket. Its task then closes the connection."""
@@ -302,7 +316,8 @@ class PeerListener:
         self.counters.over_limit += 1
         reject_connection(accepted)
 
-    def _ended(self, connection: InboundConnection, task: asyncio.Task[None]) -> None:
+    def _on_authentication_done(self, connection: InboundConnection, task: asyncio.Task[None]) -> None:
+        """Release the handshake slot of a connection whose authentication task has ended."""
         del self._handshaking[connection.handshake]
         self._handshakes.end(connection.handshake)
         if task.cancelled() or task.exception() is not None:
@@ -310,15 +325,17 @@ class PeerListener:
             self._drop(connection)
 
     async def _authenticate(self, connection: InboundConnection) -> None:
+        """Wait for a client's first bytes, and run the join protocol or the mTLS handshake that they ask for."""
         handshake = connection.handshake
         try:
-            hello = await peek_first_bytes(connection.accepted, FIRST_BYTES_TIMEOUT_S)
+            client_hello = await peek_first_bytes(connection.accepted, FIRST_BYTES_TIMEOUT_S)
             self._handshakes.mark_data_received(handshake)
-            if self.on_join is not None and ALPN_JOIN.encode() in hello:
+            # The TLS ClientHello names the requested protocol (ALPN) in plain text.
+            if self.on_join is not None and ALPN_JOIN.encode() in client_hello:
                 await self.on_join(connection.accepted, handshake.host)
                 self._drop(connection)
                 return
-            await self._take_over(connection, is_relay=ALPN_RELAY.encode() in hello)
+            await self._take_over(connection, is_relay=ALPN_RELAY.encode() in client_hello)
         except ClosedWithoutData:
             self.counters.empty_connections += 1
             self._drop(connection)
@@ -326,7 +343,7 @@ class PeerListener:
             # TLS errors, timeouts and disconnects: the client did not authenticate.
             self.counters.unauthenticated += 1
             self._drop(connection)
-            self._log(
+            self._log_rate_limited(
                 "unauthenticated_client_refused",
                 source=handshake.host,
                 problem=describe_os_error(error),
@@ -335,7 +352,8 @@ class PeerListener:
         else:
             self.counters.accepted += 1
 
-            # From now on the host counts as a member's. The oldest such host is forgotten first.
+            # Remember that a member has connected from this host, so that its next connections get the members' quota.
+            # If the table is full, forget the oldest host.
             if not handshake.is_member:
                 self._authenticated_hosts[handshake.host] = None
             if len(self._authenticated_hosts) > AUTHENTICATED_HOSTS_MAX:
@@ -345,7 +363,8 @@ class PeerListener:
         """Run the server side of the mTLS handshake. Raises `OSError` or `UnknownPeer` for non-members."""
         loop = asyncio.get_running_loop()
         accepted = connection.accepted
-        if is_relay:  # it carries users' traffic, which must not decide the size of its buffers
+        # A relay carries users' traffic, so it gets the TLS implementation whose buffers stay small.
+        if is_relay:
             context = self._credentials.server_context
             tls = TlsTransport(connection, context, is_server=True, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)
             await tls.accept(accepted, HANDSHAKE_TIMEOUT_S)
@@ -359,11 +378,13 @@ class PeerListener:
         )
 
     def _drop(self, connection: InboundConnection) -> None:
+        """Close a connection, whatever the state of its handshake, and release its file descriptor quota."""
         self.forget(connection)
         connection.abort()  # the handshake may have completed just as it was cancelled
         connection.accepted.close()
 
-    def _log(self, event: str, **fields: object) -> None:
+    def _log_rate_limited(self, event: str, **fields: object) -> None:
+        """Log a warning, unless this listener has logged one within `LOG_INTERVAL_S`."""
         now = asyncio.get_running_loop().time()
         if now - self._logged_at >= LOG_INTERVAL_S:
             self._logged_at = now

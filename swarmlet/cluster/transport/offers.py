@@ -21,12 +21,13 @@ from swarmlet.model.ids import Address, NodeId
 
 
 class _OfferedConnection(ServedConnection):
-    """The serving end of an offered connection."""
+    """A connection that this node has dialled, but on which it serves the peer's requests."""
 
     def __init__(self, listener: PeerListener, *, is_rpc: bool) -> None:
         super().__init__(listener)
         self._is_rpc = is_rpc
-        self.is_spent = asyncio.Event()
+        self.needs_replacement = asyncio.Event()
+        """Set when the connection needs a replacement, because it was lost or a relay has started on it."""
         self.was_used = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -38,15 +39,15 @@ class _OfferedConnection(ServedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self.is_spent.set()
+        self.needs_replacement.set()
 
     def on_relay_requested(self) -> None:
         self.was_used = True
-        self.is_spent.set()
+        self.needs_replacement.set()
 
 
 class ConnectionOffers:
-    """The supplier of offered connections, either for RPC or for relays."""
+    """Keeps connections open to peers that can't dial this node, for their RPCs or relayed client connections."""
 
     def __init__(
         self,
@@ -63,22 +64,24 @@ class ConnectionOffers:
         self._resolve = resolve
         self._is_rpc = is_rpc
         self._slots: dict[tuple[NodeId, int], asyncio.Task[None]] = {}
-        self._dials = 0
+        """One task per (peer, slot number), which keeps one connection open to that peer."""
+        self._running_dials = 0
 
     def maintain(self, counts: Mapping[NodeId, int]) -> None:
-        """Keep this many connections on offer to each peer from now on. Others stay open, but are not replaced."""
+        """Keep this many unused connections open to each peer. Surplus connections stay open, but are not replaced."""
         slots: set[tuple[NodeId, int]] = set()
         for peer, count in counts.items():
-            slots.update((peer, number) for number in range(count))
+            slots.update((peer, slot_number) for slot_number in range(count))
 
         for slot in self._slots.keys() - slots:
             self._slots.pop(slot).cancel()
         for slot in slots - self._slots.keys():
             self._slots[slot] = self._scope.spawn(self._keep_offering(*slot))
 
-    async def _keep_offering(self, peer: NodeId, number: int) -> None:
-        # The first slot finds out quickly that a peer is back. The others need not also dial it every second.
-        backoff = Backoff(BACKOFF.initial_s, BACKOFF.max_s * (1 + number))
+    async def _keep_offering(self, peer: NodeId, slot_number: int) -> None:
+        """Keep one connection open to a peer, replacing it whenever it is lost or taken into use."""
+        # Slot 0 retries often, to notice quickly that a peer is back. Higher slots back off further.
+        backoff = Backoff(BACKOFF.initial_s, BACKOFF.max_s * (1 + slot_number))
         failures = 0
         while True:
             failures = 0 if await self._offer(peer) else failures + 1
@@ -86,7 +89,10 @@ class ConnectionOffers:
                 await asyncio.sleep(backoff.delay_s(failures))
 
     async def _offer(self, peer: NodeId) -> bool:
-        """Offer one connection and wait until it is spent. Return False if the peer did not keep it."""
+        """Open one connection for a peer, and wait until it is lost or taken into use.
+
+        Return False if the dial failed, or the connection was closed unused right away.
+        """
         address = self._resolve(peer)
         credentials = self._credentials
         if address is None or not address.host:
@@ -94,24 +100,25 @@ class ConnectionOffers:
 
         connection = _OfferedConnection(self._listener, is_rpc=self._is_rpc)
         context = credentials.context_for((ALPN_RPC if self._is_rpc else ALPN_RELAY) + OFFERED)
-        check = credentials.check_rpc_peer if self._is_rpc else credentials.check_peer
-        self._dials += 1
+        check_peer = credentials.check_rpc_peer if self._is_rpc else credentials.check_peer
+        self._running_dials += 1
         try:
-            await dial(peer, address, context, connection, check, is_relay=not self._is_rpc)
+            await dial(peer, address, context, connection, check_peer, is_relay=not self._is_rpc)
         except PeerUnavailable:
             return False
         finally:
-            self._dials -= 1
+            self._running_dials -= 1
 
+        # A connection that is used at once suggests that more relays are waiting, so open an additional one.
         loop = asyncio.get_running_loop()
         connected_at = loop.time()
-        await connection.is_spent.wait()
-        is_recent = loop.time() - connected_at < STABLE_AFTER_S
-        if connection.was_used and is_recent:
+        await connection.needs_replacement.wait()
+        is_short_lived = loop.time() - connected_at < STABLE_AFTER_S
+        if connection.was_used and is_short_lived:
             self._scope.spawn(self._offer_extra(peer))
-        return connection.was_used or not is_recent
+        return connection.was_used or not is_short_lived
 
     async def _offer_extra(self, peer: NodeId) -> None:
-        """Offer a connection that belongs to no slot."""
-        if self._dials < DIALS_PER_PEER_MAX:
+        """Open one additional connection, which has no slot that replaces it, unless too many dials are running."""
+        if self._running_dials < DIALS_PER_PEER_MAX:
             await self._offer(peer)

@@ -61,7 +61,7 @@ from swarmlet.cluster.transport.tunnels import DELIVER, FORWARD, Tunnels
 from swarmlet.model.ids import NO_ADDRESS, Address, NodeId
 
 LINKS_MAX = 4096
-"""Maximum number of links. Beyond it the least recently used idle link is closed."""
+"""Maximum number of links (outgoing RPC connections). Beyond it the least recently used idle link is closed."""
 LINK_IDLE_S = 60.0
 """Idle time after which a link is closed, such as one to a departed peer or a seed address."""
 HOUSEKEEPING_INTERVAL_S = 5.0
@@ -70,7 +70,8 @@ IDLE_RELAYS_DIVISOR = 4
 """Divisor of the relay budget that gives the maximum number of idle outgoing relay connections."""
 UNTRUSTED_PEER_REPORT_S = 30.0
 """How long an untrusted peer is reported; longer than the interval between join attempts."""
-SILENT_UNANSWERED_MAX_S = 1.0
+UNRESPONSIVE_PEER_ACK_TIMEOUT_S = 1.0
+"""How long TCP data may stay unacknowledged on a connection to a peer that has already stopped responding."""
 CLOSE_ITERATIONS_MAX = 100
 """Loop iterations that `close` waits for aborted connections to notify their owners."""
 INLINE_DECODE_BYTES_MAX = 64 << 10
@@ -121,11 +122,20 @@ class PeerNetwork:
         self._links: dict[Target, PeerLink] = {}
         self._relays = RelayPool(credentials, self._scope, self._budget.relays.limit // IDLE_RELAYS_DIVISOR)
         self.inbound = PeerListener(
-            credentials, self._budget, self._handlers, self._scope, self._on_inbound_peer, self._adopt
+            credentials,
+            self._budget,
+            self._handlers,
+            self._scope,
+            self._on_inbound_peer,
+            self._adopt_offered_connection,
         )
+        # A node that accepts no connections opens them itself and offers them to its peers, for RPCs and for relays
+        # (forwarded client connections). Two such nodes reach each other by a tunnel through a third.
         self.offered_links = ConnectionOffers(credentials, self.inbound, self._scope, resolve, is_rpc=True)
         self.offered_relays = ConnectionOffers(credentials, self.inbound, self._scope, resolve, is_rpc=False)
-        self.tunnels = Tunnels(self.duplex, self._is_adjacent, self._is_connected, lambda: self.address, self._scope)
+        self.tunnels = Tunnels(
+            self.duplex, self._is_directly_reachable, self._is_connected, lambda: self.address, self._scope
+        )
         self.serve(FORWARD, self.tunnels.forward)
         self.serve(DELIVER, self.tunnels.deliver)
         self.list_warm_peers: Callable[[], list[NodeId]] = list
@@ -133,8 +143,9 @@ class PeerNetwork:
         self._on_refused: Callable[[NodeId], None] | None = None
         self._closed = False
         self._counters = PeerCounters(self.inbound.counters, self._relays.counters)
-        self._foreign: tuple[float, UntrustedPeer] | None = None
-        self._foreign_logged_at = -LOG_INTERVAL_S
+        self._last_untrusted_peer: tuple[float, UntrustedPeer] | None = None
+        """The time and the error of the last dial that found a certificate which this node does not trust."""
+        self._untrusted_logged_at = -LOG_INTERVAL_S
 
     # Lifecycle
 
@@ -151,6 +162,7 @@ class PeerNetwork:
         for link in self._links.values():
             link.close()
         self._relays.close()
+        # An aborted connection reports its loss only in a later iteration of the event loop.
         for _ in range(CLOSE_ITERATIONS_MAX):
             await asyncio.sleep(0)
             if not self._connections():
@@ -201,8 +213,10 @@ class PeerNetwork:
 
     def serve(self, rpc: Declaration, handler: Callable[..., Any]) -> None:
         """Serve an RPC to the nodes that have its trust level. The handler gets the caller's ID and the request."""
-        if rpc.name in self._handlers.served and self._handlers.served[rpc.name][0] != rpc:
-            raise ValueError(f"two RPCs are named {rpc.name}")
+        if rpc.name in self._handlers.served:
+            registered_rpc, _ = self._handlers.served[rpc.name]
+            if registered_rpc != rpc:
+                raise ValueError(f"two RPCs are named {rpc.name}")
         self._handlers.served[rpc.name] = rpc, handler
 
     def on_relay(self, handler: handlers.RelayHandler) -> None:
@@ -248,6 +262,7 @@ class PeerNetwork:
                 body = await self.start_call(target, rpc, request)
         except TimeoutError as error:
             raise PeerTimeout(target, rpc.name, timeout_s) from error
+        # Validating a large response would stall the event loop. Raw bytes need no decoding.
         if len(body) > INLINE_DECODE_BYTES_MAX and rpc.response is not bytes:
             return await asyncio.to_thread(rpc.decode_response, body)
         return rpc.decode_response(body)
@@ -257,7 +272,7 @@ class PeerNetwork:
 
         Pass the future's result to `rpc.decode_response`.
         """
-        return self._link(target).client().call(rpc.name, encode_message(rpc.request, request))
+        return self._link_to(target).client().call(rpc.name, encode_message(rpc.request, request))
 
     async def call_any(self, nodes: Iterable[NodeId], rpc: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Call nodes in turn, and return the first response. Raises the last node's `CallFailed`."""
@@ -277,11 +292,12 @@ class PeerNetwork:
         Without `keep_open`, a connection that was opened for this call is closed unless another call uses it.
         """
         is_temporary = not keep_open and address not in self._links
-        link = self._link(address)
+        link = self._link_to(address)
         client = link.client()
         response = await self.call(address, rpc, request)
         if is_temporary and self._links.get(address) is link and not link.is_busy:
             self._drop_link(address)
+        # A response has arrived, so the TLS handshake has identified the peer.
         assert client.proof is not None, "nothing is asked before the handshake"
         return client.proof.node, response
 
@@ -297,7 +313,7 @@ class PeerNetwork:
         if is_local:
             source = self._handlers.run_stream(self.node_id, rpc, request)
         else:
-            source = self._link(target).client().stream(rpc.name, encode_message(rpc.request, request))
+            source = self._link_to(target).client().stream(rpc.name, encode_message(rpc.request, request))
         async with aclosing(source):
             while True:
                 try:
@@ -306,12 +322,12 @@ class PeerNetwork:
                     return
                 yield item if is_local else decode_message(rpc.item, item, rpc.name)
 
-    async def duplex(self, target: Target, rpc: DuplexRpc[RequestT], request: RequestT, near: Channel) -> None:
+    async def duplex(self, target: Target, rpc: DuplexRpc[RequestT], request: RequestT, local_channel: Channel) -> None:
         """Connect a local channel to a peer's handler until that returns. Raises like `call`, without a timeout."""
         if target == self.node_id:
-            await self._handlers.run_duplex(self.node_id, rpc, request, near)
+            await self._handlers.run_duplex(self.node_id, rpc, request, local_channel)
         else:
-            await self._link(target).client().duplex(rpc.name, encode_message(rpc.request, request), near)
+            await self._link_to(target).client().duplex(rpc.name, encode_message(rpc.request, request), local_channel)
 
     async def open_relay(
         self, target: NodeId, header: bytes, protocol_factory: ProtocolFactory, timeout_s: float
@@ -332,7 +348,7 @@ class PeerNetwork:
             raise PeerTimeout(target, "a relay", timeout_s) from error
 
     async def is_at(self, node: NodeId, address: Address) -> bool:
-        """Return whether a new connection to an address reaches this very node."""
+        """Return whether the given node answers at an address, by opening and closing a new mTLS connection."""
         probe = PeerProtocol()
         credentials = self._credentials
         try:
@@ -344,24 +360,24 @@ class PeerNetwork:
         return True
 
     def has_offered_link(self, peer: NodeId) -> bool:
-        """Return whether RPCs to a peer use a connection that it has opened."""
+        """Return whether RPCs to a peer use a connection that the peer has opened, because it can't be dialled."""
         return peer in self._links and self._links[peer].is_offered
 
     def can_relay_to(self, peer: NodeId) -> bool:
-        """Return whether `open_relay` has a direct way to a peer: an address, or connections that it has opened."""
+        """Return whether `open_relay` can reach a peer: the peer has an address, or has opened connections for it."""
         return self._resolve(peer) != NO_ADDRESS or self._relays.has_offers(peer)
 
     def stop_accepting(self) -> None:
         """Take no new connections or relays, while active ones continue. Call it repeatedly while draining."""
-        self.list_warm_peers = list
+        self.list_warm_peers = list  # returns no peers, so that no more connections are dialled in advance
         self.offered_relays.maintain({})
         self._relays.close_offers()
         self.inbound.stop_accepting()
 
     def wrong_cluster_error(self) -> UntrustedPeer | None:
         """Return the error of a recent dial that reached an agent of another cluster, if any."""
-        found_at, error = self._foreign or (-UNTRUSTED_PEER_REPORT_S, None)
-        return error if asyncio.get_running_loop().time() - found_at < UNTRUSTED_PEER_REPORT_S else None
+        failed_at, error = self._last_untrusted_peer or (-UNTRUSTED_PEER_REPORT_S, None)
+        return error if asyncio.get_running_loop().time() - failed_at < UNTRUSTED_PEER_REPORT_S else None
 
     def abort_connections(self, peer: NodeId) -> None:
         """Abort all connections with a failed peer, which TCP would take 15 minutes to time out."""
@@ -370,10 +386,10 @@ class PeerNetwork:
                 connection.abort()
 
     def abort_unresponsive_connections(self, peer: NodeId) -> None:
-        """Abort the connections with a silent peer on which its kernel has stopped acknowledging too."""
+        """Abort those connections to an unresponsive peer on which even TCP acknowledgements have stopped."""
         for connection in self._connections():
             if connection.peer == peer:
-                connection.abort_if_peer_gone(SILENT_UNANSWERED_MAX_S)
+                connection.abort_if_peer_gone(UNRESPONSIVE_PEER_ACK_TIMEOUT_S)
 
     def set_peer_authorizer(self, gate: PeerAuthorizer) -> None:
         """Replace the rules for which peers may connect, and abort the connections that they reject."""
@@ -384,28 +400,29 @@ class PeerNetwork:
 
     def peer_certificate_roles(self, peer: NodeId) -> set[str]:
         """Return the roles in the certificates of a peer's open incoming RPC connections."""
-        proofs = (
+        identities = (
             connection.proof
             for connection in self.inbound.connections
             if connection.peer == peer and connection.is_open
         )
-        return {proof.role for proof in proofs if proof and proof.protocol == ALPN_RPC}
+        return {proof.role for proof in identities if proof and proof.protocol == ALPN_RPC}
 
     # Helpers
 
     def _connections(self) -> list[PeerProtocol]:
         """Return all outgoing and incoming connections."""
-        calls = [link.connection for link in self._links.values() if link.connection is not None]
-        return [*calls, *self._relays.connections, *self.inbound.connections]
+        rpc_clients = [link.connection for link in self._links.values() if link.connection is not None]
+        return [*rpc_clients, *self._relays.connections, *self.inbound.connections]
 
     def _notify(self, target: NodeId, method: str, body: bytes, urgency: StreamPriority) -> bool:
+        """Queue an encoded one-way message for a peer or for this node itself. Return False if it was dropped."""
         if self._closed:
             return False
         if target == self.node_id:
             asyncio.get_running_loop().call_soon(self._handlers.run_notify, self.node_id, method, body)
             return True
         try:
-            return self._link(target).notify(method, check_message_size(body), urgency)
+            return self._link_to(target).notify(method, check_message_size(body), urgency)
         except (FrameTooLarge, PeerUnavailable):
             return False
 
@@ -413,7 +430,8 @@ class PeerNetwork:
         if self._closed:
             raise PeerUnavailable(target, STOPPING)
 
-    def _link(self, target: Target) -> PeerLink:
+    def _link_to(self, target: Target) -> PeerLink:
+        """Return the link (self-reconnecting RPC connection) to a peer, creating it if necessary."""
         link = self._links.get(target)
         if link is not None and not self._closed:
             return link
@@ -434,7 +452,8 @@ class PeerNetwork:
         self._links[target] = link
         return link
 
-    def _is_adjacent(self, peer: NodeId) -> bool:
+    def _is_directly_reachable(self, peer: NodeId) -> bool:
+        """Return whether this node reaches a peer without a tunnel through a third node."""
         if peer == self.node_id or (peer in self._links and self._links[peer].is_detour):
             return False
         return self._resolve(peer) not in (None, NO_ADDRESS) or self.has_offered_link(peer)
@@ -442,45 +461,51 @@ class PeerNetwork:
     def _is_connected(self, peer: NodeId) -> bool:
         return peer in self._links and self._links[peer].connection is not None
 
-    async def _end_detour(self, peer: NodeId, link: PeerLink) -> None:
-        """Drop a link that leads around a broken path, once that path works again."""
+    async def _retry_direct_path(self, peer: NodeId, link: PeerLink) -> None:
+        """Drop an idle link that is tunnelled through a third node, if the peer can be dialled directly again."""
         address = self._resolve(peer)
         if address and await self.is_at(peer, address) and self._links.get(peer) is link and not link.is_busy:
             self._drop_link(peer)
 
-    def _adopt(self, transport: asyncio.BaseTransport, proof: AuthenticatedPeer) -> None:
+    def _adopt_offered_connection(self, transport: asyncio.BaseTransport, proof: AuthenticatedPeer) -> None:
+        """Take over a connection that a peer has opened for this node to use, as an RPC link or for relays."""
         try:
-            (self._link(proof.node) if proof.protocol == ALPN_RPC else self._relays).adopt(transport, proof)
+            new_owner = self._link_to(proof.node) if proof.protocol == ALPN_RPC else self._relays
+            new_owner.adopt(transport, proof)
         except PeerUnavailable:
             transport.close()
 
     def _on_dial_failed(self, target: Target, error: PeerUnavailable) -> None:
+        """Count a failed dial. Report a refused connection to the callback, and log an untrusted certificate."""
         self._counters.dials_failed += 1
         if isinstance(error, PeerRefused) and self._on_refused is not None and not isinstance(target, Address):
             self._on_refused(target)
         elif isinstance(error, UntrustedPeer):
             self._counters.dials_foreign += 1
             now = asyncio.get_running_loop().time()
-            self._foreign = now, error
-            if now - self._foreign_logged_at >= LOG_INTERVAL_S:
+            self._last_untrusted_peer = now, error
+            if now - self._untrusted_logged_at >= LOG_INTERVAL_S:
                 log.warning("foreign_peer", problem=str(error))
-                self._foreign_logged_at = now
+                self._untrusted_logged_at = now
 
-    def _drop_unused_link(self, desired: Target) -> None:
-        unused = [(link.used_at, target) for target, link in self._links.items() if not link.is_busy]
-        if not unused:
-            raise PeerUnavailable(desired, f"{LINKS_MAX} links are in use already")
-        self._drop_link(min(unused, key=lambda entry: entry[0])[1])
+    def _drop_unused_link(self, new_target: Target) -> None:
+        """Close the least recently used idle link to make room. Raises `PeerUnavailable` if all links are busy."""
+        idle_targets = [target for target, link in self._links.items() if not link.is_busy]
+        if not idle_targets:
+            raise PeerUnavailable(new_target, f"{LINKS_MAX} links are in use already")
+        self._drop_link(min(idle_targets, key=lambda target: self._links[target].used_at))
 
     def _drop_link(self, target: Target) -> None:
         self._links.pop(target).close()
 
     def _on_inbound_peer(self, sender: NodeId) -> None:
+        """End the redial backoff for a peer that has just connected to this node, and so is evidently up."""
         link = self._links.get(sender)
         if link is not None:
             link.reset_backoff()
 
     async def _run_cleanup(self) -> None:
+        """Periodically close idle and dead connections, until cancelled."""
         while True:
             await asyncio.sleep(HOUSEKEEPING_INTERVAL_S)
             try:
@@ -491,24 +516,31 @@ class PeerNetwork:
             await abort_lost_connections(self._connections())
 
     def _clean_up(self, now: float) -> None:
+        """Close connections that have idled for too long, and maintain the ones that are still needed."""
         self._relays.expire(now)
+
+        # Keep relay connections open to the most important peers, so that clients don't wait for a handshake.
         warm_addresses = {}
         for peer in self.list_warm_peers()[:WARM_PEERS_MAX]:
             if address := self._resolve(peer):
                 warm_addresses[peer] = address
         self._relays.keep_warm(warm_addresses)
 
+        # Ping silent peers, return from tunnels to direct connections, and close idle links. A link on a connection
+        # that the peer has opened is kept, since this node could not dial it again.
         for target, link in list(self._links.items()):
             if link.connection is not None:
                 link.connection.check_keepalive(now)
                 if link.is_detour and not isinstance(target, Address):
-                    self._scope.spawn(self._end_detour(target, link))
+                    self._scope.spawn(self._retry_direct_path(target, link))
             if not (link.is_busy or link.is_offered) and now - link.used_at > LINK_IDLE_S:
                 self._drop_link(target)
 
 
 async def _wait_for_item(source: AsyncGenerator[Any, None], rpc: StreamRpc[Any, Any], target: Target) -> Any:
-    if rpc.stall_timeout_s is None:  # even a disabled timeout has a cost for each line of a log
+    """Return a stream's next item. Raises `PeerTimeout` if none arrives within the RPC's stall timeout."""
+    # Skip `asyncio.timeout(None)`, which would add overhead to every item, such as every line of a log.
+    if rpc.stall_timeout_s is None:
         return await anext(source)
     try:
         async with asyncio.timeout(rpc.stall_timeout_s):

@@ -18,6 +18,7 @@ class PeerProtocol(asyncio.Protocol):
     peer = NodeId("")
     """The peer's node ID, once authenticated."""
     proof: AuthenticatedPeer | None = None
+    """The peer's identity from its verified TLS certificate, or None before the handshake."""
     wire: asyncio.Transport | None = None
     """The transport, or None while not connected."""
     timer: asyncio.TimerHandle | None = None

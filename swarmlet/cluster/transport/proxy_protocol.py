@@ -10,11 +10,13 @@ from swarmlet.model.ids import Address
 
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 HEAD = struct.Struct("!12sBBH")
+"""Signature, version and command, address family and transport, and the length of the addresses that follow."""
 LOCAL = 0x20
 """Version 2 with the command for the sender's own connection."""
 PROXIED = 0x21
 """Version 2 with the command for a connection that is proxied for a client."""
 STREAM = 1
+"""The transport code for TCP. It shares a byte with the address family, which takes the upper four bits."""
 FAMILIES = {socket.AF_INET: 1 << 4, socket.AF_INET6: 2 << 4}
 PORTS = struct.Struct("!HH")
 LOCAL_HEADER = HEAD.pack(SIGNATURE, LOCAL, 0, 0)

@@ -42,6 +42,7 @@ class RedialPolicy:
     def on_dial_failed(self, now: float, *, refused: bool) -> bool:
         """Record a failed dial and return whether to redial automatically."""
         self._failures += 1
+        # The random factor keeps nodes from redialling in lockstep.
         self._retry_at = now + BACKOFF.delay_s(self._failures) * self._rng.uniform(0.5, 1.0)
         if refused or not self._redials_left:
             self._redials_left = 0
@@ -51,6 +52,7 @@ class RedialPolicy:
 
     def on_connection_lost(self, now: float, *, answered: bool) -> bool:
         """Record a lost connection and return whether to redial automatically."""
+        # A connection that ends early and without any response counts as a failed dial, so that backoff applies.
         if not answered and now - self._connected_at < STABLE_AFTER_S:
             return self.on_dial_failed(now, refused=False)
         self.reset()
@@ -61,7 +63,8 @@ class RedialPolicy:
         """End the backoff because the peer is known to be up. Return whether a pending dial should restart."""
         if not self._failures or now - self._reset_at < BACKOFF_MAX_S:
             return False
-        self._reset_at = self._retry_at = now
+        self._reset_at = now
+        self._retry_at = now
         return True
 
     def reset(self) -> None:

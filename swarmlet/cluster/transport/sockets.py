@@ -23,6 +23,7 @@ from swarmlet.model.ids import NO_ADDRESS, Address
 
 RPC_DEAD_PEER_TIMEOUT_S = 3
 UNANSWERED_MAX_S = 10
+"""How long a peer may leave TCP keepalives or retransmissions unacknowledged on a relay connection."""
 TCP_INFO = struct.Struct("=Bx2B4x48xI")
 """Fields of `struct tcp_info` (linux/tcp.h): tcpi_state, tcpi_retransmits, tcpi_probes, tcpi_last_ack_recv."""
 MIN_RTT = struct.Struct("=148xI")
@@ -34,6 +35,7 @@ CONGESTION_WINDOW = struct.Struct("=16xI60xI")
 LAST_DATA = struct.Struct("=44xI4xI")
 """The fields tcpi_last_data_sent and tcpi_last_data_recv, in milliseconds ago."""
 TCP_CLOSE = 7
+"""The value of tcpi_state for a closed connection."""
 RESOURCE_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL})
 ACCEPT_BACKLOG = 1024
 TCP_PROBES = 4
@@ -80,6 +82,7 @@ def tune_peer_socket(connected: HasDescriptor, *, is_rpc: bool) -> None:
     with borrow_socket(connected) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # Probe after 1 s of silence and then every second, so that the kernel gives up after `silent_max_s`.
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, silent_max_s - 1)
@@ -88,7 +91,7 @@ def tune_peer_socket(connected: HasDescriptor, *, is_rpc: bool) -> None:
 
 
 def limit_unsent_bytes(connected: HasDescriptor, bytes_min: int) -> None:
-    """Let the kernel take only as much unsent data as it can currently send in a round trip, or `bytes_min`."""
+    """Limit the kernel's unsent data to one congestion window, but to no less than `bytes_min`."""
     with borrow_socket(connected) as connection:
         tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, CONGESTION_WINDOW.size)
         segment_bytes, segments = CONGESTION_WINDOW.unpack(tcp_info)
@@ -137,6 +140,7 @@ def measure_silence_s(connected: HasDescriptor | None) -> float:
 
 
 def _read_duration_s(connected: HasDescriptor, field: struct.Struct) -> float:
+    """Read a duration in microseconds from the kernel's `tcp_info` of a socket, and return it in seconds."""
     with borrow_socket(connected) as connection:
         (microseconds,) = field.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.size))
     return int(microseconds) / 1e6
@@ -144,9 +148,9 @@ def _read_duration_s(connected: HasDescriptor, field: struct.Struct) -> float:
 
 def _has_failed(connected: HasDescriptor) -> bool:
     """Return whether the socket has a pending error, without clearing it as SO_ERROR would."""
-    failure = select.poll()
-    failure.register(connected, select.POLLERR)
-    return any(events & select.POLLERR for _, events in failure.poll(0))
+    poller = select.poll()
+    poller.register(connected, select.POLLERR)
+    return any(events & select.POLLERR for _, events in poller.poll(0))
 
 
 def has_unread_input(connected: HasDescriptor | None) -> bool:
@@ -185,6 +189,7 @@ async def abort_lost_connections(connections: Iterable[CheckableConnection]) -> 
 def reset_on_close(connected: HasDescriptor) -> None:
     """Make closing this socket send a TCP reset, so that the other end sees an error instead of EOF."""
     with borrow_socket(connected) as connection:
+        # The two fields mean: lingering enabled, with a timeout of 0 seconds.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
@@ -239,8 +244,9 @@ async def accepts_connections(address: Address, within_s: float) -> bool:
         await asyncio.gather(*probes, return_exceptions=True)
 
 
-async def _connect_after(address: Address, after_s: float) -> bool:
-    await asyncio.sleep(after_s)
+async def _connect_after(address: Address, delay_s: float) -> bool:
+    """Wait for a delay, then return whether a TCP connection to the address succeeds."""
+    await asyncio.sleep(delay_s)
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as connecting:
         connecting.setblocking(False)

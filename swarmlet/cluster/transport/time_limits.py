@@ -32,7 +32,8 @@ class CoarseTimeouts:
         try:
             return await work
         except asyncio.CancelledError as cancelled:
-            if task in self._overdue and task.cancelling() == 1:  # no other cancellation is pending
+            # Turn the cancellation into a timeout only if it came from `_expire`, and no other is pending.
+            if task in self._overdue and task.cancelling() == 1:
                 raise TimeoutError from cancelled
             raise
         finally:
@@ -45,9 +46,10 @@ class CoarseTimeouts:
         self._timer = asyncio.get_running_loop().call_later(RESOLUTION_S, self._expire)
 
     def _expire(self) -> None:
+        """Cancel the tasks whose deadline has passed, and schedule the next check if any task is still waiting."""
         now = time.monotonic()
         self._timer = None
-        for task in [task for task, until in self._deadlines.items() if until <= now]:
+        for task in [task for task, deadline in self._deadlines.items() if deadline <= now]:
             del self._deadlines[task]
             self._overdue.add(task)
             task.cancel()

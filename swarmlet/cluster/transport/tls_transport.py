@@ -23,12 +23,13 @@ from swarmlet._util.memory_budget import MemoryAccount
 RECORD_BYTES_MAX = 16 << 10
 RECORD_HEADER_BYTES = 5
 SLICE_BYTES = 32 << 10
+"""The most plaintext that is encrypted at once, which bounds the size of OpenSSL's output buffer."""
 HANDSHAKE_INPUT_BYTES_MAX = 16 << 10
 """What a peer may send without finishing the handshake. A browser sends about 2 kB."""
 HANDSHAKE_EXPANSION = 4
 """OpenSSL keeps the lists of a ClientHello for the whole connection, in up to this many times their size."""
 CONTROL_RECORDS_MAX = 64
-"""Records without data in a connection's life. A KeyUpdate has 27 bytes, and costs a key derivation."""
+"""Maximum number of TLS records without data per connection. A 27-byte KeyUpdate costs a key derivation."""
 STATE_BYTES = 24 << 10
 """What OpenSSL keeps for an established connection."""
 HANDSHAKE_BYTES = 56 << 10
@@ -40,7 +41,7 @@ TLS_BYTES = "tls_bytes"
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
-    """The protocol of a TCP connection, and the transport of the protocol that it carries."""
+    """A TLS layer: the asyncio protocol of a TCP transport, and itself the transport of an application protocol."""
 
     _tcp: asyncio.Transport
 
@@ -67,12 +68,14 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
         self._handshake_ended = asyncio.Event()
         self._error: Exception | None = None
-        self._is_established = self._is_closing = False
+        self._is_established = False
+        self._is_closing = False
         self._shutdown_timer: asyncio.TimerHandle | None = None
         self._partial_record = b""
         self._handshake_input_bytes = 0
         self._control_records = 0
-        self._largest_read_bytes = self._largest_write_bytes = 0
+        self._largest_read_bytes = 0
+        self._largest_write_bytes = 0
 
     async def accept(self, accepted: socket.socket, timeout_s: float) -> None:
         """Perform the handshake on an accepted socket, and abort the connection if that fails. Raises `OSError`."""
@@ -98,7 +101,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that TLS holds, without the TCP transport's write buffer."""
         state_bytes = STATE_BYTES if self._is_established else HANDSHAKE_BYTES
-        # A memory BIO keeps a third more than the most that it has ever held.
+        # OpenSSL's in-memory buffers (BIOs) never shrink, and allocate 4/3 of the most that they have held.
         slice_bytes = min(self._largest_read_bytes, RECORD_BYTES_MAX) + min(self._largest_write_bytes, SLICE_BYTES)
         input_bytes = self._handshake_input_bytes * HANDSHAKE_EXPANSION + len(self._partial_record)
         return state_bytes + slice_bytes * 4 // 3 + input_bytes
@@ -108,7 +111,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the handshake."""
         self._tcp = cast(asyncio.Transport, transport)
-        self.data_received(b"")
+        self.data_received(b"")  # makes OpenSSL take its first step, which on a client sends the ClientHello
 
     def data_received(self, data: bytes) -> None:
         """Continue the handshake, or decrypt the bytes and deliver them."""
@@ -132,6 +135,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if has_ended:
             self._on_close_notify()
         elif not chunks and self._account is not None:
+            # Nothing was delivered, so the bytes are buffered here and count against the connection's memory.
             self._account.charge(size_bytes)
 
     def eof_received(self) -> bool:
@@ -252,7 +256,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     # Helpers
 
     def _continue_handshake(self, data: bytes) -> bytes:
-        """Return the bytes that follow the handshake, which start with a record. Raises `ssl.SSLError`."""
+        """Feed bytes to the handshake, and return the bytes that follow its end, if any. Raises `ssl.SSLError`."""
         allowed_bytes = HANDSHAKE_INPUT_BYTES_MAX - self._handshake_input_bytes
         self._handshake_input_bytes += self._incoming.write(data[:allowed_bytes])
         try:
@@ -294,11 +298,13 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return False
 
     def _count_control_record(self) -> None:
+        """Count a TLS record without data, and raise `ssl.SSLError` if the peer has sent too many."""
         self._control_records += 1
         if self._control_records > CONTROL_RECORDS_MAX:
             raise ssl.SSLError(f"the peer sent more than {CONTROL_RECORDS_MAX} TLS records without data")
 
     def _encrypt_slices(self, data: memoryview) -> list[bytes]:
+        """Encrypt large data piece by piece, so that OpenSSL's output buffer stays small."""
         records = []
         for start in range(0, len(data), SLICE_BYTES):
             self._tls.write(data[start : start + SLICE_BYTES])
@@ -312,13 +318,14 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._handshake_ended.set()
 
     def _send_replies(self) -> None:
-        """Send OpenSSL's own messages. Those that a peer provokes without reading must not pile up."""
+        """Send the messages that OpenSSL has generated itself. Abort if they pile up because the peer doesn't read."""
         if not self._tcp.is_closing() and not self._tcp.get_write_buffer_size():
             self._tcp.write(self._outgoing.read())
         elif self._outgoing.pending > RECORD_BYTES_MAX:
             self.abort()
 
     def _on_close_notify(self) -> None:
+        """Handle the peer's TLS shutdown: report EOF to the protocol, and close the connection."""
         if self._is_established and not self._is_closing:
             self._protocol.eof_received()
             self.close()

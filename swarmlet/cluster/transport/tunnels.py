@@ -32,7 +32,8 @@ class _TunnelRequest(Struct, frozen=True):
     target: NodeId
 
 
-FORWARD = DuplexRpc("tunnel.forward", _TunnelRequest, TrustLevel.MEMBER)  # it leads only to another peer port
+# The caller sends FORWARD to the gateway, which is a Raft voter, and the gateway sends DELIVER to the target.
+FORWARD = DuplexRpc("tunnel.forward", _TunnelRequest, TrustLevel.MEMBER)  # a tunnel leads only to a peer port
 DELIVER = DuplexRpc("tunnel.deliver", EMPTY, TrustLevel.VOTER)
 
 
@@ -57,7 +58,7 @@ class _SocketChannel:
 
 
 class _Entrance(_SocketChannel):
-    """The dialling end of a tunnel, which takes one local connection once the target has accepted."""
+    """The caller's end of a tunnel. Once the target has accepted, it listens on loopback for one connection."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,57 +74,61 @@ class _Entrance(_SocketChannel):
 
 
 class Tunnels:
-    """Both ends of tunnels, and the gateway."""
+    """Tunnels between two agents through a third, the gateway. This class implements all three roles."""
 
     def __init__(
         self,
         duplex: Duplex,
-        is_adjacent: Callable[[NodeId], bool],
+        is_directly_reachable: Callable[[NodeId], bool],
         is_connected: Callable[[NodeId], bool],
-        own_port: Callable[[], Address],
+        listen_address: Callable[[], Address],
         scope: TaskScope,
     ) -> None:
-        """`is_adjacent` tells whether a peer is reached without a tunnel. `own_port` is this agent's listener."""
+        """Create the service. `duplex` opens a stream to a peer, and `listen_address` returns this agent's port."""
         self._duplex = duplex
-        self._is_adjacent = is_adjacent
+        self._is_directly_reachable = is_directly_reachable
         self._is_connected = is_connected
-        self._own_port = own_port
+        self._listen_address = listen_address
         self._scope = scope
         self.list_gateways: Callable[[], list[NodeId]] = list
         """Returns the nodes that forward tunnels, the best first."""
         self.is_alive: Callable[[NodeId], bool] = lambda _node: False
-        """Returns whether some node still hears from a peer."""
+        """Returns whether gossip considers a peer alive, which means that some node still reaches it."""
 
     async def open(self, target: NodeId) -> Address:
-        """Open a tunnel, and return the local address that leads through it, once. Raises `NoConnection`."""
+        """Open a tunnel, and return a loopback address that leads one connection through it. Raises `NoConnection`."""
         if address := await self._open_through(self.list_gateways(), target):
             return address
         raise NoConnection(target, NOT_CONNECTED)
 
     async def open_detour(self, target: NodeId) -> Address | None:
-        """Open a tunnel around a broken path, if that is likely to work at once.
+        """Open a tunnel to a peer that could not be dialled directly, or return None if that is unlikely to work.
 
-        Waiting for a dead target, or for gateways while this node is cut off, would delay the next direct dial.
+        Only a live target and already connected gateways are tried. Waiting for others would delay the next direct
+        dial.
         """
         gateways = [gateway for gateway in self.list_gateways() if gateway != target and self._is_connected(gateway)]
         return await self._open_through(gateways, target) if self.is_alive(target) else None
 
     async def _open_through(self, gateways: list[NodeId], target: NodeId) -> Address | None:
-        for gateway in filter(self._is_adjacent, gateways):
+        """Try the gateways in order, and return the local address of the first tunnel that opens, if any."""
+        for gateway in filter(self._is_directly_reachable, gateways):
             entrance = _Entrance()
-            carrier = self._scope.spawn(self._carry(gateway, target, entrance))
+            tunnel_task = self._scope.spawn(self._run_tunnel(gateway, target, entrance))
             try:
                 await asyncio.wait([entrance.address], timeout=2 * CONNECT_TIMEOUT_S)
             finally:
                 if not entrance.address.done():
-                    carrier.cancel()
+                    tunnel_task.cancel()
             if entrance.address.done() and (address := entrance.address.result()):
                 return address
         return None
 
-    async def _carry(self, gateway: NodeId, target: NodeId, entrance: _Entrance) -> None:
+    async def _run_tunnel(self, gateway: NodeId, target: NodeId, entrance: _Entrance) -> None:
+        """Run a tunnel's stream to the gateway until it ends, and then close the tunnel's local end."""
         try:
-            with suppress(CallFailed, EOFError, OSError):  # the connection through the tunnel reports its end
+            # Errors need no handling here: the connection inside the tunnel is closed, and its user sees that.
+            with suppress(CallFailed, EOFError, OSError):
                 await self._duplex(gateway, FORWARD, _TunnelRequest(target), entrance)
         finally:
             if entrance.connection is not None:
@@ -132,14 +137,14 @@ class Tunnels:
                 entrance.address.set_result(None)
 
     async def forward(self, _sender: NodeId, request: _TunnelRequest, channel: Channel) -> None:
-        """Pass a tunnel on to its target."""
-        if not self._is_adjacent(request.target):
+        """Act as the gateway: connect a caller's tunnel stream to its target."""
+        if not self._is_directly_reachable(request.target):
             raise NoConnection(request.target, NOT_CONNECTED)
         await self._duplex(request.target, DELIVER, None, channel)
 
     async def deliver(self, _sender: NodeId, _request: None, channel: Channel) -> None:
-        """Connect a tunnel to this agent's own peer port."""
-        host, port = self._own_port()
+        """Act as the target: connect a tunnel to this agent's own peer port, where the usual mTLS handshake runs."""
+        host, port = self._listen_address()
         if host in ("0.0.0.0", "::"):  # nosec B104 # binds nothing
             host = LOOPBACK
         local = _SocketChannel()

@@ -100,7 +100,7 @@ class TaskConnection(HttpConnection, ABC):
     def size_reads_for(self, account: MemoryAccount) -> None:
         """Read the next response in small pieces while its client's account is tight."""
         if self._reader is not None:
-            self._reader.gauge = account
+            self._reader.budget = account
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the descriptor reservation and remove the connection from its pool."""

@@ -15,7 +15,7 @@ from lab.rpcs import raw_call, raw_notification, raw_stream
 from swarmlet.cluster.pki.peer_tls import ALPN_RELAY, ALPN_RPC
 from swarmlet.cluster.transport import listener
 from swarmlet.cluster.transport.errors import CannotListen, FrameTooLarge, PeerTimeout, PeerUnavailable, RemoteError
-from swarmlet.cluster.transport.mux.frames import DATA, ENDS_MESSAGE, HEADER, OPENS, encode_hello
+from swarmlet.cluster.transport.mux.frames import DATA, ENDS_MESSAGE, HEADER, OPENS_STREAM, encode_hello
 from swarmlet.cluster.transport.peers import PeerNetwork
 from swarmlet.cluster.transport.rpc import session
 from swarmlet.cluster.transport.rpc.requests import MESSAGE_BYTES_MAX, RequestKind, encode_request
@@ -28,7 +28,7 @@ HELLO = encode_hello(frozenset())
 
 
 def a_request(message: bytes) -> bytes:
-    return HEADER.pack(DATA, OPENS | ENDS_MESSAGE, len(message), 1) + message
+    return HEADER.pack(DATA, OPENS_STREAM | ENDS_MESSAGE, len(message), 1) + message
 
 
 class NotLeader(SwarmletError):

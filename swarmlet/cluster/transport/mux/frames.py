@@ -3,7 +3,7 @@
 | bytes | field |
 |---|---|
 | 1 | kind (`FrameKind`) |
-| 1 | flags of `DATA` (`OPENS`, …); 0 for other kinds |
+| 1 | flags of `DATA` (`OPENS_STREAM`, …); 0 for other kinds |
 | 4 | payload length |
 | 8 | stream number; 0 for the connection |
 
@@ -22,7 +22,9 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.releases.versions import PEER_STREAM_VERSIONS as VERSIONS
 
 HEADER = struct.Struct("!BBIQ")
+"""Frame kind, flags, payload length and stream number."""
 CREDIT = struct.Struct("!I")
+"""The payload of a WINDOW frame: the number of additional bytes that the receiver of the frame may send."""
 PAYLOAD_BYTES_MAX = 64 << 10
 FEATURES_MAX = 64
 REASON_BYTES_MAX = 4000
@@ -32,14 +34,16 @@ PART_BYTES_MIN = 4 << 10
 Buffer = bytes | memoryview
 
 # Flags of DATA.
-OPENS = 1
+OPENS_STREAM = 1
+"""Marks the first frame of a new stream."""
 ENDS_MESSAGE = 2
-ENDS = 4
+"""Marks the last frame of a message."""
+ENDS_STREAM = 4
 """Ends this direction of the stream."""
-FAILS = 8
-"""With `ENDS`: the payload is an error description of at most `REASON_BYTES_MAX` bytes instead of data."""
+FAILS_STREAM = 8
+"""With `ENDS_STREAM`: the payload is an error description of at most `REASON_BYTES_MAX` bytes instead of data."""
 URGENCY_SHIFT = 4
-"""With `OPENS`: position of the two bits that hold the stream's priority."""
+"""With `OPENS_STREAM`: position of the two bits that hold the stream's priority."""
 
 
 class ProtocolViolation(SwarmletError):
@@ -79,11 +83,12 @@ class ResetReason(IntEnum):
     """The request was not processed and may be retried (RFC 9113, section 8.7)."""
 
 
+# Flow control: a window is the number of bytes that a sender may have outstanding before the receiver consumes them.
 STREAM_WINDOW_BYTES = 1 << 20
 STREAM_WINDOW_BYTES_MAX = 8 << 20
 """Twice the largest send buffer that Linux gives a TCP connection by default."""
 WINDOW_GROWTH_BYTES_MAX = 16 << 20
-"""How much all streams of a connection may grow together, so that a few stalled readers cannot use up its window."""
+"""Limit on the total growth of all stream windows, so that stalled readers can't use up the connection's window."""
 CONNECTION_WINDOW_BYTES = 64 << 20
 UNLIMITED_BYTES = 1 << 62
 """Window of a connection with one stream at a time, where TCP provides the backpressure."""
@@ -119,10 +124,12 @@ def decode_hello(payload: Buffer) -> tuple[int, frozenset[str]]:
         raise ProtocolViolation("a hello without versions")
     lowest = payload[0]
     highest = payload[1]
-    version = min(highest, VERSIONS[1])
-    if version < max(lowest, VERSIONS[0]):
-        raise ProtocolViolation(f"the peer speaks versions {lowest} to {highest}, not {VERSIONS[0]} to {VERSIONS[1]}")
+    own_lowest, own_highest = VERSIONS
+    version = min(highest, own_highest)
+    if version < max(lowest, own_lowest):
+        raise ProtocolViolation(f"the peer speaks versions {lowest} to {highest}, not {own_lowest} to {own_highest}")
 
+    # The rest of the payload is the space-separated feature names.
     features = bytes(payload[len(VERSIONS) :]).decode("ascii", "replace")
     names = features.split(" ", FEATURES_MAX)[:FEATURES_MAX]
     return version, frozenset(filter(None, names))
@@ -137,6 +144,7 @@ class FrameReader:
         self._buffered = b""
         self._remaining_bytes = 0
         """Bytes still expected of a partly delivered DATA frame."""
+        # The stream number of that frame, and the flags to deliver with its last part.
         self._flags = 0
         self._number = 0
 
@@ -150,7 +158,8 @@ class FrameReader:
         position = 0
         size = len(data)
         if self._remaining_bytes:
-            position = self._continue(data, frames)
+            # The previous call has delivered only the beginning of a DATA frame.
+            position = self._continue_partial_frame(data, frames)
             if self._remaining_bytes:
                 return frames
 
@@ -161,23 +170,24 @@ class FrameReader:
             start = position + HEADER.size
             end = start + length
             if end > size:
-                # Pass on the part that has arrived. The flags that end something wait for the last part.
+                # The frame is incomplete. Deliver the received part of a DATA frame if it is large enough, but keep the
+                # flags that end a message or a stream for the frame's last part.
                 if kind == DATA and size - start >= PART_BYTES_MIN:
-                    ending_flags = flags & (ENDS_MESSAGE | ENDS | FAILS)
+                    ending_flags = flags & (ENDS_MESSAGE | ENDS_STREAM | FAILS_STREAM)
                     frames.append((kind, flags - ending_flags, number, memoryview(data)[start:], True))
                     self._remaining_bytes = end - size
                     self._flags = ending_flags
                     self._number = number
                     return frames
                 break
-            frames.append((kind, flags, number, _cut(data, start, end), True))
+            frames.append((kind, flags, number, _slice_payload(data, start, end), True))
             position = end
 
         self._buffered = data[position:]
         return frames
 
-    def _continue(self, data: bytes, frames: list[Frame]) -> int:
-        """Deliver more of a partial frame, and return the offset of the next frame."""
+    def _continue_partial_frame(self, data: bytes, frames: list[Frame]) -> int:
+        """Append the next part of a partly delivered DATA frame to `frames`, and return the number of bytes used."""
         size = len(data)
         if size < min(self._remaining_bytes, PART_BYTES_MIN):
             self._buffered = data
@@ -185,9 +195,10 @@ class FrameReader:
         end = min(self._remaining_bytes, size)
         self._remaining_bytes -= end
         flags = 0 if self._remaining_bytes else self._flags
-        frames.append((DATA, flags, self._number, _cut(data, 0, end), False))
+        frames.append((DATA, flags, self._number, _slice_payload(data, 0, end), False))
         return end
 
 
-def _cut(data: bytes, start: int, end: int) -> Buffer:
+def _slice_payload(data: bytes, start: int, end: int) -> Buffer:
+    """Return a slice of the data: a copy if it is small, otherwise a view that avoids copying."""
     return data[start:end] if end - start < PART_BYTES_MIN else memoryview(data)[start:end]

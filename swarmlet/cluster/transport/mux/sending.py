@@ -13,19 +13,22 @@ from swarmlet.cluster.transport.mux.frames import Buffer, StreamPriority
 from swarmlet.cluster.transport.mux.stream import Stream
 
 QUANTUM_BYTES = 64 << 10
+"""How much a stream may send in one turn, before the next stream of the same priority."""
 SEND_WINDOW_BYTES_MIN = frames.PART_BYTES_MIN + frames.FRAME_COST_BYTES
+"""A stream waits for more flow-control credit rather than split its data into frames smaller than this."""
 
 
 class SendScheduler:
     """The priority round-robin scheduler for outgoing stream data."""
 
-    __slots__ = ("_known", "_next_number", "_ready", "_window_bytes", "queued_bytes")
+    __slots__ = ("_next_number", "_open_streams", "_ready", "_window_bytes", "queued_bytes")
 
-    def __init__(self, first_number: int, known: dict[int, Stream], window_bytes: int) -> None:
-        """Create a scheduler. It adds each stream to `known` when sending the stream's first frame."""
-        self._known = known
+    def __init__(self, first_number: int, open_streams: dict[int, Stream], window_bytes: int) -> None:
+        """Create a scheduler. It adds each stream to `open_streams` when sending the stream's first frame."""
+        self._open_streams = open_streams
         self._next_number = first_number
         self._ready: dict[StreamPriority, deque[Stream]] = {urgency: deque() for urgency in StreamPriority}
+        """The streams that have data to send, as one round-robin queue per priority, the highest first."""
         self._window_bytes = window_bytes
         self.queued_bytes = 0
 
@@ -58,30 +61,32 @@ class SendScheduler:
         if stream.queue and not stream.is_scheduled:
             self._schedule(stream)
 
-    def take_frames(self, size_bytes: int, leaving: list[Buffer]) -> list[Stream]:
+    def take_frames(self, size_bytes: int, output: list[Buffer]) -> list[Stream]:
         """Append about `size_bytes` of frames to the list, and return the streams that have finished sending."""
-        ended: list[Stream] = []
+        finished_streams: list[Stream] = []
         for urgency, ready in self._ready.items():
+            # Each priority leaves a part of the connection's flow-control window to the higher priorities.
             reserved_bytes = frames.RESERVED_BYTES[urgency]
             while ready and size_bytes > 0 and self._window_bytes - reserved_bytes >= SEND_WINDOW_BYTES_MIN:
                 stream = ready.popleft()
                 stream.is_scheduled = False
-                size_bytes -= self._send_quantum(stream, self._window_bytes - reserved_bytes, leaving)
+                size_bytes -= self._send_quantum(stream, self._window_bytes - reserved_bytes, output)
                 if stream.queue:
+                    # Give the stream another turn if its window allows. Otherwise new credit schedules it again.
                     next_data, _ = stream.queue[0]
                     needed_bytes = min(len(next_data) + frames.FRAME_COST_BYTES, SEND_WINDOW_BYTES_MIN)
                     if stream.send_window_bytes >= needed_bytes:
                         self._schedule(stream)
                 elif stream.has_ended_locally:
-                    ended.append(stream)
-        return ended
+                    finished_streams.append(stream)
+        return finished_streams
 
     def _schedule(self, stream: Stream) -> None:
         stream.is_scheduled = True
         self._ready[stream.urgency].append(stream)
 
     def _send_quantum(self, stream: Stream, window_bytes: int, output: list[Buffer]) -> int:
-        """Emit one quantum of a stream's data and return the window bytes used."""
+        """Append one turn's frames of a stream to `output`, and return how many bytes of the window they use."""
         queue = stream.queue
         used_bytes = 0
         dequeued_bytes = 0
@@ -97,7 +102,7 @@ class SendScheduler:
             elif fitting_bytes < frames.PART_BYTES_MIN:
                 break
             else:
-                # Send the part that fits. The flags stay with the rest.
+                # Send the part that fits. The end-of-message and end-of-stream flags stay with the remainder.
                 view = memoryview(data)
                 queue[0] = view[fitting_bytes:], flags
                 data = view[:fitting_bytes]
@@ -105,7 +110,7 @@ class SendScheduler:
                 size_bytes = fitting_bytes
 
             if not stream.number:
-                flags |= self._number(stream)
+                flags |= self._assign_number(stream)
             output.append(frames.HEADER.pack(frames.DATA, flags, size_bytes, stream.number))
             output.append(data)
             used_bytes += size_bytes + frames.FRAME_COST_BYTES
@@ -117,8 +122,9 @@ class SendScheduler:
         self._window_bytes -= used_bytes
         return used_bytes
 
-    def _number(self, stream: Stream) -> int:
+    def _assign_number(self, stream: Stream) -> int:
         """Assign a stream its number and return the flags for its first frame."""
-        stream.number, self._next_number = self._next_number, self._next_number + 2
-        self._known[stream.number] = stream
-        return frames.OPENS | stream.urgency << frames.URGENCY_SHIFT
+        stream.number = self._next_number
+        self._next_number += 2  # one side of the connection uses the odd numbers, and the other the even numbers
+        self._open_streams[stream.number] = stream
+        return frames.OPENS_STREAM | (stream.urgency << frames.URGENCY_SHIFT)

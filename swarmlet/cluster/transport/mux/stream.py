@@ -23,10 +23,13 @@ class ReadWindow:
     __slots__ = ("_left_bytes", "_owed_bytes", "size_bytes", "unread_bytes")
 
     def __init__(self, size_bytes: int) -> None:
-        self.size_bytes = self._left_bytes = size_bytes
+        self.size_bytes = size_bytes
+        self._left_bytes = size_bytes
+        """How many more bytes the sender may send before it needs new credit."""
         self._owed_bytes = 0
         """Consumed bytes whose credit has not been returned yet."""
         self.unread_bytes = 0
+        """Bytes that have been received but not yet consumed by the reader."""
 
     def record_received(self, cost_bytes: int) -> bool:
         """Charge received bytes to the window. Return False if the sender exceeded it."""
@@ -39,6 +42,7 @@ class ReadWindow:
         self.unread_bytes -= cost_bytes
         assert self.unread_bytes >= 0, "consumed more than had arrived"
         self._owed_bytes += cost_bytes
+        # Grant credit in batches of a quarter window, to avoid a control frame for every read.
         if self._owed_bytes < self.size_bytes // 4:
             return 0
         credit_bytes, self._owed_bytes = self._owed_bytes, 0
@@ -123,9 +127,12 @@ class MessageTooLarge(SwarmletError):
 class MessageAssembler:
     """Reassembly of one stream's frames into messages, with flow control.
 
-    - A complete message holds its credit until it is taken, so an idle reader buffers at most one window.
-    - A partial message gets more credit only when it is next in line. So one message may exceed the window, but several
-      can't pile up.
+    Credit is the permission for the peer to send more bytes.
+
+    - The credit for a complete message is returned only when the message is taken, so an idle reader buffers at most
+      one flow-control window.
+    - The credit for a partial message is returned only while no complete message is waiting. So one message may exceed
+      the window, but several can't pile up.
     """
 
     __slots__ = ("_complete", "_limit_bytes", "_parts", "_parts_cost_bytes", "arriving_bytes")
@@ -133,6 +140,7 @@ class MessageAssembler:
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
         self._complete: deque[tuple[bytes, int]] = deque()
+        """The complete messages, each with the credit to return when it is taken."""
         self._parts: list[Buffer] = []
         self._parts_cost_bytes = 0
         self.arriving_bytes = 0
@@ -157,14 +165,19 @@ class MessageAssembler:
             data = b"".join(self._parts)
             self._parts = []
         self._complete.append((bytes(data), self._parts_cost_bytes))
-        self.arriving_bytes = self._parts_cost_bytes = 0
+        self.arriving_bytes = 0
+        self._parts_cost_bytes = 0
         return 0
 
     def pop_message(self) -> tuple[bytes, int]:
         """Remove the oldest complete message and return it with the credit for `Connection.mark_consumed`."""
         message, cost_bytes = self._complete.popleft()
-        return message, cost_bytes if self._complete else cost_bytes + self._release_partial_credit()
+        if not self._complete:
+            # The partial message is now next in line, so the peer may send more of it.
+            cost_bytes += self._release_partial_credit()
+        return message, cost_bytes
 
     def _release_partial_credit(self) -> int:
+        """Return the credit withheld for the incomplete message so far, and reset it to 0."""
         cost_bytes, self._parts_cost_bytes = self._parts_cost_bytes, 0
         return cost_bytes

@@ -1,4 +1,4 @@
-"""The client side of relays: a pool of peer connections, each carrying one relayed connection at a time.
+"""A pool of connections to peers, each of which carries one relay (a forwarded client connection) at a time.
 
 - A relay starts with a request that carries its header. No data is sent until the peer accepts, so a failed attempt can
   be retried elsewhere without loss.
@@ -50,9 +50,11 @@ class RelayClient(RelayConnection):
         self.is_fresh = True
         """Whether the connection is newly dialled and has never been pooled."""
         self.is_unused = True
+        """Whether no relay has been requested on the connection yet."""
         self.idle_since = 0.0
         self.round_trip_s = 0.0
-        self._answer: asyncio.Future[asyncio.Transport] | None = None
+        self._pending_relay: asyncio.Future[asyncio.Transport] | None = None
+        """The outcome of the relay request that is waiting for the peer's response, if any."""
         self._factory: ProtocolFactory | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -62,8 +64,8 @@ class RelayClient(RelayConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail a pending relay request and leave the pool."""
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(PeerUnavailable(self.peer, f"connection lost: {exc or 'closed'}"))
+        if self._pending_relay is not None and not self._pending_relay.done():
+            self._pending_relay.set_exception(PeerUnavailable(self.peer, f"connection lost: {exc or 'closed'}"))
         super().connection_lost(exc)
         self._on_lost(self)
 
@@ -73,31 +75,32 @@ class RelayClient(RelayConnection):
             raise PeerUnavailable(self.peer, "connection closed")
         self._factory = factory
         self.is_unused = False
-        self._answer = asyncio.get_running_loop().create_future()
+        self._pending_relay = asyncio.get_running_loop().create_future()
         self.mux.send(self.mux.open(), encode_request(RequestKind.RELAY, "", header), ends_message=True)
         self.flush_output()
         try:
-            return await self._answer
+            return await self._pending_relay
         except asyncio.CancelledError:
             # The peer may still accept, and a relay without an owner must not stay open.
             self.abort()
             raise
         finally:
-            self._answer = self._factory = None
+            self._pending_relay = None
+            self._factory = None
 
     def on_message(self, received: DataReceived) -> None:
         """Start the relay that the peer has accepted. Its first bytes may follow in the same segment."""
-        if self._answer is None or self._answer.done() or self._factory is None:
+        if self._pending_relay is None or self._pending_relay.done() or self._factory is None:
             self.abort()
         else:
-            self._answer.set_result(self.start_relay(received.stream, self._factory()))
+            self._pending_relay.set_result(self.start_relay(received.stream, self._factory()))
 
     def on_end(self, stream: Stream, failure: bytes | None) -> None:
         """Fail the pending request with the peer's refusal."""
-        if self._answer is None or self._answer.done() or failure is None:
+        if self._pending_relay is None or self._pending_relay.done() or failure is None:
             self.abort()
         else:
-            self._answer.set_exception(decode_remote_error(failure))
+            self._pending_relay.set_exception(decode_remote_error(failure))
             self.mux.end(stream)
             self.on_relay_finished()
 
@@ -116,7 +119,7 @@ class RelayCounters(Struct):
     refused: int = 0
 
 
-class _Queue(Struct):
+class _WaitQueue(Struct):
     """The relays that wait for a connection to one address of a peer."""
 
     target: NodeId
@@ -136,7 +139,7 @@ class _Queue(Struct):
         return False
 
     def fail_oldest(self, error: PeerUnavailable, dialled_at: float) -> None:
-        """Fail the oldest waiter, unless it arrived after the dial began and so deserves its own dial."""
+        """Fail the oldest waiter with a dial's error. A waiter that arrived after that dial began gets a new dial."""
         waiter = next((future for future in self.waiting if not future.cancelled()), None)
         if waiter is not None and self.waiting[waiter] <= dialled_at:
             del self.waiting[waiter]
@@ -153,12 +156,13 @@ class RelayPool:
         self._idle_max = idle_max
         self.connections: set[RelayClient] = set()
         self._idle: dict[NodeId, list[RelayClient]] = {}
-        self._queues: dict[tuple[NodeId, Address], _Queue] = {}
+        self._queues: dict[tuple[NodeId, Address], _WaitQueue] = {}
         self._freed_at: dict[NodeId, float] = {}
         """When a relay to a peer last freed its connection."""
         self._round_trips_s: dict[NodeId, float] = {}
-        """As measured by the latest dial. Removed nodes stay in it, at a few bytes each."""
-        self._warm: Mapping[NodeId, Address] = {}
+        """The round-trip time to each peer, as measured by the latest dial. Entries are small and never removed."""
+        self._warm_peers: Mapping[NodeId, Address] = {}
+        """The peers to which idle connections are dialled in advance."""
         self._closed = False
         self.counters = RelayCounters()
 
@@ -167,7 +171,7 @@ class RelayPool:
     ) -> asyncio.Transport:
         """Open a relay to a peer on a pooled or new connection. There is no timeout; the caller cancels."""
         while True:
-            client = self._take_idle(target, address) or await self._idle_or_fresh(target, address)
+            client = self._take_idle(target, address) or await self._wait_for_connection(target, address)
             self._dial_in_advance(target)
             is_fresh = client.is_fresh
             try:
@@ -178,30 +182,32 @@ class RelayPool:
             except PeerUnavailable:
                 if is_fresh:
                     raise
-                # The pooled connection was dead, as other idle ones may be.
+                # The pooled connection was dead. Try the next one, until a newly dialled connection fails too.
                 continue
             self.counters.opened += 1
             self.counters.reused += not is_fresh
             return transport
 
-    async def _idle_or_fresh(self, target: NodeId, address: Address) -> RelayClient:
-        """Wait for a freed or new connection, but not for the peer's response, so a slow task delays no other."""
+    async def _wait_for_connection(self, target: NodeId, address: Address) -> RelayClient:
+        """Wait until a connection to the peer is freed by another relay or newly dialled, and return it."""
         if self._closed:
             raise PeerUnavailable(target, STOPPING)
 
-        queue = self._queues.setdefault((target, address), _Queue(target, address))
+        queue = self._queues.setdefault((target, address), _WaitQueue(target, address))
         waiter: asyncio.Future[RelayClient] = asyncio.get_running_loop().create_future()
         queue.waiting[waiter] = time.monotonic()
-        self._dial_enough(queue)
+        self._start_needed_dials(queue)
         try:
             return await waiter
         except asyncio.CancelledError:
             queue.waiting.pop(waiter, None)
-            if not waiter.cancelled() and waiter.exception() is None:  # served just as it was cancelled
-                self._keep(waiter.result())
+            # If a connection was assigned just before the cancellation, pass it on so that it is not leaked.
+            if not waiter.cancelled() and waiter.exception() is None:
+                self._assign_or_pool(waiter.result())
             raise
 
-    def _dial_enough(self, queue: _Queue, spare: int = 0) -> None:
+    def _start_needed_dials(self, queue: _WaitQueue, spare: int = 0) -> None:
+        """Start one dial per waiter, plus `spare` more, up to the peer's limit on concurrent dials."""
         since_freed_s = time.monotonic() - self._freed_at.get(queue.target, -inf)
         dials_max = sizing.compute_dial_limit(self._round_trips_s.get(queue.target, 0.0), since_freed_s)
         while queue.dials < min(len(queue.waiting) + spare, dials_max):
@@ -210,67 +216,75 @@ class RelayPool:
 
     def keep_warm(self, peers: Mapping[NodeId, Address]) -> None:
         """Keep idle connections to these peers, and dial the missing ones. The owner calls this periodically."""
-        self._warm = peers
+        self._warm_peers = peers
         for target in peers:
             self._dial_in_advance(target)
 
     def _dial_in_advance(self, target: NodeId) -> None:
-        address = self._warm.get(target)
+        """Top up the idle connections to a peer that is kept warm, as far as the pool has room."""
+        address = self._warm_peers.get(target)
         if address is None or address == NO_ADDRESS or self._closed:
             return
-        room = self._idle_max - sum(map(len, self._idle.values()))
-        missing = min(sizing.WARM_PER_PEER - len(self._idle.get(target, ())), room)
-        self._dial_enough(self._queues.setdefault((target, address), _Queue(target, address)), spare=missing)
+        free_pool_slots = self._idle_max - sum(map(len, self._idle.values()))
+        missing = min(sizing.WARM_PER_PEER - len(self._idle.get(target, ())), free_pool_slots)
+        self._start_needed_dials(self._queues.setdefault((target, address), _WaitQueue(target, address)), spare=missing)
 
-    async def _dial_for(self, queue: _Queue) -> None:
+    async def _dial_for(self, queue: _WaitQueue) -> None:
+        """Dial one connection, and give it to the newest waiter or else to the pool. On failure, fail a waiter."""
         dialled_at = time.monotonic()
         try:
-            fresh = await self._dial_fresh(queue.target, queue.address)
+            new_client = await self._dial_fresh(queue.target, queue.address)
         except PeerUnavailable as error:
             queue.fail_oldest(error, dialled_at)
         else:
-            self._round_trips_s[queue.target] = fresh.round_trip_s
-            if not queue.serve_newest(fresh):
-                fresh.flush_output()  # the peer closes a connection that sends no hello
-                self._keep(fresh)
+            self._round_trips_s[queue.target] = new_client.round_trip_s
+            if not queue.serve_newest(new_client):
+                new_client.flush_output()  # the peer closes a connection that sends no hello
+                self._assign_or_pool(new_client)
         finally:
             queue.dials -= 1
-        self._dial_enough(queue)
+        self._start_needed_dials(queue)
 
     async def _dial_fresh(self, target: NodeId, address: Address) -> RelayClient:
+        """Open a new connection to a peer. Raises `PeerUnavailable`."""
         if address == NO_ADDRESS:
-            await asyncio.sleep(CONNECT_TIMEOUT_S)  # `adopt` serves the waiters meanwhile
+            # The peer can't be dialled. Give it time to open a connection itself, which `adopt` passes to a waiter.
+            await asyncio.sleep(CONNECT_TIMEOUT_S)
             raise NoConnection(target, "it accepts no connections, and has not opened one to this node")
         credentials = self._credentials
-        fresh = RelayClient(target, address, self._free, self._forget)
-        self.connections.add(fresh)
+        new_client = RelayClient(target, address, self._on_connection_freed, self._forget)
+        self.connections.add(new_client)
         try:
             # Use the short timeout: a client is waiting, and another route (the agent's port, a third node) may work.
             context = credentials.context_for(ALPN_RELAY)
-            await dial(target, address, context, fresh, credentials.check_peer, is_patient=False, is_relay=True)
+            await dial(
+                target, address, context, new_client, credentials.check_peer, allows_slow_handshake=False, is_relay=True
+            )
         except BaseException:
-            fresh.abort()
-            self.connections.discard(fresh)
+            new_client.abort()
+            self.connections.discard(new_client)
             raise
-        return fresh
+        return new_client
 
     def adopt(self, transport: asyncio.BaseTransport, proof: AuthenticatedPeer) -> None:
-        """Pool a connection that a peer offers."""
+        """Add to the pool a connection that a peer has opened for this node, because the peer can't be dialled."""
         unused = [client for client in self._idle.get(proof.node, ()) if client.is_unused and client.is_open]
         if len(unused) >= sizing.OFFERS_PER_PROCESS:
-            unused[0].close()  # its replacement may reach another process that shares this port
-        client = RelayClient(proof.node, NO_ADDRESS, self._free, self._forget)
+            # This process has enough. The peer replaces a closed connection, and the replacement may reach another
+            # process that listens on the same port.
+            unused[0].close()
+        client = RelayClient(proof.node, NO_ADDRESS, self._on_connection_freed, self._forget)
         self.connections.add(client)
         client.attach(transport, proof)
         client.flush_output()
-        self._keep(client)
+        self._assign_or_pool(client)
 
     def has_offers(self, peer: NodeId) -> bool:
         """Return whether a peer has opened connections for this pool, whether or not they are free."""
         return bool(self._idle.get(peer)) or any(client.peer == peer for client in self.connections)
 
     def close_offers(self) -> None:
-        """Close the offered connections that are idle, so that their peers offer them to this process's successor."""
+        """Close the idle connections that peers have opened, so that they reconnect to this process's successor."""
         offered: list[RelayClient] = []
         for clients in self._idle.values():
             offered += [client for client in clients if client.address == NO_ADDRESS]
@@ -280,8 +294,9 @@ class RelayPool:
     def expire(self, now: float) -> None:
         """Close connections that have been idle for too long. The owner calls this periodically."""
         for target, clients in list(self._idle.items()):
-            while clients and clients[0].address != NO_ADDRESS:  # oldest first
-                is_warm = target in self._warm
+            # The list is sorted oldest first. Connections that the peer has opened (`NO_ADDRESS`) are left to it.
+            while clients and clients[0].address != NO_ADDRESS:
+                is_warm = target in self._warm_peers
                 idle_max_s = sizing.compute_idle_limit_s(len(clients), clients[0].round_trip_s, is_warm=is_warm)
                 if now - clients[0].idle_since <= idle_max_s:
                     break
@@ -289,8 +304,13 @@ class RelayPool:
             if not clients:
                 del self._idle[target]
 
-        self._queues = {place: queue for place, queue in self._queues.items() if queue.waiting or queue.dials}
-        self._freed_at = {peer: at for peer, at in self._freed_at.items() if time.monotonic() - at < sizing.TURNOVER_S}
+        # Drop bookkeeping that is no longer needed.
+        self._queues = {key: queue for key, queue in self._queues.items() if queue.waiting or queue.dials}
+        self._freed_at = {
+            peer: freed_at
+            for peer, freed_at in self._freed_at.items()
+            if time.monotonic() - freed_at < sizing.TURNOVER_S
+        }
 
     def close(self) -> None:
         """Fail all waiters and abort all connections. Close the task scope first."""
@@ -303,6 +323,7 @@ class RelayPool:
             client.abort()
 
     def _take_idle(self, target: NodeId, address: Address) -> RelayClient | None:
+        """Take the most recently used idle connection that is still usable, closing unusable ones on the way."""
         clients = self._idle.get(target, [])
         while clients:
             client = clients.pop()
@@ -311,17 +332,19 @@ class RelayPool:
             client.close()
         return None
 
-    def _free(self, client: RelayClient) -> None:
+    def _on_connection_freed(self, client: RelayClient) -> None:
+        """Make a connection available again after its relay has ended."""
         self._freed_at[client.peer] = time.monotonic()
-        self._keep(client)
+        self._assign_or_pool(client)
 
-    def _keep(self, client: RelayClient) -> None:
+    def _assign_or_pool(self, client: RelayClient) -> None:
+        """Give an available connection to the newest waiter, or else pool it, or else close it."""
         client.is_fresh = False
         queue = self._queues.get((client.peer, client.address))
         if client.is_open and queue is not None and queue.serve_newest(client):
             return
 
-        # Nobody waits for it, so it goes to the pool if there is room.
+        # No relay is waiting, so the connection goes to the pool if there is room.
         clients = self._idle.setdefault(client.peer, [])
         is_full = len(clients) >= sizing.IDLE_PER_PEER_MAX or sum(map(len, self._idle.values())) >= self._idle_max
         if is_full or not client.is_open:
@@ -331,6 +354,7 @@ class RelayPool:
         clients.append(client)
 
     def _forget(self, client: RelayClient) -> None:
+        """Remove a lost connection from the pool."""
         self.connections.discard(client)
         clients = self._idle.get(client.peer)
         if clients and client in clients:

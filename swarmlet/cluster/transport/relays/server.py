@@ -17,6 +17,7 @@ from swarmlet.cluster.transport.rpc.requests import RequestKind, decode_request,
 from swarmlet.model.ids import NodeId
 
 IDLE_S = WARM_IDLE_S + 15.0
+"""How long a connection may idle between relays. It exceeds the client's limit, so the client closes first."""
 
 
 class RelayServer(RelayConnection):
@@ -71,9 +72,10 @@ class RelayServer(RelayConnection):
         """Parse a relay request and start its handler."""
         if self._handler_task is not None or not received.ends_message:
             raise ProtocolViolation("bytes before a relay was accepted")
-        form, _, header = decode_request(bytes(received.data))
-        if form is not RequestKind.RELAY:
+        kind, _, header = decode_request(bytes(received.data))
+        if kind is not RequestKind.RELAY:
             raise ProtocolViolation("a non-relay stream on a relay connection")
+        # Stop the idle timer, and read nothing more until the handler has accepted or refused the relay.
         self.close_after(None)
         self.on_request()
         if self.wire is not None:
@@ -86,6 +88,7 @@ class RelayServer(RelayConnection):
             raise ProtocolViolation("the end of a relay that was not accepted yet")
 
     async def _run_handler(self, stream: Stream, header: bytes) -> None:
+        """Run the handler for a relay request, and then either start the relay or send the refusal."""
         try:
             if self._handlers.relay is None:
                 raise RemoteError("NoRelays", "this peer does not accept relays")
@@ -103,6 +106,7 @@ class RelayServer(RelayConnection):
             # The connection closed just as the handler finished, so its protocol must be told.
             protocol.connection_lost(ConnectionResetError("the relay was cancelled"))
             return
+        # An empty message tells the client that the relay is accepted.
         self.mux.send(stream, b"", ends_message=True)
         self.flush_output()
         self.start_relay(stream, protocol)

@@ -11,31 +11,35 @@ DIALS_PER_PEER_MIN = 8
 DIALS_PER_PEER_MAX = 64
 
 ROUND_TRIP_PER_DIAL_S = 0.003
-"""This makes 170 handshakes a second at any distance. More would saturate a core, and they would all time out."""
+"""One concurrent dial is allowed per this much round-trip time.
+
+That yields about 170 handshakes per second at any distance. More would saturate a core, and all would time out.
+"""
 TURNOVER_S = 0.5
-"""How long after a relay frees a connection another is expected to do so."""
+"""If a relay has freed a connection this recently, other relays are expected to free more soon."""
 
 IDLE_PER_PEER_MAX = 256
 IDLE_S = 30.0
-# Connections to a nearby peer beyond the reserve idle only briefly. Closing them at once would make each burst pay for
-# handshakes, fall behind and so cause the next burst.
+# Beyond the first `RESERVE_PER_PEER`, idle connections to a nearby peer are kept only for `SURPLUS_IDLE_S`. If they
+# were closed at once, each burst of requests would need new handshakes, fall behind, and so cause the next burst.
 RESERVE_PER_PEER = 16
 SURPLUS_IDLE_S = 3.0
 
-# The connections that are dialled in advance. They are few, because each sends a keepalive probe every second.
+# Warm connections are dialled before they are needed. There are few, as each sends a keepalive probe every second.
 WARM_PER_PEER = 4
 WARM_PEERS_MAX = 16
 WARM_IDLE_S = 300.0
 
 OFFERS_PER_PROCESS = 8
-"""The unused connections that a node which accepts none keeps open to each process of a peer's data plane."""
+"""How many unused connections a node that can't be dialled keeps open to each data plane process of a peer."""
 
 
 def compute_dial_limit(round_trip_s: float, since_freed_s: float) -> int:
     """Return how many dials to a peer may run at once. `since_freed_s` is the time since a relay to it has ended."""
     if round_trip_s < NEAR_S and since_freed_s < TURNOVER_S:
         return 1  # short relays keep freeing connections, and more handshakes would only slow them down
-    return min(max(int(round_trip_s / ROUND_TRIP_PER_DIAL_S), DIALS_PER_PEER_MIN), DIALS_PER_PEER_MAX)
+    dials = int(round_trip_s / ROUND_TRIP_PER_DIAL_S)
+    return min(max(dials, DIALS_PER_PEER_MIN), DIALS_PER_PEER_MAX)
 
 
 def compute_idle_limit_s(idle_count: int, round_trip_s: float, *, is_warm: bool) -> float:

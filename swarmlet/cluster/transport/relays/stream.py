@@ -13,17 +13,18 @@ from swarmlet.cluster.transport.mux.frames import Buffer
 from swarmlet.cluster.transport.protocol import MuxProtocol
 
 ALL_BYTES = 1 << 62
+"""A size limit so high that it takes all of the multiplexer's pending output."""
 
 
 class RelayStream(asyncio.Transport):
     """The asyncio transport of one relayed connection."""
 
-    def __init__(self, carrier: "RelayConnection", stream: Stream, protocol: asyncio.Protocol) -> None:
-        assert carrier.wire is not None, "there is a connection"
+    def __init__(self, connection: "RelayConnection", stream: Stream, protocol: asyncio.Protocol) -> None:
+        assert connection.wire is not None, "there is a connection"
         super().__init__()
-        self._carrier = carrier
+        self._connection = connection
         self._stream = stream
-        self._wire = carrier.wire
+        self._wire = connection.wire
         self._protocol = protocol
         self._closing = False
 
@@ -33,8 +34,8 @@ class RelayStream(asyncio.Transport):
         """Send data through the relay."""
         if self._closing or not len(data):
             return
-        self._carrier.mux.send(self._stream, bytes(data) if isinstance(data, bytearray) else data)
-        self._carrier.flush_output()
+        self._connection.mux.send(self._stream, bytes(data) if isinstance(data, bytearray) else data)
+        self._connection.flush_output()
 
     def can_write_eof(self) -> bool:
         """Return True, since relays support half-close."""
@@ -43,8 +44,8 @@ class RelayStream(asyncio.Transport):
     def write_eof(self) -> None:
         """Half-close the relay."""
         if not self._closing:
-            self._carrier.mux.end(self._stream)
-            self._carrier.flush_output()
+            self._connection.mux.end(self._stream)
+            self._connection.flush_output()
 
     def close(self) -> None:
         """Close the relay. The underlying connection is reused if both directions ended cleanly."""
@@ -54,8 +55,9 @@ class RelayStream(asyncio.Transport):
             self.write_eof()  # the peer has finished, so this is a clean end
         self._closing = True
         if self._stream.has_ended_locally and self._stream.has_ended_remotely:
+            # The connection is reused for the next relay, so it must not stay paused.
             self._wire.resume_reading()
-            self._carrier.on_relay_finished()
+            self._connection.on_relay_finished()
             asyncio.get_running_loop().call_soon(self._protocol.connection_lost, None)
         else:
             self._wire.close()
@@ -146,8 +148,9 @@ class RelayConnection(MuxProtocol):
 
     def flush_output(self) -> None:
         """Write all pending output at once. The transport has the only buffer and signals backpressure."""
-        if (leaving := self.mux.take_outgoing_frames(ALL_BYTES)) and self.wire is not None:
-            self.wire.write(b"".join(leaving))
+        output = self.mux.take_outgoing_frames(ALL_BYTES)
+        if output and self.wire is not None:
+            self.wire.write(b"".join(output))
 
     def on_event(self, event: Event) -> None:
         """Route a multiplexer event to the active relay, or to the request handlers if there is none."""

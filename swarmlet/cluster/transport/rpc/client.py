@@ -38,10 +38,12 @@ class RpcClient(RpcSession):
         self._target = target
         self._on_lost = on_lost
         self._calls: dict[Stream, asyncio.Future[bytes]] = {}
+        """The future response of each open call."""
         self._items: dict[Stream, DuplexStream] = {}
+        """The receive buffer of each open streaming or bidirectional request."""
         self._notifications: dict[tuple[str, StreamPriority], Stream] = {}
         self.has_responded = False
-        self._ended: PeerUnavailable | None = None
+        self._end_error: PeerUnavailable | None = None
         """The error that ended this client, raised for all later requests."""
 
     @property
@@ -61,7 +63,7 @@ class RpcClient(RpcSession):
 
     def end(self, error: PeerUnavailable) -> None:
         """Abort the connection and fail all open requests with the error."""
-        self._ended = error
+        self._end_error = error
         self.abort()
         for response in self._calls.values():
             if not response.done():
@@ -79,11 +81,13 @@ class RpcClient(RpcSession):
 
     def notify(self, method: str, body: bytes, urgency: StreamPriority) -> bool:
         """Send a one-way message without blocking. Return False if it was dropped."""
-        if self._ended is not None or not self.has_capacity:
+        if self._end_error is not None or not self.has_capacity:
             return False
         stream = self._notifications.get((method, urgency))
         if stream is None or stream.is_closed:
-            stream = self._notifications[method, urgency] = self.mux.open(urgency)
+            # All notifications of one method and priority share a stream, which keeps them in order.
+            stream = self.mux.open(urgency)
+            self._notifications[method, urgency] = stream
             self.mux.send(stream, encode_request(RequestKind.NOTIFY, method), ends_message=True)
         self.mux.send(stream, body, ends_message=True)
         self.flush_output()
@@ -94,13 +98,14 @@ class RpcClient(RpcSession):
         stream = self._send_request(RequestKind.CALL, method, body)
         response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._calls[stream] = response
-        response.add_done_callback(partial(self._call_ended, stream))
+        response.add_done_callback(partial(self._on_call_done, stream))
         return response
 
     async def stream(self, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
         """Send a streaming request and yield the peer's items."""
         stream = self._send_request(RequestKind.ITEMS, method, body)
-        items = self._items[stream] = DuplexStream(self, stream, MESSAGE_BYTES_MAX)
+        items = DuplexStream(self, stream, MESSAGE_BYTES_MAX)
+        self._items[stream] = items
         try:
             while True:
                 yield await items.receive()
@@ -108,38 +113,44 @@ class RpcClient(RpcSession):
             return
         finally:
             self._items.pop(stream, None)
-            self._forget(stream)
+            self._reset_if_open(stream)
 
-    async def duplex(self, method: str, body: bytes, near: Channel) -> None:
+    async def duplex(self, method: str, body: bytes, local_channel: Channel) -> None:
         """Connect a local channel to the peer's bidirectional handler until that returns."""
         stream = self._send_request(RequestKind.ITEMS, method, body, ends=False)
-        far = self._items[stream] = DuplexStream(self, stream)
+        remote_channel = DuplexStream(self, stream)
+        self._items[stream] = remote_channel
         try:
-            await far.bridge(near)
+            await remote_channel.bridge(local_channel)
         finally:
             self._items.pop(stream, None)
-            self._forget(stream)
+            self._reset_if_open(stream)
 
-    def _send_request(self, form: RequestKind, method: str, body: bytes, *, ends: bool = True) -> Stream:
-        if self._ended is not None:
-            raise self._ended
+    def _send_request(self, kind: RequestKind, method: str, body: bytes, *, ends: bool = True) -> Stream:
+        """Open a stream and send a request on it. With `ends`, nothing more will be sent on the stream.
+
+        Raises `PeerUnavailable` if the client has ended, or `PeerBusy` if too much is pending.
+        """
+        if self._end_error is not None:
+            raise self._end_error
         if len(self._calls) + len(self._items) >= OPEN_REQUESTS_MAX:
             raise PeerBusy(self._target, f"{OPEN_REQUESTS_MAX} requests are open already")
         if not self.has_capacity:
             raise PeerBusy(self._target, "its backlog is full")
 
-        request = encode_request(form, method, body)
-        stream = self.mux.open(StreamPriority.BULK if form is RequestKind.ITEMS else StreamPriority.NORMAL)
+        request = encode_request(kind, method, body)
+        stream = self.mux.open(StreamPriority.BULK if kind is RequestKind.ITEMS else StreamPriority.NORMAL)
         self.mux.send(stream, request, ends_message=True, ends=ends)
         self.flush_output()
         return stream
 
-    def _call_ended(self, stream: Stream, _answer: asyncio.Future[bytes]) -> None:
+    def _on_call_done(self, stream: Stream, _response: asyncio.Future[bytes]) -> None:
+        """Reset a call's stream if the caller has cancelled the call, so that the peer stops its handler."""
         if self._calls.pop(stream, None) is not None:
-            # Cancelled before the response, so tell the peer to stop.
-            self._forget(stream)
+            # A response or an error would already have removed the call from the table.
+            self._reset_if_open(stream)
 
-    def _forget(self, stream: Stream) -> None:
+    def _reset_if_open(self, stream: Stream) -> None:
         if not stream.is_closed:
             self.mux.reset(stream)
             self.flush_output()
@@ -160,6 +171,7 @@ class RpcClient(RpcSession):
             case StreamEnded() if event.stream not in self._calls and event.stream not in self._items:
                 pass  # the normal end after a response
             case StreamEnded(stream, failure):
+                # `StopAsyncIteration` stands for a normal end, which is an error only for an unanswered call.
                 self._fail(stream, StopAsyncIteration() if failure is None else decode_remote_error(failure))
             case StreamReset(stream, reason):
                 if reason is ResetReason.REFUSED:
@@ -168,12 +180,13 @@ class RpcClient(RpcSession):
                     self._fail(stream, PeerUnavailable(self._target, "it cancelled the request"))
 
     def _on_received(self, stream: Stream, received: DataReceived) -> None:
+        """Add data to a call's response, completing the call if the response is whole, or to a stream's buffer."""
         if stream in self._calls:
             response = self.assemble_message(received)
             if response is not None:
-                waiting = self._calls.pop(stream)
-                if not waiting.done():
-                    waiting.set_result(response)
+                future = self._calls.pop(stream)
+                if not future.done():
+                    future.set_result(response)
         elif (items := self._items.get(stream)) is not None:
             items.add(received)
 

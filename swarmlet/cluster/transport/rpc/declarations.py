@@ -101,7 +101,8 @@ def decode_message(kind: type[T], body: bytes, method: str) -> T:
         raise MalformedMessage(method, str(error)) from None
 
 
-# msgspec calls these for the types that it does not know. They do not name pydantic, which the data plane never loads.
+# msgspec calls these two hooks for pydantic models. They use duck typing instead of importing pydantic, because the
+# data plane process uses this module and never loads pydantic.
 
 
 def _dump_model(model: Any) -> object:

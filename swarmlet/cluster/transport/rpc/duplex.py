@@ -48,22 +48,22 @@ class DuplexStream:
             self._arrived.clear()
             await self._arrived.wait()
         message, cost_bytes = self._messages.pop_message()
-        self._consumed(cost_bytes)
+        self._mark_consumed(cost_bytes)
         return message
 
-    async def bridge(self, near: Channel) -> None:
+    async def bridge(self, local_channel: Channel) -> None:
         """Forward messages between the client's channel and the peer's handler until the handler returns."""
         try:
-            await self.receive()
-            await near.accept()
-            await run_with_background(copy_messages(self, near), copy_messages(near, self))
+            await self.receive()  # the empty first message says that the peer's handler accepts the stream
+            await local_channel.accept()
+            await run_with_background(copy_messages(self, local_channel), copy_messages(local_channel, self))
         except StopAsyncIteration:
             return
 
     def add(self, received: DataReceived) -> None:
         """Buffer data received from the multiplexer."""
         try:
-            self._consumed(self._messages.add(received))
+            self._mark_consumed(self._messages.add(received))
         except MessageTooLarge as error:
             self.end(RemoteError(type(error).__name__, str(error)))
         self._arrived.set()
@@ -73,7 +73,8 @@ class DuplexStream:
         self._error = self._error or error
         self._arrived.set()
 
-    def _consumed(self, cost_bytes: int) -> None:
+    def _mark_consumed(self, cost_bytes: int) -> None:
+        """Let the peer send more after data was read, and enlarge the flow-control window if the reader is fast."""
         self._session.mux.mark_consumed(self._stream, cost_bytes)
         self._consumed_bytes += cost_bytes
         if self._consumed_bytes >= self._stream.read_window.size_bytes and self._session.is_open:

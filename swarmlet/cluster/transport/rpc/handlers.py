@@ -40,6 +40,7 @@ UNKNOWN_METHOD = "UnknownMethod"
 INTERNAL_ERROR = "InternalError"
 FAULTS_LOGGED_EVERY_S = 10.0
 RECHECK_EVERY_S = 1.0
+"""The interval at which the caller of a running bidirectional stream is authorized again."""
 
 log = structlog.get_logger()
 
@@ -48,20 +49,21 @@ class RateLimitedErrorLog:
     """A log of handler failures, rate-limited per event and method since a peer can cause one per message."""
 
     def __init__(self) -> None:
-        self._last: dict[tuple[str, str], tuple[float, int]] = {}
-        """Time of the last log line and the number suppressed since. Only registered methods get here."""
+        self._last_logged: dict[tuple[str, str], tuple[float, int]] = {}
+        """By (event, method): the time of the last log line, and the number of lines suppressed since."""
 
     def report(self, event: str, method: str, now: float, **fields: object) -> None:
         """Log a failure, unless the same event was logged for this method recently."""
-        logged_at, left_out = self._last.get((event, method), (None, 0))
+        logged_at, left_out = self._last_logged.get((event, method), (None, 0))
         if logged_at is not None and now < logged_at + FAULTS_LOGGED_EVERY_S:
-            self._last[event, method] = logged_at, left_out + 1
+            self._last_logged[event, method] = logged_at, left_out + 1
             return
-        self._last[event, method] = now, 0
-        (log.error if "exc_info" in fields else log.warning)(event, method=method, left_out=left_out, **fields)
+        self._last_logged[event, method] = now, 0
+        write_log = log.error if "exc_info" in fields else log.warning
+        write_log(event, method=method, left_out=left_out, **fields)
 
 
-_faults = RateLimitedErrorLog()
+_error_log = RateLimitedErrorLog()
 """Process-wide, like the log itself."""
 
 
@@ -70,6 +72,7 @@ class RpcHandlers(Struct):
 
     is_authorized: Callable[[NodeId, Declaration], bool] = lambda _peer, _rpc: True
     served: dict[str, tuple[Declaration, Callable[..., Any]]] = field(default_factory=dict)
+    """The declaration and the handler of each RPC, by method name."""
     relay: RelayHandler | None = None
     notifies_failed: int = 0
     """Notifications whose handler raised, because of malformed input or a bug."""
@@ -79,7 +82,7 @@ class RpcHandlers(Struct):
     def record_violation(self, sender: NodeId, error: ProtocolViolation) -> None:
         """Count and log a peer's protocol violation."""
         self.violations += 1
-        _faults.report("peer_protocol_violation", "", time.monotonic(), peer=sender, problem=str(error))
+        _error_log.report("peer_protocol_violation", "", time.monotonic(), peer=sender, problem=str(error))
 
     def run_notify(self, sender: NodeId, method: str, body: bytes) -> None:
         """Run a notification's handler. Unknown and unauthorized methods are ignored."""
@@ -93,14 +96,15 @@ class RpcHandlers(Struct):
         except Exception as error:  # noqa: BLE001 - it is counted and logged
             # One bad notification must not close the connection that other messages share.
             self.notifies_failed += 1
-            _faults.report("notify_handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
+            _error_log.report("notify_handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
 
     def find(self, sender: NodeId, method: str, *kinds: type[Declaration]) -> tuple[Declaration, Callable[..., Any]]:
         """Return a method's declaration and handler, or raise `RemoteError` if it is unknown or not permitted."""
         served = self.served.get(method)
-        if served is None or not isinstance(served[0], kinds):
+        rpc = None if served is None else served[0]
+        if served is None or not isinstance(rpc, kinds):
             raise RemoteError(UNKNOWN_METHOD, f"this peer has no method {method!r}")
-        if not self.is_authorized(sender, served[0]):
+        if not self.is_authorized(sender, rpc):
             raise RemoteError(
                 NOT_PERMITTED,
                 f"node {sender} may not call {method}: its role does not allow it, or this peer does not know the node",
@@ -109,7 +113,8 @@ class RpcHandlers(Struct):
 
     async def run_call(self, sender: NodeId, rpc: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Run a call's handler for this node itself. Raises only `RemoteError`."""
-        handler: CallHandler[RequestT, ResponseT] = self.find(sender, rpc.name, Rpc)[1]
+        _, untyped_handler = self.find(sender, rpc.name, Rpc)
+        handler: CallHandler[RequestT, ResponseT] = untyped_handler
         try:
             return await handler(sender, request)
         except Exception as error:
@@ -134,14 +139,14 @@ class RpcHandlers(Struct):
     async def run_duplex(self, sender: NodeId, rpc: DuplexRpc[RequestT], request: RequestT, channel: Channel) -> None:
         """Run a bidirectional handler until it returns or the caller loses permission. Raises only `RemoteError`."""
 
-        async def keep_checking() -> None:
+        async def recheck_permission() -> None:
             while True:
                 await asyncio.sleep(RECHECK_EVERY_S)
-                self.find(sender, rpc.name, DuplexRpc)
+                self.find(sender, rpc.name, DuplexRpc)  # raises once the caller has lost its permission
 
         _, handler = self.find(sender, rpc.name, DuplexRpc)
         try:
-            await run_with_background(handler(sender, request, channel), keep_checking())
+            await run_with_background(handler(sender, request, channel), recheck_permission())
         except Exception as error:
             raise as_remote_error(error, rpc.name, sender) from error
 
@@ -157,10 +162,10 @@ class RemovedNodeHandlers(RpcHandlers):
 def as_remote_error(error: Exception, method: str, sender: NodeId) -> RemoteError:
     """Convert an exception to the error that the caller sees. Unexpected errors are logged, not disclosed."""
     if isinstance(error, MalformedMessage):
-        _faults.report("message_malformed", method, time.monotonic(), peer=sender, problem=str(error))
+        _error_log.report("message_malformed", method, time.monotonic(), peer=sender, problem=str(error))
     if isinstance(error, RemoteError):
         return error
     if isinstance(error, SwarmletError):
         return RemoteError(type(error).__name__, str(error))
-    _faults.report("handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
+    _error_log.report("handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
     return RemoteError(INTERNAL_ERROR, f"{type(error).__name__} in the peer's handler of {method}; see its log")

@@ -1,9 +1,9 @@
 """Wire format of RPC requests and errors.
 
-A stream's first message is the request: one byte for the form, one for the length of the method name, the name and the
+A stream's first message is the request: one byte for the kind, one for the length of the method name, the name and the
 body.
 
-| form | what follows |
+| kind | what follows |
 |---|---|
 | `CALL` | one response message |
 | `ITEMS` | any number of messages, until either side stops; may be bidirectional (`duplex`) |
@@ -23,7 +23,7 @@ REQUEST_BYTES_MAX = 8 << 20
 MESSAGE_BYTES_MAX = REQUEST_BYTES_MAX - 512
 """Maximum body size, which leaves space for the method name."""
 ERROR_CHARACTERS_MAX = REASON_BYTES_MAX // 4 - 64
-"""Maximum length of an error message, at up to four bytes per character."""
+"""Maximum length of an error message, at up to four bytes per character and with room for the error code."""
 UNREADABLE = "Unreadable"
 
 
@@ -36,21 +36,22 @@ class RequestKind(IntEnum):
     RELAY = 3
 
 
-_FORMS = tuple(RequestKind)
+_KINDS_BY_NUMBER = tuple(RequestKind)
 """Request kinds by number; faster than calling the enum."""
 
 
-def encode_request(form: RequestKind, method: str, body: bytes = b"") -> bytes:
+def encode_request(kind: RequestKind, method: str, body: bytes = b"") -> bytes:
     """Encode the first message of an RPC stream. Raises `FrameTooLarge`."""
     name = method.encode()
-    return b"".join((bytes((form, len(name))), name, check_message_size(body)))
+    return b"".join((bytes((kind, len(name))), name, check_message_size(body)))
 
 
 def decode_request(message: bytes) -> tuple[RequestKind, str, bytes]:
     """Decode a request into its kind, method and body. Raises `ProtocolViolation`."""
     try:
-        end = 2 + message[1]
-        return _FORMS[message[0]], message[2:end].decode(), message[end:]
+        # Byte 0 is the kind and byte 1 the length of the method name. The name and the body follow.
+        name_end = 2 + message[1]
+        return _KINDS_BY_NUMBER[message[0]], message[2:name_end].decode(), message[name_end:]
     except (IndexError, ValueError) as error:
         raise ProtocolViolation("a stream that does not begin with a request") from error
 
@@ -63,10 +64,10 @@ def encode_remote_error(error: RemoteError) -> bytes:
     return msgpack.packb((error.code, text))
 
 
-def decode_remote_error(refusal: bytes) -> RemoteError:
+def decode_remote_error(encoded: bytes) -> RemoteError:
     """Decode an error response. An unreadable one becomes a generic `RemoteError`."""
     try:
-        code, text = msgpack.unpackb(refusal)
+        code, text = msgpack.unpackb(encoded)
         return RemoteError(str(code), str(text))
     except (ValueError, TypeError, msgpack.UnpackException):
         return RemoteError(UNREADABLE, "the peer returned an error that this release can't decode")

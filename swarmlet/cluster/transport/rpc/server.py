@@ -53,8 +53,9 @@ class RpcServer(RpcSession):
         self._on_hello = on_hello
         self._on_lost = on_lost
         self._running: dict[Stream, asyncio.Future[Any]] = {}
-        self._duplex: dict[Stream, DuplexStream] = {}
-        self._notified: dict[Stream, str] = {}
+        """The task or future of each request whose handler is running."""
+        self._duplex_streams: dict[Stream, DuplexStream] = {}
+        self._notification_streams: dict[Stream, str] = {}
         """The method of each notification stream."""
 
     # Transport callbacks
@@ -74,9 +75,9 @@ class RpcServer(RpcSession):
             case DataReceived():
                 self._on_received(event.stream, event)
             case StreamEnded():
-                self._notified.pop(event.stream, None)
+                self._notification_streams.pop(event.stream, None)
             case StreamReset(stream):
-                self._notified.pop(stream, None)
+                self._notification_streams.pop(stream, None)
                 if stream in self._running:
                     self._running[stream].cancel()
             case HelloReceived():
@@ -87,11 +88,13 @@ class RpcServer(RpcSession):
         self._handlers.record_violation(self.peer, error)
 
     def _on_received(self, stream: Stream, received: DataReceived) -> None:
-        if (duplex := self._duplex.get(stream)) is not None:
+        """Route received data: to a bidirectional stream, to a notification's handler, or as a new request."""
+        if (duplex := self._duplex_streams.get(stream)) is not None:
             duplex.add(received)
             return
-        if stream.has_ended_locally and stream not in self._notified:
-            self.mux.mark_consumed(stream, received.cost_bytes)  # in flight when the handler returned
+        if stream.has_ended_locally and stream not in self._notification_streams:
+            # The handler has already returned. Discard the data that the client sent before it learned of that.
+            self.mux.mark_consumed(stream, received.cost_bytes)
             return
 
         try:
@@ -102,7 +105,7 @@ class RpcServer(RpcSession):
         if message is None:
             return
 
-        method = self._notified.get(stream)
+        method = self._notification_streams.get(stream)
         if method is not None:
             self._handlers.run_notify(self.peer, method, message)
         elif stream in self._running:
@@ -110,32 +113,38 @@ class RpcServer(RpcSession):
         else:
             self._on_request(stream, *decode_request(message))
 
-    def _on_request(self, stream: Stream, form: RequestKind, method: str, body: bytes) -> None:
-        if form is RequestKind.NOTIFY:
-            self._notified[stream] = method
+    def _on_request(self, stream: Stream, kind: RequestKind, method: str, body: bytes) -> None:
+        """Start serving the request that opens a stream, or reject it if too many are running."""
+        if kind is RequestKind.NOTIFY:
+            # Each further message on this stream is a notification. There is never a response.
+            self._notification_streams[stream] = method
             self.mux.end(stream)
         elif len(self._running) >= RUNNING_MAX:
             self._fail(stream, method, RemoteError(BUSY, f"{RUNNING_MAX} requests of this peer are running already"))
-        elif form is RequestKind.RELAY:
+        elif kind is RequestKind.RELAY:
             raise ProtocolViolation("a relay on a connection for calls")
         else:
             try:
-                self._start_handler(stream, form, method, body)
+                self._start_handler(stream, kind, method, body)
             except Exception as error:  # noqa: BLE001 - sent to the caller
                 self._fail(stream, method, error)
 
-    def _start_handler(self, stream: Stream, form: RequestKind, method: str, body: bytes) -> None:
-        kinds = (Rpc,) if form is RequestKind.CALL else (StreamRpc, DuplexRpc)
-        rpc, handler = self._handlers.find(self.peer, method, *kinds)
-        request = decode_message(rpc.request, body, method)  # only now, so that a denied caller reaches no decoder
+    def _start_handler(self, stream: Stream, kind: RequestKind, method: str, body: bytes) -> None:
+        """Authorize and decode a request, start its handler, and arrange for the result to be sent."""
+        declaration_types = (Rpc,) if kind is RequestKind.CALL else (StreamRpc, DuplexRpc)
+        rpc, handler = self._handlers.find(self.peer, method, *declaration_types)
+        # Decode only after the authorization in `find`, so that an unauthorized caller can't reach any decoder.
+        request = decode_message(rpc.request, body, method)
 
         if isinstance(rpc, Rpc):
+            # A handler may return a future instead of a coroutine, which saves creating a task.
             pending = handler(self.peer, request)
-            work = pending if isinstance(pending, asyncio.Future) else self._scope.spawn(pending, is_heard=True)
+            work = pending if isinstance(pending, asyncio.Future) else self._scope.spawn(pending, is_error_handled=True)
             work.add_done_callback(partial(self._send_response, stream, rpc))
         elif isinstance(rpc, DuplexRpc):
-            duplex = self._duplex[stream] = DuplexStream(self, stream)
-            work = self._scope.spawn(self._handlers.run_duplex(self.peer, rpc, request, duplex), is_heard=True)
+            duplex = DuplexStream(self, stream)
+            self._duplex_streams[stream] = duplex
+            work = self._scope.spawn(self._handlers.run_duplex(self.peer, rpc, request, duplex), is_error_handled=True)
             work.add_done_callback(partial(self._duplex_ended, stream, method))
         else:
             assert isinstance(rpc, StreamRpc)
@@ -144,6 +153,7 @@ class RpcServer(RpcSession):
         self._running[stream] = work
 
     def _send_response(self, stream: Stream, rpc: Rpc[Any, Any], response: asyncio.Future[Any]) -> None:
+        """Send the result or the error of a finished call handler, unless the call was cancelled."""
         self._running.pop(stream, None)
         if response.cancelled():
             return
@@ -155,6 +165,7 @@ class RpcServer(RpcSession):
             self._fail(stream, rpc.name, error)
 
     async def _stream_items(self, stream: Stream, rpc: StreamRpc[Any, Any], request: object) -> None:
+        """Send each item that a streaming handler yields, pausing while the client is slow to read."""
         try:
             async with aclosing(self._handlers.run_stream(self.peer, rpc, request)) as items:
                 async for item in items:
@@ -168,7 +179,8 @@ class RpcServer(RpcSession):
         self.flush_output()
 
     def _duplex_ended(self, stream: Stream, method: str, task: asyncio.Future[None]) -> None:
-        del self._running[stream], self._duplex[stream]
+        """Close a bidirectional stream according to how its handler ended: cancelled, failed or returned."""
+        del self._running[stream], self._duplex_streams[stream]
         if task.cancelled():
             self.mux.reset(stream)
         else:
@@ -180,5 +192,6 @@ class RpcServer(RpcSession):
         self.flush_output()
 
     def _fail(self, stream: Stream, method: str, error: Exception) -> None:
+        """End a stream with an error response."""
         self.mux.fail(stream, encode_remote_error(as_remote_error(error, method, self.peer)))
         self.flush_output()

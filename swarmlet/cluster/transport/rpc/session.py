@@ -23,7 +23,7 @@ SLOW_BUFFER_BYTES = 64 << 10
 STREAM_BACKLOG_BYTES = 64 << 10
 """Backlog above which a stream's sender waits."""
 ARRIVING_BYTES_MAX = 64 << 20
-"""Limit on the total size of incomplete messages on streams that are read eagerly."""
+"""Limit on the total size of all partly received requests and responses on one connection."""
 
 
 class RpcSession(MuxProtocol):
@@ -31,11 +31,14 @@ class RpcSession(MuxProtocol):
 
     def __init__(self, *, has_dialled: bool) -> None:
         super().__init__(has_dialled=has_dialled)
-        self._is_scheduled = False
+        self._is_flush_scheduled = False
         self._is_full = False
+        """Whether the transport's write buffer is full, so that output stays in the multiplexer."""
         self._buffer_bytes = TRANSPORT_BUFFER_BYTES
-        self._waiting: dict[Stream, asyncio.Event] = {}
-        self._arriving: dict[Stream, MessageAssembler] = {}
+        self._blocked_senders: dict[Stream, asyncio.Event] = {}
+        """The event that wakes each sender which waits for its stream's backlog to shrink."""
+        self._partial_messages: dict[Stream, MessageAssembler] = {}
+        """The partly received message of each stream."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Set the write buffer limit and send the queued output."""
@@ -48,7 +51,7 @@ class RpcSession(MuxProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Wake all senders that are blocked by backpressure."""
         super().connection_lost(exc)
-        for has_room in self._waiting.values():
+        for has_room in self._blocked_senders.values():
             has_room.set()
 
     @property
@@ -65,53 +68,58 @@ class RpcSession(MuxProtocol):
     def assemble_message(self, received: DataReceived) -> bytes | None:
         """Add received data and return the message that it completes, if any. Raises `MessageTooLarge`."""
         stream = received.stream
-        messages = self._arriving.get(stream)
-        if messages is None:
+        assembler = self._partial_messages.get(stream)
+        if assembler is None:
             if received.ends_message:
                 self.mux.mark_consumed(stream, received.cost_bytes)
                 return bytes(received.data)
 
-            # The message comes in parts. Take the occasion to forget those of closed streams.
-            self._arriving = {other: parts for other, parts in self._arriving.items() if not other.is_closed}
-            messages = self._arriving[stream] = MessageAssembler(REQUEST_BYTES_MAX)
+            # This is the first part of a longer message. Also drop the partial messages of closed streams.
+            self._partial_messages = {
+                other: parts for other, parts in self._partial_messages.items() if not other.is_closed
+            }
+            assembler = MessageAssembler(REQUEST_BYTES_MAX)
+            self._partial_messages[stream] = assembler
 
-        cost_bytes = messages.add(received)
+        cost_bytes = assembler.add(received)
         message = None
-        if messages:
-            message, rest_bytes = messages.pop_message()
+        if assembler:  # the message is complete
+            message, rest_bytes = assembler.pop_message()
             cost_bytes += rest_bytes
-            del self._arriving[stream]
-        elif sum(parts.arriving_bytes for parts in self._arriving.values()) > ARRIVING_BYTES_MAX:
+            del self._partial_messages[stream]
+        elif sum(parts.arriving_bytes for parts in self._partial_messages.values()) > ARRIVING_BYTES_MAX:
             raise MessageTooLarge(ARRIVING_BYTES_MAX)
         self.mux.mark_consumed(stream, cost_bytes)
         return message
 
     def flush_output(self) -> None:
         """Schedule a write of the multiplexer's output at the end of this loop iteration."""
-        if not self._is_scheduled and not self._is_full:
-            self._is_scheduled = True
+        if not self._is_flush_scheduled and not self._is_full:
+            self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._is_scheduled = False
+        """Write frames until the transport's buffer is full, and wake the senders whose backlog is now small."""
+        self._is_flush_scheduled = False
         while self.wire is not None and not self._is_full and not self.wire.is_closing():
             output = self.mux.take_outgoing_frames(self._buffer_bytes)
             if not output:
                 break
             self.wire.write(b"".join(output))
-        for stream, drained in self._waiting.items():
+        for stream, has_room in self._blocked_senders.items():
             if stream.queued_bytes <= STREAM_BACKLOG_BYTES or stream.is_closed:
-                drained.set()
+                has_room.set()
 
     async def wait_writable(self, stream: Stream) -> None:
         """Wait until the stream's backlog is small, or the stream or connection is closed."""
         if stream.queued_bytes <= STREAM_BACKLOG_BYTES or self.wire is None:
             return
-        has_room = self._waiting[stream] = asyncio.Event()
+        has_room = asyncio.Event()
+        self._blocked_senders[stream] = has_room
         try:
             await has_room.wait()
         finally:
-            del self._waiting[stream]
+            del self._blocked_senders[stream]
 
     def pause_writing(self) -> None:
         """Stop writing while the transport's buffer is full."""
@@ -119,7 +127,10 @@ class RpcSession(MuxProtocol):
         self._shrink_buffers_if_slow()
 
     def _shrink_buffers_if_slow(self) -> None:
-        """Keep less data in the transport and the kernel, where urgent messages cannot overtake it."""
+        """On a slow link, shrink the transport's and the kernel's send buffers.
+
+        An urgent message can overtake data that is still in the multiplexer, but not data in those buffers.
+        """
         if self.wire is None or self.wire.is_closing():
             return
         if self._buffer_bytes != SLOW_BUFFER_BYTES and self.round_trip_s >= SLOW_ROUND_TRIP_S:

@@ -48,7 +48,7 @@ class ContainerLister:
         if self._hanging is not None and not self._hanging.done():
             return None
         previous_ids = set(self.known)
-        listing = self._scope.spawn(self._list_all(), is_heard=True)
+        listing = self._scope.spawn(self._list_all(), is_error_handled=True)
         listing.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may end unobserved
         finished, _ = await asyncio.wait([listing], timeout=PATIENCE_S if self._has_listed else None)
         if not finished:

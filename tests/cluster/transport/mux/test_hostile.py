@@ -10,10 +10,10 @@ from swarmlet.cluster.transport.mux.connection import CONTROL_FRAMES_MAX
 from swarmlet.cluster.transport.mux.frames import (
     CONNECTION_WINDOW_BYTES,
     CREDIT,
-    ENDS,
+    ENDS_STREAM,
     FRAME_COST_BYTES,
     HEADER,
-    OPENS,
+    OPENS_STREAM,
     STREAM_WINDOW_BYTES,
     FrameKind,
     encode,
@@ -31,21 +31,21 @@ def data(number: int, payload: bytes = b"", flags: int = 0) -> bytes:
 @pytest.mark.parametrize(
     ("sent", "problem"),
     [
-        (data(1, flags=OPENS), "not a hello"),
+        (data(1, flags=OPENS_STREAM), "not a hello"),
         (encode(FrameKind.HELLO, 0, b"\x01"), "without versions"),
         (HELLO + HELLO, "second hello"),
         (HELLO + HEADER.pack(200, 0, (64 << 10) + 1, 0), "a frame of 65537 bytes"),
         (HELLO + data(1), "never opened"),
         (HELLO + data(0, b"to the connection itself"), "never opened"),
         (HELLO + data(2, b"an answer to nothing"), "never opened"),
-        (HELLO + data(2, flags=OPENS), "can't be opened"),
-        (HELLO + data(3, flags=OPENS) + data(1, flags=OPENS), "can't be opened"),
-        (HELLO + data(1, flags=OPENS) * 2, "can't be opened"),
-        (HELLO + data(1, flags=OPENS | ENDS) + data(1, b"more"), "after the end"),
+        (HELLO + data(2, flags=OPENS_STREAM), "can't be opened"),
+        (HELLO + data(3, flags=OPENS_STREAM) + data(1, flags=OPENS_STREAM), "can't be opened"),
+        (HELLO + data(1, flags=OPENS_STREAM) * 2, "can't be opened"),
+        (HELLO + data(1, flags=OPENS_STREAM | ENDS_STREAM) + data(1, b"more"), "after the end"),
         (HELLO + encode(FrameKind.RESET, 5), "never opened"),
         (HELLO + encode(FrameKind.WINDOW, 0, b"123"), "credit"),
         (HELLO + encode(FrameKind.WINDOW, 2, CREDIT.pack(1)), "never opened"),
-        (HELLO + data(1, flags=OPENS) + data(1, bytes(60_000)) * 18, "window of stream 1"),
+        (HELLO + data(1, flags=OPENS_STREAM) + data(1, bytes(60_000)) * 18, "window of stream 1"),
     ],
 )
 def test_a_protocol_violation_ends_the_connection(sent: bytes, problem: str) -> None:
@@ -61,7 +61,7 @@ def test_all_streams_together_may_not_exceed_the_connection_window() -> None:
     sent = 0
     with pytest.raises(ProtocolViolation, match="connection's flow control window"):
         for number in range(1, 1000, 2):
-            victim.receive(data(number, flags=OPENS))
+            victim.receive(data(number, flags=OPENS_STREAM))
             for _ in range(17):
                 victim.receive(data(number, chunk))
                 sent += len(chunk)
@@ -69,7 +69,7 @@ def test_all_streams_together_may_not_exceed_the_connection_window() -> None:
 
 
 def flood_of_opened(victim: Connection, number: int) -> None:
-    victim.receive(data(2 * number + 1, flags=OPENS))
+    victim.receive(data(2 * number + 1, flags=OPENS_STREAM))
 
 
 def flood_of_pings(victim: Connection, number: int) -> None:
@@ -77,7 +77,7 @@ def flood_of_pings(victim: Connection, number: int) -> None:
 
 
 def flood_of_opened_and_reset(victim: Connection, number: int) -> None:
-    victim.receive(data(2 * number + 1, b"?", OPENS) + encode(FrameKind.RESET, 2 * number + 1, b"\0"))
+    victim.receive(data(2 * number + 1, b"?", OPENS_STREAM) + encode(FrameKind.RESET, 2 * number + 1, b"\0"))
 
 
 @pytest.mark.parametrize("flood", [flood_of_opened, flood_of_pings, flood_of_opened_and_reset])
@@ -100,7 +100,7 @@ def test_memory_stays_bounded_when_a_peer_floods_without_reading(flood: Callable
 @pytest.mark.parametrize("message", [b"", b"x"])
 def test_memory_stays_bounded_for_tiny_unread_messages(message: bytes) -> None:
     victim = MuxEnd(has_dialled=False, is_slow=True)
-    victim.hear(HELLO + data(1, flags=OPENS))
+    victim.hear(HELLO + data(1, flags=OPENS_STREAM))
     frame, count = data(1, message, flags=2), STREAM_WINDOW_BYTES // (FRAME_COST_BYTES + len(message)) - 1
 
     tracemalloc.start()
@@ -117,7 +117,7 @@ def test_memory_stays_bounded_for_tiny_unread_messages(message: bytes) -> None:
 def test_bytes_that_arrive_one_at_a_time_are_coalesced() -> None:
     victim = MuxEnd(has_dialled=False, is_slow=True)
     victim.hear(HELLO)
-    sent = data(1, bytes(60_000), OPENS)
+    sent = data(1, bytes(60_000), OPENS_STREAM)
 
     for position in range(len(sent)):
         victim.hear(sent[position : position + 1])
