@@ -207,7 +207,7 @@ class Term:
 
         When the task ends, another round starts. If it raised an exception, that round fails and the duty restarts.
         """
-        self._background.spawn(work, is_heard=True).add_done_callback(self._on_background_done)
+        self._background.spawn(work, is_error_handled=True).add_done_callback(self._on_background_done)
 
     def _on_background_done(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
