@@ -31,6 +31,7 @@ async def export_stack(
     templates = [spec.template for spec in specs]
     images = await _inspect_images(agent, templates, deadline)
 
+    # Collect the mounted files and the listings of mounted directories.
     files = list[FileMount]()
     mounted_sources = set[str]()
     for template in templates:
@@ -39,6 +40,7 @@ async def export_stack(
     listings = await _read_bundle_listings(agent, state, files)
     current_values = {stored.value.current for stored in state.tables[SECRETS].objects.values()}
 
+    # Collect the volumes that the stack owns or mounts, with their disk usage, which determines the claims' sizes.
     volumes = {}
     used_bytes = {}
     for name, stored_volume in state.volumes.items():
@@ -50,6 +52,7 @@ async def export_stack(
                 used_bytes[name] = report.used_bytes or 0
 
     def export() -> ExportView:
+        """Build and render the manifests. This is CPU-bound, so it runs in a thread."""
         facts = ClusterFacts(
             images=images,
             other_services={
@@ -68,22 +71,23 @@ async def export_stack(
 
 
 async def _inspect_images(agent: AgentContext, templates: list[TaskTemplate], deadline: float) -> dict[str, ImageFacts]:
-    # An image without a VOLUME needs its layers read only if a service sets a user or group, or mounts something.
-    images_with_files = set()
+    """Return the facts about each image that the templates use, such as its HEALTHCHECK, VOLUMEs and users."""
+    # Reading an image's layers is slow. It is requested only if a service sets a user or group, or mounts something.
+    images_needing_files = set()
     for template in templates:
         if template.user or template.options.group_add or template.mounts or template.files:
-            images_with_files.add(template.image)
+            images_needing_files.add(template.image)
 
     image_services = agent.get(ImageServices)
     facts = {}
     for image in sorted({template.image for template in templates}):
-        needs_files = image in images_with_files
+        needs_files = image in images_needing_files
         facts[image] = await inspect_image(image_services, image, needs_files=needs_files, deadline=deadline)
     return facts
 
 
 async def _read_bundle_listings(agent: AgentContext, state: ClusterState, files: list[FileMount]) -> dict[str, Listing]:
-    """Return the listing of each mounted bundle, keyed by the secret value that holds its index."""
+    """Return the file listing of each mounted bundle (an uploaded project path), by the ID of its stored index."""
     secret_values = state.tables[SECRET_VALUES].objects
     indexes = {}
     for file in files:

@@ -74,6 +74,7 @@ def export(
         view = _export_compose_files(stack, files or find_default_compose_files(), profile or [], options)
     if print_if_machine_readable(view):
         return
+    # Repeat the YAML's leading comments, which list the lost settings, since standard output is often redirected.
     for line in takewhile(lambda line: line.startswith("# "), view.text.splitlines()):
         print(line.removeprefix("# "), file=sys.stderr)
     print(view.text, end="")
@@ -82,17 +83,22 @@ def export(
 def _export_compose_files(
     stack: str | None, paths: list[Path], profiles: list[str], options: ExportOptions
 ) -> ExportView:
+    """Parse local Compose files and export them, without contacting a cluster."""
     from swarmlet.features.kubernetes.core import export_to_kubernetes, render_export_yaml
     from swarmlet.features.kubernetes.core.facts import ClusterFacts
     from swarmlet.model.revision_links import link_service_revisions
 
-    stack, given = read_compose_files(paths, profiles, stack=stack)
-    parsed = parse_stack(stack, given)
+    stack, inputs = read_compose_files(paths, profiles, stack=stack)
+    parsed = parse_stack(stack, inputs)
     for warning in parsed.warnings:
         print(f"warning: {warning}", file=sys.stderr)
-    project = ProjectPaths(Path(given.folder))
-    read_only = {name: path.request for name, path in parsed.relative_paths.items() if not path.request.is_seed}
-    bundles = {name: project.read_all(request) for name, request in read_only.items()}
+    # Read the local files that services mount, which go into ConfigMaps. The initial data of volumes (seeds) is not
+    # exported.
+    project = ProjectPaths(Path(inputs.folder))
+    read_only_requests = {
+        name: path.request for name, path in parsed.relative_paths.items() if not path.request.is_seed
+    }
+    bundles = {name: project.read_all(request) for name, request in read_only_requests.items()}
     exported = export_to_kubernetes(link_service_revisions(parsed.spec), options, ClusterFacts(bundles=bundles))
     return ExportView.from_sources(exported, stack=parsed.spec.name, text=render_export_yaml(exported))
 

@@ -15,21 +15,25 @@ from msgspec import Struct, field
 from swarmlet.model.kubernetes import ExportedFile, ExportedImage, ExportedVolume, ExportNote, NoteSeverity
 
 BREAKS = NoteSeverity.BREAKS
-OPENS = NoteSeverity.OPENS
+"""The severity of a note about something that is omitted, or does not work until the user acts."""
+LOSES_PROTECTION = NoteSeverity.OPENS
+"""The severity of a note about a protection that is lost, or depends on the target cluster."""
 DIFFERS = NoteSeverity.DIFFERS
+"""The severity of a note about any other difference in behaviour."""
 Document = dict[str, Any]
 """A Kubernetes manifest, or a part of one, ready for serialization."""
 
 
 class ExportNotes(Struct, frozen=True):
-    """The export notes of one service, without duplicates."""
+    """The warnings for the user about one service's settings that are lost or behave differently in Kubernetes."""
 
     service: str
-    found: dict[tuple[NoteSeverity, str, str], None] = field(default_factory=dict)
+    entries: dict[tuple[NoteSeverity, str, str], None] = field(default_factory=dict)
+    """An ordered set of (severity, Compose key, message)."""
 
     def add(self, key: str, message: str, severity: NoteSeverity = DIFFERS) -> None:
         """Add a note about a Compose key, unless the same note exists."""
-        self.found.setdefault((severity, key, message))
+        self.entries.setdefault((severity, key, message))
 
     def add_if(self, condition: object, key: str, message: str, severity: NoteSeverity = DIFFERS) -> None:
         """Add a note about a Compose key if `condition` is truthy."""
@@ -47,15 +51,15 @@ class KubernetesExport(Struct, frozen=True):
     volumes: tuple[ExportedVolume, ...]
 
 
-def merge_notes(collected: Iterable[ExportNotes]) -> tuple[ExportNote, ...]:
+def merge_notes(notes_per_service: Iterable[ExportNotes]) -> tuple[ExportNote, ...]:
     """Combine the equal notes of different services, and sort all notes by severity and key."""
-    services: dict[tuple[NoteSeverity, str, str], list[str]] = {}
-    for notes in collected:
-        for note in notes.found:
-            services.setdefault(note, []).append(notes.service)
+    services_by_note: dict[tuple[NoteSeverity, str, str], list[str]] = {}
+    for notes in notes_per_service:
+        for note in notes.entries:
+            services_by_note.setdefault(note, []).append(notes.service)
 
     merged = []
-    for (severity, key, message), names in services.items():
+    for (severity, key, message), names in services_by_note.items():
         service_names = sorted(filter(None, names))  # a note about the whole stack has no service
         merged.append(ExportNote(severity=severity, services=tuple(service_names), key=key, message=message))
     severities = list(NoteSeverity)
@@ -81,9 +85,9 @@ def format_byte_quantity(size_bytes: int) -> str:
     return str(size_bytes)
 
 
-def ceil_seconds(value: float, least: int = 0) -> int:
-    """Round a duration up to whole seconds, and to at least `least`."""
-    return max(least, math.ceil(value))
+def ceil_seconds(value: float, minimum: int = 0) -> int:
+    """Round a duration up to whole seconds, and to at least `minimum`."""
+    return max(minimum, math.ceil(value))
 
 
 def escape_dollars(text: str) -> str:
@@ -93,10 +97,10 @@ def escape_dollars(text: str) -> str:
 
 def render_export_yaml(exported: KubernetesExport) -> str:
     """Render an export as YAML for `kubectl apply -f -`, with the notes as leading comments."""
-    return "".join(_lines(exported))
+    return "".join(_render_yaml_parts(exported))
 
 
-def _lines(exported: KubernetesExport) -> Iterator[str]:
+def _render_yaml_parts(exported: KubernetesExport) -> Iterator[str]:
     for severity in NoteSeverity:
         notes = [str(note) for note in exported.notes if note.severity is severity]
         yield from _render_comment_section(severity.title(), notes)
@@ -108,6 +112,7 @@ def _lines(exported: KubernetesExport) -> Iterator[str]:
 
 
 def _render_comment_section(title: str, entries: list[str]) -> Iterator[str]:
+    """Yield a title and its indented entries as YAML comment lines, or nothing if there are no entries."""
     if entries:
         yield f"# {title}:\n"
     for entry in entries:
@@ -116,6 +121,7 @@ def _render_comment_section(title: str, entries: list[str]) -> Iterator[str]:
 
 
 def _list_required_copies(exported: KubernetesExport) -> list[str]:
+    """Describe the images, files and volume data that the user must copy before applying the manifests."""
     copies = []
     for image in exported.images:
         if image.source != image.target:
@@ -141,5 +147,6 @@ class _Dumper(yaml.SafeDumper):
         return super().represent_scalar(tag, value, '"' if "\x85" in value else style)
 
 
-# kubectl reads `y`, `1e3` and `089` as booleans and numbers. The dumper quotes strings that resolve to another type.
+# kubectl reads unquoted `y`, `1e3` and `089` as booleans and numbers, but PyYAML does not. Declaring such text to be
+# floats makes the dumper quote the strings that look like it.
 _Dumper.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(r"([yYnN]|[-+.]*\d[-+.\w]*)$"), None)

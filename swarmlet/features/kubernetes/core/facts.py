@@ -21,7 +21,12 @@ class ClusterFacts(Struct, frozen=True):
     volumes: Mapping[str, Volume] = field(default_factory=dict)
     """The existing volumes that the stack owns or mounts."""
     used_bytes: Mapping[str, int] = field(default_factory=dict)
+    """The disk usage of each volume, by name."""
     bundles: Mapping[str, tuple[Listing, Mapping[str, bytes]]] = field(default_factory=dict)
-    """The listings of relative paths by `FileMount.value`; or by `source`, with the contents, if never deployed."""
+    """The file listing and the file contents of each relative path that a service mounts.
+
+    For a deployed stack, the key is `FileMount.value` and the contents are empty. For Compose files, the key is
+    `FileMount.source`.
+    """
     superseded_values: frozenset[str] = frozenset()
-    """The mounted values that are no longer the current ones of their secrets or configs."""
+    """The IDs of the mounted secret and config values that a newer value has replaced since the deployment."""

@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 from swarmlet.features.kubernetes.core.document import BREAKS, Document, omit_empty
 from swarmlet.features.kubernetes.core.names import config_map_keys
 from swarmlet.features.kubernetes.core.pod_groups import PodMember
-from swarmlet.features.kubernetes.core.preparation import DATA_DIRECTORY, INSTALL_SCRIPT, SOURCE, TARGET
+from swarmlet.features.kubernetes.core.preparation import DATA_DIRECTORY, INSTALL_SCRIPT, SOURCE_PATH, TARGET_PATH
 from swarmlet.features.kubernetes.core.storage import PodVolumes
 from swarmlet.model.bundles import FILE, LINK, SINGLE_FILE, Listing
 from swarmlet.model.kubernetes import ExportedFile
@@ -15,10 +15,11 @@ from swarmlet.model.service.container import FileMount
 
 OBJECT_BYTES_MAX = 1024 * 1024
 FILE_MODE_MAX = 0o777
+_ROOT_OWNER = (0, 0)
 
 
 class _File(NamedTuple):
-    """A key of a ConfigMap or a Secret. Its content is empty unless the Compose files are exported."""
+    """One key of a ConfigMap or a Secret. `content` is empty when a deployed stack is exported."""
 
     path: str
     content: bytes
@@ -43,7 +44,7 @@ def build_file_mounts(member: PodMember, storage: PodVolumes) -> list[Document]:
         for file in files:
             entry = _describe_file(member, file)._replace(path=keys[file.target])
             entries[entry] = file
-        volume, prefix = _add_volume(member, storage, kind, kind, entries)
+        volume, prefix = _add_file_volume(member, storage, suffix=kind, compose_key=kind, entries=entries)
         for path, key in keys.items():
             mounts.append({"name": volume, "mountPath": path, "subPath": prefix + key})
 
@@ -52,18 +53,22 @@ def build_file_mounts(member: PodMember, storage: PodVolumes) -> list[Document]:
     for index, file in enumerate(directories):
         entries = dict.fromkeys(_list_bundle(member, file), file)
         member.notes.add_if(not entries, "volumes", f"found no files in {file.path}", BREAKS)
-        volume, prefix = _add_volume(member, storage, f"files-{index}", "volumes", entries)
+        volume, prefix = _add_file_volume(
+            member, storage, suffix=f"files-{index}", compose_key="volumes", entries=entries
+        )
         mounts.append(omit_empty(name=volume, mountPath=file.target, subPath=prefix.rstrip("/") or None))
     return [mount | {"readOnly": True} for mount in mounts]
 
 
 def _describe_file(member: PodMember, file: FileMount) -> _File:
+    """Return the content, mode and owner of a single mounted file: from its bundle if any, else from the spec."""
     declared = _File("", file.content, len(file.content), file.mode, file.uid, file.gid)
     bundled_files = _list_bundle(member, file) if file.path else []
     return bundled_files[0] if bundled_files else declared
 
 
 def _list_bundle(member: PodMember, file: FileMount) -> list[_File]:
+    """Return the regular files of a mount's bundle, which is the uploaded copy of a path in the Compose project."""
     listing, contents = member.facts.bundles.get(file.value or file.source, (Listing([]), {}))
     has_links = any(entry.signature.startswith(LINK) for entry in listing.entries)
     member.notes.add_if(has_links, "volumes", f"the symbolic links in {file.path} are left out", BREAKS)
@@ -71,33 +76,39 @@ def _list_bundle(member: PodMember, file: FileMount) -> list[_File]:
     for entry in listing.entries:
         if not entry.signature.startswith(FILE):
             continue
-        uid, gid = entry.resolve_owner(listing.owner or (0, 0))
+        uid, gid = entry.resolve_owner(listing.owner or _ROOT_OWNER)
         files.append(_File(entry.path, contents.get(entry.path, b""), entry.size_bytes, entry.mode, uid, gid))
     return files
 
 
-def _add_volume(
+def _add_file_volume(
     member: PodMember, storage: PodVolumes, suffix: str, compose_key: str, entries: dict[_File, FileMount]
 ) -> tuple[str, str]:
-    """Add an object with these files, and return the name of the volume to mount and the files' prefix in it."""
+    """Add a ConfigMap or Secret with these files, and a pod volume for it.
+
+    Returns the name of the volume to mount, and the path prefix of the files within that volume.
+    """
     name = member.names.name_with_suffix(suffix)
     keys = config_map_keys(entry.path for entry in entries)
     kind: Literal["Secret", "ConfigMap"] = "Secret" if suffix == "secrets" else "ConfigMap"
 
-    # Content that the spec lacks is listed in `storage.files`, to be copied separately.
+    # A deployed spec only refers to the content of its files. Such files are listed to be copied separately.
     contents = {}
     for entry, file in entries.items():
         key = keys[entry.path]
         if file.value or file.is_external:
             path = _find_path_in_bundle(entry, file)
             missing = ExportedFile(source_kind=file.kind, source=file.source, path=path, kind=kind, name=name, key=key)
-            storage.files.append(missing)
+            storage.files_to_copy.append(missing)
         else:
             contents[key] = entry.content
     _note_unusable_files(member, compose_key, entries)
     metadata = member.names.metadata(name)
-    storage.documents.append(omit_empty(apiVersion="v1", kind=kind, metadata=metadata, **_encode(kind, contents)))
+    storage.documents.append(
+        omit_empty(apiVersion="v1", kind=kind, metadata=metadata, **_build_data_fields(kind, contents))
+    )
 
+    # Add the pod volume, which maps each key to its path and mode.
     items = []
     for entry in entries:
         items.append({"key": keys[entry.path], "path": entry.path, "mode": entry.mode & FILE_MODE_MAX})
@@ -106,7 +117,7 @@ def _add_volume(
     else:
         source = {"configMap": omit_empty(name=name, items=items)}
     volume = storage.add_volume(member, suffix, source)
-    if not any(map(_needs_copy, entries)):
+    if not any(map(_needs_init_container, entries)):
         return volume, ""
 
     # An init container copies the files into memory, where it can set their owners and modes.
@@ -114,44 +125,51 @@ def _add_volume(
     arguments = []
     for entry in entries:
         arguments += [entry.path, f"{entry.uid}:{entry.gid}", f"{entry.mode:o}"]
-    storage.add_script(member, INSTALL_SCRIPT, arguments, {SOURCE: volume, TARGET: owned_volume})
+    storage.add_script(member, INSTALL_SCRIPT, arguments, {SOURCE_PATH: volume, TARGET_PATH: owned_volume})
     return owned_volume, f"{DATA_DIRECTORY}/"
 
 
 def _find_path_in_bundle(entry: _File, file: FileMount) -> str:
-    """Return a file's path within the bundle that stores it; empty if its value is no bundle."""
+    """Return a file's path within its bundle (an uploaded project path), or "" for a plain secret or config."""
     if file.is_directory:
         return entry.path
     return SINGLE_FILE if file.path else ""
 
 
 def _note_unusable_files(member: PodMember, compose_key: str, entries: dict[_File, FileMount]) -> None:
+    """Warn about mounted values that are outdated, and about files too large for one ConfigMap or Secret."""
     notes = member.notes
     for file in entries.values():
         message = f"it mounts an earlier value of {file.source}, but only the current one can be copied: deploy again"
         notes.add_if(file.value in member.facts.superseded_values, compose_key, message, BREAKS)
-    total = sum(entry.size_bytes for entry in entries)
-    notes.add_if(total > OBJECT_BYTES_MAX, compose_key, f"{total} bytes exceed an object's limit of 1 MiB", BREAKS)
+    total_bytes = sum(entry.size_bytes for entry in entries)
+    notes.add_if(
+        total_bytes > OBJECT_BYTES_MAX, compose_key, f"{total_bytes} bytes exceed an object's limit of 1 MiB", BREAKS
+    )
 
 
-def _needs_copy(entry: _File) -> bool:
+def _needs_init_container(entry: _File) -> bool:
     """Return whether access to a file depends on an owner or a special mode bit, which Kubernetes cannot set."""
+    # Shift the owner's and the group's permissions onto those of "others", to find read or execute rights that
+    # others lack.
     owner_or_group_bits = entry.mode >> 6 | entry.mode >> 3
     is_private = owner_or_group_bits & ~entry.mode & (stat.S_IROTH | stat.S_IXOTH)
-    return bool((entry.uid or entry.gid) and is_private) or entry.mode > FILE_MODE_MAX
+    has_non_root_owner = entry.uid or entry.gid
+    has_special_bits = entry.mode > FILE_MODE_MAX  # setuid, setgid or sticky
+    return bool(has_non_root_owner and is_private) or has_special_bits
 
 
-def _encode(kind: str, files: dict[str, bytes]) -> Document:
+def _build_data_fields(kind: str, files: dict[str, bytes]) -> Document:
     """Return the fields of a Secret or a ConfigMap that hold these contents."""
-    binary = {key: base64.b64encode(content).decode() for key, content in files.items()}
+    base64_files = {key: base64.b64encode(content).decode() for key, content in files.items()}
     if kind == "Secret":
-        return {"type": "Opaque", "data": binary}
+        return {"type": "Opaque", "data": base64_files}
 
     # A ConfigMap's `data` takes only UTF-8.
-    texts = {}
+    text_files = {}
     for key, content in files.items():
         text = content.decode(errors="ignore")
         if text.encode() == content:
-            texts[key] = text
-            del binary[key]
-    return {"data": texts, "binaryData": binary}
+            text_files[key] = text
+            del base64_files[key]
+    return {"data": text_files, "binaryData": base64_files}

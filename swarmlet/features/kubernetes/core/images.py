@@ -2,7 +2,7 @@
 
 from posixpath import normpath
 
-from swarmlet.features.kubernetes.core.document import BREAKS, OPENS
+from swarmlet.features.kubernetes.core.document import BREAKS, LOSES_PROTECTION
 from swarmlet.features.kubernetes.core.facts import UNINSPECTED, ClusterFacts
 from swarmlet.features.kubernetes.core.pod_groups import PodMember
 from swarmlet.model.host_names import short_hash
@@ -15,8 +15,12 @@ def apply_image_settings(stack: str, spec: ServiceSpec, facts: ClusterFacts) -> 
     """Return the spec with its image's HEALTHCHECK, and with a mount for each VOLUME whose data swarmlet keeps."""
     template = spec.template
     image = facts.images.get(spec.template.image, UNINSPECTED)
+
+    # Kubernetes ignores an image's HEALTHCHECK, so it must become the service's own check.
     check = template.health_check or template.image_health_check.apply_overrides(image.health_check)
 
+    # Kubernetes does not persist an image's VOLUMEs. Unless such a path is mounted already, add an anonymous volume for
+    # it, and likewise for each existing anonymous volume of the service.
     targets = set[str]()
     if spec.pin_to_data and not spec.job:
         targets.update(map(normpath, image.volumes))
@@ -37,7 +41,8 @@ def name_target_image(member: PodMember) -> str:
     registry = member.options.registry.rstrip("/")
     if not registry or (image := ImageReference.parse(source)) is None:
         return source
-    # Nodes cache tags, so different content must never get the same one.
+    # Nodes cache images by tag, so the tag ends in a digest prefix or hash that differs for different content. The
+    # original tag is shortened to stay within the limit of 128 characters.
     version = image.digest.removeprefix("sha256:")[:12] or short_hash(source)
     return f"{registry}/{image.path}:{image.tag[:100] or 'latest'}-{version}"
 
@@ -51,4 +56,4 @@ def note_image(member: PodMember) -> None:
     notes.add_if(problem, "image", message, BREAKS)
     is_local = is_pushed(target) or target.startswith("localhost/")
     notes.add_if(is_local, "image", "exists only in swarmlet: pass --registry, and copy it there", BREAKS)
-    notes.add_if(member.spec.template.signed_by, "image", "Kubernetes itself verifies no signature", OPENS)
+    notes.add_if(member.spec.template.signed_by, "image", "Kubernetes itself verifies no signature", LOSES_PROTECTION)

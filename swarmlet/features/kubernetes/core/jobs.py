@@ -22,7 +22,7 @@ KUBERNETES_BACKOFF_S = 10.0
 UNLIMITED_RETRIES = 2**31 - 1
 """The largest `backoffLimit` that Kubernetes accepts. If omitted, the limit would be 6."""
 SCHEDULE_KEY = "x-swarmlet.job.schedule"
-_KEY = "x-swarmlet.job"
+_JOB_KEY = "x-swarmlet.job"
 _CONCURRENCY = {
     ConcurrencyPolicy.ALLOW: "Allow",
     ConcurrencyPolicy.FORBID: "Forbid",
@@ -44,10 +44,12 @@ def build_job_manifest(member: PodMember, policy: JobPolicy, pod: Document) -> D
     )
     notes.add_if(spec.template.ports or spec.ingress, "ports", "a Job is not reachable: it has no Service", BREAKS)
     notes.add_if(
-        policy.backoff_s != KUBERNETES_BACKOFF_S, f"{_KEY}.backoff", "is 10 s in Kubernetes, doubled with each failure"
+        policy.backoff_s != KUBERNETES_BACKOFF_S,
+        f"{_JOB_KEY}.backoff",
+        "is 10 s in Kubernetes, doubled with each failure",
     )
-    slots = "SWARMLET_SLOT is JOB_COMPLETION_INDEX in Kubernetes, which starts at 0"
-    notes.add_if(policy.completions > 1, f"{_KEY}.completions", slots)
+    slot_message = "SWARMLET_SLOT is JOB_COMPLETION_INDEX in Kubernetes, which starts at 0"
+    notes.add_if(policy.completions > 1, f"{_JOB_KEY}.completions", slot_message)
 
     completions = 1 if is_global else policy.completions
     job = omit_empty(
@@ -60,7 +62,7 @@ def build_job_manifest(member: PodMember, policy: JobPolicy, pod: Document) -> D
         template=pod,
     )
     if not policy.schedule:
-        return _build_job(member, _KEY, job)
+        return _build_job(member, _JOB_KEY, job)
     return names.build_manifest(
         "batch/v1 CronJob",
         schedule=convert_cron_schedule(policy.schedule, notes),
@@ -78,17 +80,18 @@ def pod_restart_policy(group: PodGroup) -> str:
         return "Always"
     # Per-index retries require pods that are never restarted.
     has_indices = group.primary_member.spec.job is not None or group.primary_member.spec.replicas > 1
-    return "Never" if has_indices or _runs_once(group) else "OnFailure"
+    return "Never" if has_indices or _forbids_retries(group) else "OnFailure"
 
 
-def _runs_once(group: PodGroup) -> bool:
+def _forbids_retries(group: PodGroup) -> bool:
+    """Return whether any container of the pod has `restart: no`."""
     return any(member.spec.template.restart.condition is RestartCondition.NEVER for member in group.members)
 
 
 def build_run_to_completion_job(group: PodGroup, pod: Document) -> Document:
     """Build a Job manifest for services that run to completion without being declared as jobs."""
     primary = group.primary_member
-    retries = _retries(group)
+    retries = _choose_retry_limit(group)
     replicas = primary.spec.replicas
     job: Document = {"completions": replicas, "parallelism": replicas}
     if replicas > 1:
@@ -107,39 +110,42 @@ def _build_job(member: PodMember, key: str, job: Document) -> Document:
     return member.names.build_manifest("batch/v1 Job", name, **job)
 
 
-def _retries(group: PodGroup) -> int:
-    if _runs_once(group):
+def _choose_retry_limit(group: PodGroup) -> int:
+    """Return the Job's retry limit: 0 if any container must not be retried, else the containers' highest limit."""
+    if _forbids_retries(group):
         for member in group.members:
             is_retried = member.spec.template.restart.condition is not RestartCondition.NEVER
             member.notes.add_if(is_retried, "restart", "is not retried, since another member of its pod must not be")
         return 0
     attempts = [member.spec.template.restart.attempts_max for member in group.members]
+    # An `attempts_max` of 0 means unlimited.
     return max(attempts) if all(attempts) else UNLIMITED_RETRIES
 
 
 def convert_cron_schedule(schedule: str, notes: ExportNotes) -> str:
     """Convert a cron schedule to Kubernetes' dialect, adding notes where the meaning changes."""
     fields = schedule.split()
-    if len(fields) == 1:
+    if len(fields) == 1:  # a macro such as @daily
         return fields[0].lower()
     notes.add_if(
         len(fields) > _CRON_FIELDS, SCHEDULE_KEY, "seconds are not supported: it runs at the start of the minute"
     )
-    *rest, day, month, weekday = fields[-_CRON_FIELDS:]
+    *minute_and_hour, day, month, weekday = fields[-_CRON_FIELDS:]
     if "L" in day.upper() or "L" in weekday.upper() or "#" in weekday:
         notes.add(
             SCHEDULE_KEY,
             "Kubernetes rejects L and #: list the days, and let the program check the date",
             BREAKS,
         )
-        return " ".join([*rest, day, month, weekday])
+        return " ".join([*minute_and_hour, day, month, weekday])
 
+    # The two differ in when a date must match both the day of the month and the weekday, rather than either.
     swarmlet_requires_both = day.startswith("*") or weekday.startswith("*")
     kubernetes_requires_both = _is_wildcard(day) or _is_wildcard(weekday)
     message = f"days must match both {day!r} and {weekday!r} in swarmlet, but only one of them in Kubernetes"
     notes.add_if(swarmlet_requires_both != kubernetes_requires_both, SCHEDULE_KEY, message)
-    converted_weekday = ",".join(map(_weekdays, weekday.split(",")))
-    return " ".join([*rest, day, month, converted_weekday])
+    converted_weekday = ",".join(map(_convert_weekday_term, weekday.split(",")))
+    return " ".join([*minute_and_hour, day, month, converted_weekday])
 
 
 def _is_wildcard(field: str) -> bool:
@@ -147,15 +153,18 @@ def _is_wildcard(field: str) -> bool:
     return any(term in ("*", "*/1") for term in field.split(","))
 
 
-def _weekdays(term: str) -> str:
-    """Return a weekday term unchanged, or as a list of days if it uses 7 for Sunday."""
+def _convert_weekday_term(term: str) -> str:
+    """Convert one term of the weekday field, such as `5-7`, since Kubernetes accepts only 0 for Sunday, not 7.
+
+    A term that uses 7 becomes a list of days (`0,5,6`). Any other term is returned unchanged.
+    """
     span, _, step = term.partition("/")
     if span == "*":
         return term
     first, _, last = span.partition("-")
-    start = _number(first)
+    start = _parse_weekday(first)
     if last:
-        end = _number(last)
+        end = _parse_weekday(last)
     elif step:
         end = _SUNDAY_AS_SEVEN  # a term such as `1/2` runs to the end of the week
     else:
@@ -168,5 +177,5 @@ def _weekdays(term: str) -> str:
     return ",".join(map(str, sorted(days_from_zero)))
 
 
-def _number(day: str) -> int:
+def _parse_weekday(day: str) -> int:
     return _WEEKDAYS.index(day.upper()) if day.upper() in _WEEKDAYS else int(day)

@@ -54,26 +54,28 @@ from swarmlet.model.spec import CrashLoopAction, MountKind, ServiceSpec, StackSp
 
 def export_to_kubernetes(stack: StackSpec, options: ExportOptions, facts: ClusterFacts) -> KubernetesExport:
     """Convert a stack to Kubernetes manifests."""
+    # Complete each service with its image's settings, and describe it as a member (one container) of a pod.
     completed_specs = []
     for _, spec in sorted(stack.services.items()):
         completed_specs.append(apply_image_settings(stack.name, spec, facts))
-    pods = _group_by_pod(completed_specs)
-    specs = list(chain.from_iterable(pods))
+    specs_by_pod = _group_by_pod(completed_specs)
+    specs = list(chain.from_iterable(specs_by_pod))
     members = _build_members(stack.name, specs, options, facts)
     routes = select_routes(members)
 
+    # Build the manifests pod by pod, collecting the files and volumes whose content must be copied.
     priorities = {spec.priority for spec in specs} - {0}
     documents = [build_priority_class(priority) for priority in sorted(priorities)]
     files = list[ExportedFile]()
     volumes = list[ExportedVolume]()
-    for pod in pods:
-        pod_members = [member for member in members if member.spec in pod]
+    for pod_specs in specs_by_pod:
+        pod_members = [member for member in members if member.spec in pod_specs]
         storage = PodVolumes(build_pod_group(pod_members), members)
-        documents += _pod_group_manifests(storage, routes)
-        files += storage.files
-        volumes += storage.data
+        documents += _build_pod_group_manifests(storage, routes)
+        files += storage.files_to_copy
+        volumes += storage.volumes_to_copy
 
-    # Data that no claim receives is listed too, so that it is not left behind unnoticed.
+    # Also list the volumes that no claim replaces, so that their data is not left behind unnoticed.
     stack_notes = ExportNotes("")
     claimed_volumes = {volume.volume for volume in volumes}
     for name in sorted(facts.volumes.keys() - claimed_volumes):
@@ -95,14 +97,15 @@ def export_to_kubernetes(stack: StackSpec, options: ExportOptions, facts: Cluste
 def _build_members(
     stack: str, specs: Sequence[ServiceSpec], options: ExportOptions, facts: ClusterFacts
 ) -> list[PodMember]:
+    """Bundle each service with its Kubernetes names and an empty list of warnings, as the container to export."""
     names = _assign_names(stack, specs)
-    awaited = set[str]()
+    awaited_names = set[str]()
     for spec in specs:
-        awaited.update(init_dependencies(spec))
+        awaited_names.update(init_dependencies(spec))
 
     members = []
     for spec in specs:
-        is_awaited = spec.name in awaited
+        is_awaited = spec.name in awaited_names
         members.append(PodMember(spec, names[spec.name], ExportNotes(spec.name), is_awaited, options, facts))
     return members
 
@@ -127,6 +130,7 @@ def _assign_names(stack: str, specs: Sequence[ServiceSpec]) -> Mapping[str, Kube
     shared_pods = {f"{spec.template.pod}-pod" for spec in specs if spec.template.pod}
     pod_labels = unique_dns_labels(sorted(shared_pods), taken=service_labels.values())
 
+    # A service that shares no pod with others gives its own name to its pod.
     shared_pod_names = {}
     pod_names = {}
     mounted_volumes = set()
@@ -138,7 +142,7 @@ def _assign_names(stack: str, specs: Sequence[ServiceSpec]) -> Mapping[str, Kube
             if mount.kind is MountKind.VOLUME:
                 mounted_volumes.add(name_volume(stack, spec, mount))
 
-    taken = frozenset([*service_labels.values(), *shared_pod_names.values(), *collect_aliases(specs)])
+    reserved_names = frozenset([*service_labels.values(), *shared_pod_names.values(), *collect_aliases(specs)])
     claim_names = unique_dns_labels(sorted(mounted_volumes))
     names = {}
     for spec in specs:
@@ -147,15 +151,16 @@ def _assign_names(stack: str, specs: Sequence[ServiceSpec]) -> Mapping[str, Kube
             name=service_labels[spec.name],
             pod=shared_pod_names[spec.name],
             pods=pod_names,
-            taken=taken,
+            taken=reserved_names,
             volumes=claim_names,
         )
     return names
 
 
-def _pod_group_manifests(storage: PodVolumes, routes: Mapping[str, Sequence[HttpRoute]]) -> list[Document]:
+def _build_pod_group_manifests(storage: PodVolumes, routes: Mapping[str, Sequence[HttpRoute]]) -> list[Document]:
+    """Build all manifests for one pod: its storage, network policy, Services, Ingress and workload."""
     group = storage.group
-    stack = storage.stack
+    stack_members = storage.stack_members
 
     # The mounts come first: they fill `storage`, on which the kind of workload depends.
     mounts = []
@@ -163,26 +168,28 @@ def _pod_group_manifests(storage: PodVolumes, routes: Mapping[str, Sequence[Http
         mounts.append(build_volume_mounts(member, storage) + build_file_mounts(member, storage))
     kind = select_workload_kind(storage)
 
-    pods = []
-    documents = [*storage.documents, *build_network_policies(group, stack, routes)]
+    # Build a single-container pod template and the networking objects for each service, then merge the templates.
+    member_templates = []
+    documents = [*storage.documents, *build_network_policies(group, stack_members, routes)]
     for member, member_mounts in zip(group.members, mounts, strict=True):
         _note_unsupported_settings(member, group)
-        pods.append(build_pod_template(member, group, member_mounts, kind))
+        member_templates.append(build_pod_template(member, group, member_mounts, kind))
         if member.spec.job is None:
-            documents += build_name_services(member, stack, is_stateful=kind == "StatefulSet")
+            documents += build_name_services(member, stack_members, is_stateful=kind == "StatefulSet")
             documents += build_published_services(member)
             documents += build_ingress(member, routes[member.spec.name])
 
     note_pod_wide_settings(group)
-    pod = merge_pod_templates(pods)
+    pod = merge_pod_templates(member_templates)
     init_containers = [*storage.init_containers.values(), *pod["spec"].get("initContainers", ())]
     pod["spec"] |= omit_empty(initContainers=init_containers, volumes=list(storage.volumes.values()))
 
-    # Each lost protection gets its note, even after one of them has ruled out the workload.
+    # Omit the workload if it would lose a protection, unless the user allows that. The loop does not stop at the first
+    # loss, so that the user is warned about all of them.
     is_exported = True
     for member in group.members:
         for key, loss in list_lost_protections(member):
-            is_exported &= member.accept_loss(key, "its workload", loss)
+            is_exported &= member.note_lost_protection(key, "its workload", loss)
     if not is_exported:
         return documents
 
@@ -191,21 +198,28 @@ def _pod_group_manifests(storage: PodVolumes, routes: Mapping[str, Sequence[Http
 
 
 def _note_unsupported_settings(member: PodMember, group: PodGroup) -> None:
+    """Warn about a service's image, DNS names, dependencies and extensions where Kubernetes behaves differently."""
     spec = member.spec
     notes = member.notes
     note_image(member)
     note_service_discovery(member)
 
     # Init containers are the only dependencies that Kubernetes waits for.
-    unawaited = spec.depends_on.keys() - {init.spec.name for init in group.init_members}
-    notes.add_if(unawaited, "depends_on", "pods start in any order: its program must wait, or exit and be restarted")
-    notes.add_if(unawaited and group.is_job, "depends_on", "a Job that starts too early may fail for good", BREAKS)
+    ignored_dependencies = spec.depends_on.keys() - {init.spec.name for init in group.init_members}
+    notes.add_if(
+        ignored_dependencies, "depends_on", "pods start in any order: its program must wait, or exit and be restarted"
+    )
+    notes.add_if(
+        ignored_dependencies and group.is_job, "depends_on", "a Job that starts too early may fail for good", BREAKS
+    )
     notes.add_if(spec.restarts_with, "depends_on", "pods are not restarted with those they depend on")
     notes.add_if(spec.optional_dependencies, "depends_on", "`required: false` has no effect")
 
     notes.add_if(spec.idle_s, "x-swarmlet.scale_to_zero", "it runs all the time")
-    has_action = spec.template.restart.on_crash_loop is not CrashLoopAction.PARK
-    notes.add_if(has_action, "x-swarmlet.on_crash_loop", "its pods are restarted indefinitely, without an alert")
+    has_crash_loop_action = spec.template.restart.on_crash_loop is not CrashLoopAction.PARK
+    notes.add_if(
+        has_crash_loop_action, "x-swarmlet.on_crash_loop", "its pods are restarted indefinitely, without an alert"
+    )
     notes.add_if(spec.middlewares, "x-swarmlet.middlewares", "they are settings of your ingress controller: add them")
     notes.add_if(spec.template.pod, "x-swarmlet.pod", "a new version of one member replaces the pod as a whole")
 

@@ -21,6 +21,8 @@ NAME_LABEL = "app.kubernetes.io/name"
 STACK_LABEL = "app.kubernetes.io/part-of"
 MANAGER_LABEL = "app.kubernetes.io/managed-by"
 REVISION_ANNOTATION = "swarmlet/revision"
+_KEY_STEM_CHARS_MAX = 200
+"""Leaves room for a hash suffix within the 253 characters of a ConfigMap key."""
 _LABEL_KEY = re.compile(r"([a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
 _LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 
@@ -32,7 +34,7 @@ class KubernetesNames(Struct, frozen=True):
     name: str
     """The service's name as a valid Kubernetes name."""
     pod: str = ""
-    """The name of the pod that it shares with other services, or "" if it shares none."""
+    """The name of the pod that the service shares with other services, or "" if it has a pod of its own."""
     pods: Mapping[str, str] = field(default_factory=dict)
     """The pod name of every service in the stack, by Compose name."""
     taken: frozenset[str] = frozenset()
@@ -65,18 +67,19 @@ class KubernetesNames(Struct, frozen=True):
 
 
 def unique_dns_labels(
-    texts: Iterable[str], length_max: int = SERVICE_LABEL_CHARS_MAX, taken: Collection[str] = ()
+    original_names: Iterable[str], length_max: int = SERVICE_LABEL_CHARS_MAX, taken: Collection[str] = ()
 ) -> Mapping[str, str]:
-    """Map each text to a unique DNS label that is not in `taken`."""
+    """Map each name to a unique DNS label that is not in `taken`, adding a hash suffix after a collision."""
     names: dict[str, str] = {}
     used = set(taken)
-    for text in texts:
-        name = to_dns_label(text, length_max)
-        suffix = text
+    for original_name in original_names:
+        name = to_dns_label(original_name, length_max)
+        suffix = original_name
         while name in used:
             suffix = short_hash(suffix)
-            name = f"{name[: length_max - 7].rstrip('-')}-{suffix}"
-        names[text] = name
+            stem = name[: length_max - len(f"-{suffix}")].rstrip("-")
+            name = f"{stem}-{suffix}"
+        names[original_name] = name
         used.add(name)
     return names
 
@@ -85,7 +88,9 @@ def config_map_keys(paths: Iterable[str]) -> Mapping[str, str]:
     """Map file paths to unique ConfigMap or Secret keys based on their file names."""
     keys: dict[str, str] = {}
     for path in paths:
-        key = re.sub(r"[^-._a-zA-Z0-9]", "_", path.rpartition("/")[2])[:200] or "file"
+        file_name = path.rpartition("/")[2]
+        key = re.sub(r"[^-._a-zA-Z0-9]", "_", file_name)[:_KEY_STEM_CHARS_MAX] or "file"
+        # Kubernetes rejects the keys `.` and `..`.
         if key in keys.values() or set(key) == {"."}:
             key = f"{key.strip('.') or 'file'}-{short_hash(path)}"
         keys[path] = key

@@ -1,4 +1,4 @@
-"""Export placement as Kubernetes node affinity, pod affinity, topology spread, tolerations and priority."""
+"""Export a service's placement as Kubernetes scheduling fields, with notes that warn the user about differences."""
 
 from collections.abc import Iterable
 
@@ -10,7 +10,7 @@ from swarmlet.model.service import placement as model
 
 HOSTNAME_LABEL = "kubernetes.io/hostname"
 CONTROL_PLANE_LABEL = "node-role.kubernetes.io/control-plane"
-_LABELS = {
+_WELL_KNOWN_NODE_LABELS = {
     model.HOSTNAME: HOSTNAME_LABEL,
     model.NODE_ID: HOSTNAME_LABEL,
     model.ARCHITECTURE: "kubernetes.io/arch",
@@ -18,8 +18,8 @@ _LABELS = {
     model.ZONE: "topology.kubernetes.io/zone",
 }
 _EFFECTS = {model.TaintEffect.NO_SCHEDULE: "NoSchedule", model.TaintEffect.NO_EXECUTE: "NoExecute"}
-_CONSTRAINTS = "deploy.placement.constraints"
-_TOLERATIONS = "x-swarmlet.tolerations"
+_CONSTRAINTS_KEY = "deploy.placement.constraints"
+_TOLERATIONS_KEY = "x-swarmlet.tolerations"
 
 
 def build_scheduling_fields(member: PodMember) -> Document:
@@ -27,24 +27,29 @@ def build_scheduling_fields(member: PodMember) -> Document:
     placement = member.spec.placement
     selector = member.names.pod_selector()
     notes = member.notes
-    packs = placement.strategy is model.PlacementStrategy.BINPACK
-    notes.add_if(packs, "x-swarmlet.placement.strategy", "is a setting of the whole scheduler")
+    uses_binpack = placement.strategy is model.PlacementStrategy.BINPACK
+    notes.add_if(uses_binpack, "x-swarmlet.placement.strategy", "is a setting of the whole scheduler")
     message = "Kubernetes waits 5 minutes for an unreachable node, unless a toleration says otherwise"
     notes.add_if(member.spec.replace_after_s is not None, "x-swarmlet.replace_after", message)
-    node_affinity = _node_affinity(member)
+    node_affinity = _build_node_affinity(member)
 
-    limit = placement.per_node_max
-    notes.add_if(limit > 1, "deploy.placement.max_replicas_per_node", "only 1 is supported: omitted")
-    one_per_node = [{"labelSelector": {"matchLabels": selector}, "topologyKey": HOSTNAME_LABEL}] if limit == 1 else []
+    # Kubernetes can limit replicas per node only to 1, through an anti-affinity of the pods to each other.
+    replicas_per_node_max = placement.per_node_max
+    notes.add_if(replicas_per_node_max > 1, "deploy.placement.max_replicas_per_node", "only 1 is supported: omitted")
+    one_per_node = (
+        [{"labelSelector": {"matchLabels": selector}, "topologyKey": HOSTNAME_LABEL}]
+        if replicas_per_node_max == 1
+        else []
+    )
     affinity = omit_empty(
         nodeAffinity=node_affinity,
-        podAffinity=_pod_affinity(member, [], anti=False),
-        podAntiAffinity=_pod_affinity(member, one_per_node, anti=True),
+        podAffinity=_build_pod_affinity(member, required=[], anti=False),
+        podAntiAffinity=_build_pod_affinity(member, required=one_per_node, anti=True),
     )
 
-    spread = []
+    spread_constraints = []
     for label in placement.spread:
-        spread.append(
+        spread_constraints.append(
             {
                 "maxSkew": 1,
                 "topologyKey": kubernetes_node_label(label),
@@ -54,8 +59,8 @@ def build_scheduling_fields(member: PodMember) -> Document:
         )
     return omit_empty(
         affinity=affinity,
-        topologySpreadConstraints=spread,
-        tolerations=[_toleration(toleration, notes) for toleration in placement.tolerations],
+        topologySpreadConstraints=spread_constraints,
+        tolerations=[_convert_toleration(toleration, notes) for toleration in placement.tolerations],
         priorityClassName=priority_class_name(member.spec.priority),
     )
 
@@ -75,15 +80,16 @@ def build_priority_class(priority: int) -> Document:
 
 def kubernetes_node_label(attribute: str) -> str:
     """Return the Kubernetes node label for a node attribute, using well-known labels such as the zone's."""
-    return _LABELS.get(attribute) or attribute.removeprefix(model.LABEL_PREFIX)
+    return _WELL_KNOWN_NODE_LABELS.get(attribute) or attribute.removeprefix(model.LABEL_PREFIX)
 
 
-def _node_affinity(member: PodMember) -> Document:
+def _build_node_affinity(member: PodMember) -> Document:
+    """Build `nodeAffinity`: constraints and the platform become required terms, preferences become preferred ones."""
     placement = member.spec.placement
     notes = member.notes
-    constraints = (*placement.constraints, *_platform(placement.platform, notes))
-    expressions = [_expression(constraint, notes) for constraint in constraints]
-    notes.add_if(placement.constraints, _CONSTRAINTS, "pods stay pending until nodes have these names or labels")
+    constraints = (*placement.constraints, *_convert_platform(placement.platform, notes))
+    expressions = [_build_match_expression(constraint, notes) for constraint in constraints]
+    notes.add_if(placement.constraints, _CONSTRAINTS_KEY, "pods stay pending until nodes have these names or labels")
     required = {"nodeSelectorTerms": [{"matchExpressions": expressions}]} if expressions else None
 
     preferred = []
@@ -91,33 +97,36 @@ def _node_affinity(member: PodMember) -> Document:
         constraint = preference.constraint
         if preference.anti:  # Kubernetes has no anti-affinity for nodes
             constraint = constraint.model_copy(update={"equal": not constraint.equal})
-        term = {"matchExpressions": [_expression(constraint, notes)]}
+        term = {"matchExpressions": [_build_match_expression(constraint, notes)]}
         preferred.append({"weight": preference.weight, "preference": term})
-    return _affinity_rules(required, preferred)
+    return _build_affinity_rules(required, preferred)
 
 
-def _affinity_rules(required: object, preferred: list[Document]) -> Document:
-    during = "DuringSchedulingIgnoredDuringExecution"
-    return omit_empty(**{f"required{during}": required, f"preferred{during}": preferred})
+def _build_affinity_rules(required: object, preferred: list[Document]) -> Document:
+    """Put required and preferred terms under Kubernetes' field names, omitting empty ones."""
+    suffix = "DuringSchedulingIgnoredDuringExecution"
+    return omit_empty(**{f"required{suffix}": required, f"preferred{suffix}": preferred})
 
 
-def _platform(platform: str, notes: ExportNotes) -> Iterable[model.Constraint]:
+def _convert_platform(platform: str, notes: ExportNotes) -> Iterable[model.Constraint]:
     """Convert a platform such as `linux/arm64/v8` to constraints. Kubernetes nodes do not report the variant."""
-    system, machine, variant = (*platform.split("/", 2), "", "")[:3]
+    system, _, machine_and_variant = platform.partition("/")
+    machine, _, variant = machine_and_variant.partition("/")
     notes.add_if(variant, "platform", f"the variant {variant} is not supported: any {machine} matches")
     for attribute, value in ((model.OS, system), (model.ARCHITECTURE, machine)):
         if value:
             yield model.Constraint(attribute=attribute, value=value)
 
 
-def _expression(constraint: model.Constraint, notes: ExportNotes) -> Document:
+def _build_match_expression(constraint: model.Constraint, notes: ExportNotes) -> Document:
+    """Convert a constraint such as `node.labels.disk == ssd` to a match expression on node labels."""
     if constraint.attribute == model.ROLE:
         is_manager = constraint.is_satisfied_by("manager")
-        notes.add(_CONSTRAINTS, f"node.role is mapped to the label {CONTROL_PLANE_LABEL}")
+        notes.add(_CONSTRAINTS_KEY, f"node.role is mapped to the label {CONTROL_PLANE_LABEL}")
         return {"key": CONTROL_PLANE_LABEL, "operator": "Exists" if is_manager else "DoesNotExist"}
     notes.add_if(
         constraint.attribute == model.NODE_ID,
-        _CONSTRAINTS,
+        _CONSTRAINTS_KEY,
         f"node.id is mapped to {HOSTNAME_LABEL}: write the node's name",
         BREAKS,
     )
@@ -127,12 +136,13 @@ def _expression(constraint: model.Constraint, notes: ExportNotes) -> Document:
     if constraint.attribute == model.ARCHITECTURE:
         value = model.normalize_architecture(value)
     notes.add_if(
-        not is_valid_label(key, value), _CONSTRAINTS, f"{key}={value} is not a valid Kubernetes node label", BREAKS
+        not is_valid_label(key, value), _CONSTRAINTS_KEY, f"{key}={value} is not a valid Kubernetes node label", BREAKS
     )
     return {"key": key, "operator": operator, "values": [value]}
 
 
-def _pod_affinity(member: PodMember, required: list[Document], *, anti: bool) -> Document:
+def _build_pod_affinity(member: PodMember, required: list[Document], *, anti: bool) -> Document:
+    """Build `podAffinity`, or `podAntiAffinity` if `anti` is set. Required terms are appended to `required`."""
     names = member.names
     preferred = []
     for affinity in member.spec.placement.affinities:
@@ -148,17 +158,17 @@ def _pod_affinity(member: PodMember, required: list[Document], *, anti: bool) ->
             preferred.append({"weight": affinity.weight, "podAffinityTerm": term})
         message = f"{affinity.service} is found only in the same namespace"
         member.notes.add_if(stack != names.stack, "x-swarmlet.placement.affinity", message)
-    return _affinity_rules(required, preferred)
+    return _build_affinity_rules(required, preferred)
 
 
-def _toleration(toleration: model.Toleration, notes: ExportNotes) -> Document:
+def _convert_toleration(toleration: model.Toleration, notes: ExportNotes) -> Document:
     """Convert a toleration. In Kubernetes, a toleration without a key must match every value."""
     key = toleration.key
     effect = toleration.effect
     value = toleration.value if key else None
     message = f"the value {toleration.value!r} is not supported without a key: taints with any value are tolerated"
-    notes.add_if(value != toleration.value, _TOLERATIONS, message)
+    notes.add_if(value != toleration.value, _TOLERATIONS_KEY, message)
     message = f"{key}={value or ''} is not a valid Kubernetes taint"
-    notes.add_if(key and not is_valid_label(key, value or ""), _TOLERATIONS, message, BREAKS)
+    notes.add_if(key and not is_valid_label(key, value or ""), _TOLERATIONS_KEY, message, BREAKS)
     operator = "Exists" if value is None else "Equal"
     return omit_empty(key=key or None, operator=operator, value=value, effect=_EFFECTS[effect] if effect else None)

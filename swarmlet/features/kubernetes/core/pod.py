@@ -1,4 +1,4 @@
-"""Export a service's task template as a Kubernetes pod template.
+"""Export a service as a Kubernetes pod template, with notes that warn the user about each setting that differs.
 
 In swarmlet, a failing health check removes a task from load balancing and, after its retries, restarts it. It therefore
 becomes both a readiness and a liveness probe. `x-swarmlet.readiness` becomes only a readiness probe.
@@ -9,7 +9,7 @@ import re
 
 from swarmlet.features.kubernetes.core.document import (
     BREAKS,
-    OPENS,
+    LOSES_PROTECTION,
     Document,
     ExportNotes,
     ceil_seconds,
@@ -43,14 +43,15 @@ from swarmlet.model.spec import (
 
 GPU = "gpu"
 GPU_RESOURCE = "nvidia.com/gpu"
-_PULL = {PullPolicy.MISSING: "IfNotPresent", PullPolicy.ALWAYS: "Always", PullPolicy.NEVER: "Never"}
-_VARIABLE = re.compile(r"[-._a-zA-Z][-._a-zA-Z0-9]*")
-_DEVICES = "deploy.resources.reservations.devices"
-_TASK_FIELDS = {
+_PULL_POLICIES = {PullPolicy.MISSING: "IfNotPresent", PullPolicy.ALWAYS: "Always", PullPolicy.NEVER: "Never"}
+_VARIABLE_NAME = re.compile(r"[-._a-zA-Z][-._a-zA-Z0-9]*")
+_DEVICES_KEY = "deploy.resources.reservations.devices"
+_POD_FIELD_BY_VARIABLE = {
     "SWARMLET_TASK": "metadata.name",
     "SWARMLET_NODE": "spec.nodeName",
     "SWARMLET_NODE_NAME": "spec.nodeName",
 }
+"""The variables that swarmlet sets in every container, and the pod fields that supply them in Kubernetes."""
 
 
 def build_pod_template(member: PodMember, group: PodGroup, mounts: list[Document], kind: str) -> Document:
@@ -61,7 +62,7 @@ def build_pod_template(member: PodMember, group: PodGroup, mounts: list[Document
     options = template.options
     is_init = member in group.init_members
     container = _build_container(member, mounts, kind, is_init=is_init)
-    labels, annotations = _metadata(template, notes)
+    labels, annotations = _build_labels_and_annotations(template, notes)
     # A changed config or secret changes the revision, which replaces the pods as it does in swarmlet.
     annotations[REVISION_ANNOTATION] = template.revision()
     hostname = _select_hostname(member, group, kind)
@@ -74,8 +75,8 @@ def build_pod_template(member: PodMember, group: PodGroup, mounts: list[Document
         enableServiceLinks=False,
         terminationGracePeriodSeconds=ceil_seconds(template.stop_timeout_s),
         hostname=hostname,
-        hostAliases=_aliases(options, notes),
-        dnsConfig=_dns(options, notes),
+        hostAliases=_build_host_aliases(options, notes),
+        dnsConfig=_build_dns_config(options, notes),
         **host_namespace_fields(options, notes),
         securityContext=pod_security_context(member),
         **build_scheduling_fields(member),
@@ -90,13 +91,15 @@ def _select_hostname(member: PodMember, group: PodGroup, kind: str) -> str | Non
     template = member.spec.template
     requested = template.options.hostname
     if not requested:
-        keeps_default = kind == "StatefulSet" and names.pod in ("", names.name)
-        is_affected = template.writes_data and not (keeps_default or group.is_job or group.runs_to_completion)
+        # Some programs find their data by host name. Only a StatefulSet that is named after the service gives its pods
+        # the same default host names as swarmlet does.
+        keeps_hostname = kind == "StatefulSet" and names.pod in ("", names.name)
+        needs_warning = template.writes_data and not (keeps_hostname or group.is_job or group.runs_to_completion)
         message = "becomes the pod's name, which differs from the replica's: check whether its data depends on it"
-        notes.add_if(is_affected, "hostname", message)
+        notes.add_if(needs_warning, "hostname", message)
         return None
 
-    # Kubernetes has no placeholders in host names, and a StatefulSet replaces them.
+    # Kubernetes does not expand placeholders in a host name, and a StatefulSet always overrides the host name.
     if "{{" in requested or kind == "StatefulSet":
         notes.add("hostname", "becomes the pod's name: check whether its data or peers depend on it", BREAKS)
         return None
@@ -107,11 +110,12 @@ def _select_hostname(member: PodMember, group: PodGroup, kind: str) -> str | Non
 
 
 def select_pull_policy(member: PodMember) -> str:
-    """Return the `imagePullPolicy` of a service. A copy in the target registry is on no node at first."""
+    """Return the `imagePullPolicy` of a service."""
     policy = member.spec.template.pull_policy
+    # With --registry the image gets a new name that no node has cached, so `Never` could not start the pod.
     if member.options.registry and policy is PullPolicy.NEVER:
         policy = PullPolicy.MISSING
-    return _PULL[policy]
+    return _PULL_POLICIES[policy]
 
 
 def build_field_variable(name: str, path: str) -> Document:
@@ -119,19 +123,19 @@ def build_field_variable(name: str, path: str) -> Document:
     return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}
 
 
-def _metadata(template: TaskTemplate, notes: ExportNotes) -> tuple[dict[str, str], dict[str, str]]:
+def _build_labels_and_annotations(template: TaskTemplate, notes: ExportNotes) -> tuple[dict[str, str], dict[str, str]]:
     """Return (labels, annotations). Labels that are invalid in Kubernetes become annotations where possible."""
     labels = {}
-    candidates = dict(template.options.annotations)
+    annotation_candidates = dict(template.options.annotations)
     for key, value in template.labels.items():
         if is_valid_label(key, value):
             labels[key] = value
         else:
-            candidates[key] = value
+            annotation_candidates[key] = value
 
     annotations = {}
     omitted_keys = []
-    for key, value in candidates.items():
+    for key, value in annotation_candidates.items():
         if is_valid_label_key(key):
             annotations[key] = value
         else:
@@ -144,18 +148,20 @@ def _metadata(template: TaskTemplate, notes: ExportNotes) -> tuple[dict[str, str
     return labels, annotations
 
 
-def _aliases(options: ContainerOptions, notes: ExportNotes) -> list[Document]:
-    names: dict[str, list[str]] = {}
-    for line in options.extra_hosts:
-        name, _, address = line.partition(":")
-        if any(char.isalpha() for char in address) and ":" not in address:
+def _build_host_aliases(options: ContainerOptions, notes: ExportNotes) -> list[Document]:
+    """Convert `extra_hosts` to `hostAliases`, which accepts only IP addresses and not names like `host-gateway`."""
+    names_by_address: dict[str, list[str]] = {}
+    for host_entry in options.extra_hosts:
+        name, _, address = host_entry.partition(":")
+        is_name = any(char.isalpha() for char in address) and ":" not in address  # IPv6 addresses have letters too
+        if is_name:
             notes.add("extra_hosts", f"{address} of {name} is not an IP address: omitted", BREAKS)
             continue
-        names.setdefault(address.strip("[]"), []).append(name)
-    return [{"ip": address, "hostnames": hostnames} for address, hostnames in names.items()]
+        names_by_address.setdefault(address.strip("[]"), []).append(name)
+    return [{"ip": address, "hostnames": hostnames} for address, hostnames in names_by_address.items()]
 
 
-def _dns(options: ContainerOptions, notes: ExportNotes) -> Document:
+def _build_dns_config(options: ContainerOptions, notes: ExportNotes) -> Document:
     notes.add_if(options.dns, "dns", "these name servers are queried in addition to the cluster DNS, not instead of it")
     resolver_options = []
     for option in options.dns_options:
@@ -164,20 +170,23 @@ def _dns(options: ContainerOptions, notes: ExportNotes) -> Document:
     return omit_empty(nameservers=list(options.dns), searches=list(options.dns_search), options=resolver_options)
 
 
-def _environment(member: PodMember, kind: str) -> list[Document]:
-    """Return the variables that identify a task, and then the service's own, whose placeholders refer to them."""
+def _build_environment(member: PodMember, kind: str) -> list[Document]:
+    """Build a container's `env`: first swarmlet's variables that identify the replica, then the service's own."""
     spec = member.spec
     notes = member.notes
-    variables = [build_field_variable(name, path) for name, path in _TASK_FIELDS.items()]
+    variables = [build_field_variable(name, path) for name, path in _POD_FIELD_BY_VARIABLE.items()]
     variables.append({"name": "SWARMLET_SERVICE", "value": f"{member.names.stack}.{spec.name}"})
+    # The slot is the replica's number. Only the pods of a StatefulSet have one.
     if kind == "StatefulSet":
         variables.append(build_field_variable("SWARMLET_SLOT", "metadata.labels['apps.kubernetes.io/pod-index']"))
     else:
         notes.add_if(uses_slot(spec.template), "environment", f"the pods of a {kind} have no slot number", BREAKS)
 
+    # Placeholders in the service's values become `$(NAME)` references, which Kubernetes expands from the variables
+    # above.
     references = {variable["name"]: f"$({variable['name']})" for variable in variables}
     for name, value in spec.template.environment.items():
-        if not _VARIABLE.fullmatch(name):  # some versions after 1.30 accept more
+        if not _VARIABLE_NAME.fullmatch(name):  # some versions after 1.30 accept more
             notes.add("environment", f"{name} is not a valid variable name in Kubernetes: omitted", BREAKS)
         elif name not in references:
             variables.append({"name": name, "value": expand_placeholders(escape_dollars(value), references)})
@@ -186,16 +195,18 @@ def _environment(member: PodMember, kind: str) -> list[Document]:
 
 def uses_slot(template: TaskTemplate) -> bool:
     """Return whether a task's settings refer to its replica number."""
-    texts = (*template.environment.values(), *(template.entrypoint or ()), *(template.command or ()))
-    return any("SWARMLET_SLOT" in text or ".Task.Slot" in text for text in (*texts, template.options.hostname))
+    values = (*template.environment.values(), *(template.entrypoint or ()), *(template.command or ()))
+    return any("SWARMLET_SLOT" in value or ".Task.Slot" in value for value in (*values, template.options.hostname))
 
 
 def _build_container(member: PodMember, mounts: list[Document], kind: str, *, is_init: bool) -> Document:
+    """Build the container spec of a service. An init container gets neither probes nor a preStop hook."""
     template = member.spec.template
     notes = member.notes
     options = member.spec.template.options
     _note_unsupported_options(template, notes)
     notes.add_if(is_init and (template.health_check or template.readiness), "healthcheck", "init containers have none")
+    # The preStop hook delays the stop signal, so that clients have time to move to other pods.
     drain_s = 0 if is_init else ceil_seconds(template.drain_s)
     ports = []
     for port, protocol in list_declared_ports(member.spec):
@@ -205,65 +216,80 @@ def _build_container(member: PodMember, mounts: list[Document], kind: str, *, is
         name=member.names.name,
         image=name_target_image(member),
         imagePullPolicy=select_pull_policy(member),
-        **_program(template, notes),
+        **_build_command_and_args(template, notes),
         workingDir=template.working_dir or None,
-        env=_environment(member, kind),
+        env=_build_environment(member, kind),
         lifecycle={"preStop": {"sleep": {"seconds": drain_s}}} if drain_s else None,
         ports=ports,
-        resources=_resources(template, notes),
+        resources=_build_resources(template, notes),
         volumeMounts=mounts,
-        **({} if is_init else _probes(template, notes)),
+        **({} if is_init else _build_probes(template, notes)),
         securityContext=container_security_context(member),
         tty=options.tty or None,
         stdin=options.stdin_open or None,
     )
 
 
-def _program(template: TaskTemplate, notes: ExportNotes) -> Document:
-    """Map `entrypoint` to Kubernetes' `command` and `command` to `args`. Each replaces the image's default."""
+def _build_command_and_args(template: TaskTemplate, notes: ExportNotes) -> Document:
+    """Map Compose's `entrypoint` to Kubernetes' `command`, and Compose's `command` to Kubernetes' `args`."""
     entrypoint = template.entrypoint
     command = template.command
-    unclear = "can't be cleared without {}: the image's default applies"
+    cannot_clear_message = "can't be cleared without {}: the image's default applies"
+
+    # In Compose, an empty list clears the image's default, whereas Kubernetes treats it as unset. A cleared entrypoint
+    # is therefore expressed by running the command as the entrypoint.
     if entrypoint == ():
-        notes.add_if(not command, "entrypoint", unclear.format("a command"), BREAKS)
+        notes.add_if(not command, "entrypoint", cannot_clear_message.format("a command"), BREAKS)
         entrypoint = command
         command = None
-    notes.add_if(command == () and not entrypoint, "command", unclear.format("an entrypoint"), BREAKS)
+    notes.add_if(command == () and not entrypoint, "command", cannot_clear_message.format("an entrypoint"), BREAKS)
     return {"command": list(map(escape_dollars, entrypoint or ())), "args": list(map(escape_dollars, command or ()))}
 
 
-def _resources(template: TaskTemplate, notes: ExportNotes) -> Document:
+def _build_resources(template: TaskTemplate, notes: ExportNotes) -> Document:
+    """Convert a service's limits and reservations to a container's `resources`."""
     limits = _resource_quantities(template.limits)
     requests = _resource_quantities(template.reservations)
-    requests = dict.fromkeys(limits, "0") | requests  # Kubernetes would reserve the whole limit
+    # Kubernetes defaults a missing request to the limit, so request 0 where the service reserves nothing.
+    requests = dict.fromkeys(limits, "0") | requests
 
+    # Kubernetes takes devices such as GPUs as extended resources, which are specified under `limits`.
     for kind, count in template.reservations.devices.items():
         resource = _name_device_resource(kind)
         limits[resource] = "1" if count == ALL_DEVICES else str(count)
         notes.add_if(
-            count == ALL_DEVICES, _DEVICES, f"requesting all of a node's {kind} is not supported: 1 is requested"
+            count == ALL_DEVICES, _DEVICES_KEY, f"requesting all of a node's {kind} is not supported: 1 is requested"
         )
         has_ids = kind in template.reservations.device_ids
-        notes.add_if(has_ids, _DEVICES, f"device_ids are omitted: the device plugin chooses the {kind}")
-        notes.add(_DEVICES, f"{kind} is {resource}, which needs its device plugin")
+        notes.add_if(has_ids, _DEVICES_KEY, f"device_ids are omitted: the device plugin chooses the {kind}")
+        notes.add(_DEVICES_KEY, f"{kind} is {resource}, which needs its device plugin")
 
+    # A pod cannot limit its processes, and swarmlet's default limits for services without their own are not exported.
     message = "is a setting of the kubelet, for all pods alike"
-    notes.add_if(template.limits.pids, "deploy.resources.limits.pids", message, OPENS)
+    notes.add_if(template.limits.pids, "deploy.resources.limits.pids", message, LOSES_PROTECTION)
     message = "the default limits on processes and memory are lost: set podPidsLimit and a LimitRange"
-    notes.add_if(not (template.limits.pids and template.limits.memory_bytes), "deploy.resources.limits", message, OPENS)
+    notes.add_if(
+        not (template.limits.pids and template.limits.memory_bytes),
+        "deploy.resources.limits",
+        message,
+        LOSES_PROTECTION,
+    )
     return omit_empty(limits=limits, requests=requests)
 
 
 def _name_device_resource(kind: str) -> str:
+    """Return the name of the Kubernetes extended resource for a kind of device. Such names need a `domain/` prefix."""
     if kind == GPU:
         return GPU_RESOURCE
     return kind if "/" in kind else f"swarmlet/{kind}"
 
 
 def _resource_quantities(resources: Resources) -> Document:
+    """Return the CPU and memory amounts that are set, formatted as Kubernetes quantities."""
     quantities = {}
     if resources.cpus:
-        millicpus = math.ceil(round(resources.cpus * 1000, 3))  # without `round`, float errors would be rounded up
+        # Round first, so that a floating-point error such as 2007.0000000000002 does not add a millicpu.
+        millicpus = math.ceil(round(resources.cpus * 1000, 3))
         quantities["cpu"] = format_milli_quantity(millicpus)
     if resources.memory_bytes:
         quantities["memory"] = format_byte_quantity(resources.memory_bytes)
@@ -271,6 +297,7 @@ def _resource_quantities(resources: Resources) -> Document:
 
 
 def _note_unsupported_options(template: TaskTemplate, notes: ExportNotes) -> None:
+    """Warn about each Compose option that is set but has no field in a Kubernetes container."""
     options = template.options
     notes.add_if(options.init, "init", "has no Kubernetes equivalent: put an init program into the image")
     notes.add_if(options.ulimits, "ulimits", "has no Kubernetes equivalent: the node's container engine sets them")
@@ -284,28 +311,31 @@ def _note_unsupported_options(template: TaskTemplate, notes: ExportNotes) -> Non
     notes.add_if(options.domainname, "domainname", "has no Kubernetes equivalent")
 
 
-def _probes(template: TaskTemplate, notes: ExportNotes) -> Document:
+def _build_probes(template: TaskTemplate, notes: ExportNotes) -> Document:
+    """Build a container's probes. The health check also serves as the readiness check if there is no separate one."""
     health = template.health_check
     readiness = template.readiness
     for key, check in (("healthcheck", health), ("x-swarmlet.readiness", readiness)):
-        in_fractions = check and (check.interval_s % 1 or check.timeout_s % 1)
-        notes.add_if(in_fractions, key, "probes are timed in whole seconds: rounded up")
-    ready = readiness or health
+        has_fractional_seconds = check and (check.interval_s % 1 or check.timeout_s % 1)
+        notes.add_if(has_fractional_seconds, key, "probes are timed in whole seconds: rounded up")
+    readiness_check = readiness or health
     return omit_empty(
-        livenessProbe=health and _probe(health, health.interval_s, health.retries),
-        startupProbe=health and _startup(health),
-        readinessProbe=ready and _probe(ready, ready.interval_s, ready.retries),
+        livenessProbe=health and _build_probe(health, health.interval_s, health.retries),
+        startupProbe=health and _build_startup_probe(health),
+        readinessProbe=readiness_check
+        and _build_probe(readiness_check, readiness_check.interval_s, readiness_check.retries),
     )
 
 
-def _startup(check: HealthCheck) -> Document:
+def _build_startup_probe(check: HealthCheck) -> Document:
     """Build a startup probe that holds off the other probes for the start period plus the retries."""
-    allowed_s = check.start_period_s + check.retries * check.interval_s
-    tries = math.ceil(allowed_s / ceil_seconds(check.start_interval_s, 1))
-    return _probe(check, check.start_interval_s, max(1, tries))
+    startup_time_s = check.start_period_s + check.retries * check.interval_s
+    attempts = math.ceil(startup_time_s / ceil_seconds(check.start_interval_s, 1))
+    return _build_probe(check, check.start_interval_s, max(1, attempts))
 
 
-def _probe(check: HealthCheck, period_s: float, failures: int) -> Document:
+def _build_probe(check: HealthCheck, period_s: float, failures: int) -> Document:
+    """Build a probe that runs a check every `period_s` and fails after `failures` consecutive failures."""
     match check.probe:
         case CommandProbe(argv=argv):
             handler: Document = {"exec": {"command": list(map(escape_dollars, argv))}}

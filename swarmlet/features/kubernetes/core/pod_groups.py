@@ -14,7 +14,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.features.kubernetes.core.document import BREAKS, OPENS, Document, ExportNotes
+from swarmlet.features.kubernetes.core.document import BREAKS, LOSES_PROTECTION, Document, ExportNotes
 from swarmlet.features.kubernetes.core.facts import UNINSPECTED, ClusterFacts
 from swarmlet.features.kubernetes.core.names import REVISION_ANNOTATION, KubernetesNames
 from swarmlet.model.image_facts import ImageFacts
@@ -40,10 +40,10 @@ class PodMember(Struct, frozen=True):
         """The facts about the service's image."""
         return self.facts.images.get(self.spec.template.image, UNINSPECTED)
 
-    def accept_loss(self, key: str, subject: str, loss: str) -> bool:
-        """Add a note that a route or workload loses a protection, and return whether to export it regardless."""
+    def note_lost_protection(self, key: str, subject: str, loss: str) -> bool:
+        """Warn that a route or workload loses a protection in Kubernetes, and return whether to export it anyway."""
         if self.options.allow_unprotected:
-            self.notes.add(key, f"{subject} {loss}", OPENS)
+            self.notes.add(key, f"{subject} {loss}", LOSES_PROTECTION)
         else:
             self.notes.add(key, f"{subject} is omitted, since it {loss} (see --allow-unprotected)", BREAKS)
         return self.options.allow_unprotected
@@ -59,25 +59,25 @@ class PodGroup(Struct, frozen=True):
 
     init_members: tuple[PodMember, ...]
     """The members that become init containers, in execution order."""
-    rest: tuple[PodMember, ...]
+    regular_members: tuple[PodMember, ...]
     """The regular containers, highest priority first. Never empty."""
 
     @property
     def primary_member(self) -> PodMember:
         """The member that supplies pod-wide settings, renamed after the pod if the pod has a name."""
-        first = self.rest[0]
+        first = self.regular_members[0]
         return replace(first, names=first.names.for_whole_pod())
 
     @property
     def members(self) -> tuple[PodMember, ...]:
         """All members in merge order: regular containers, then init containers."""
-        return (*self.rest, *self.init_members)
+        return (*self.regular_members, *self.init_members)
 
     @property
     def runs_to_completion(self) -> bool:
         """Whether the pod is meant to exit. False for global services, because no Job runs on every node."""
         return self.primary_member.spec.mode is not ServiceMode.GLOBAL and all(
-            member.runs_to_completion for member in self.rest
+            member.runs_to_completion for member in self.regular_members
         )
 
     @property
@@ -88,20 +88,23 @@ class PodGroup(Struct, frozen=True):
 
 def build_pod_group(members: Sequence[PodMember]) -> PodGroup:
     """Split a pod's members, sorted by descending priority, into init containers and regular containers."""
-    awaited = set[str]()
+    # A service that runs to completion may become an init container if another service in the pod waits for it. If the
+    # pod has a long-running container, a waiting service outside the pod counts too.
+    awaited_names = set[str]()
     for member in members:
-        awaited.update(init_dependencies(member.spec))
+        awaited_names.update(init_dependencies(member.spec))
     if not all(member.runs_to_completion for member in members):
-        awaited |= {member.spec.name for member in members if member.is_awaited}
-    candidates = [member for member in members if member.runs_to_completion and member.spec.name in awaited]
+        awaited_names |= {member.spec.name for member in members if member.is_awaited}
+    candidates = [member for member in members if member.runs_to_completion and member.spec.name in awaited_names]
 
-    # Init containers run in order and before all others, so each can depend only on earlier ones.
+    # Init containers run in order and before all others, so each can depend only on earlier init containers. A
+    # candidate that depends on any other member of the pod stays a regular container.
     unfinished_names = {member.spec.name for member in members}
     init_members: list[PodMember] = []
-    while ready := [member for member in candidates if unfinished_names.isdisjoint(member.spec.depends_on)]:
-        init_members.append(ready[0])
-        candidates.remove(ready[0])
-        unfinished_names.remove(ready[0].spec.name)
+    while startable := [member for member in candidates if unfinished_names.isdisjoint(member.spec.depends_on)]:
+        init_members.append(startable[0])
+        candidates.remove(startable[0])
+        unfinished_names.remove(startable[0].spec.name)
 
     regular_members = [member for member in members if member not in init_members]
     return PodGroup(tuple(init_members), tuple(regular_members))
@@ -112,14 +115,14 @@ def note_pod_wide_settings(group: PodGroup) -> None:
     if len(group.members) <= 1:
         return
     hostnames = [member.spec.template.options.hostname for member in group.members]
-    hostname = next(filter(None, hostnames), "")
+    pod_hostname = next(filter(None, hostnames), "")
     for member in group.members:
         options = member.spec.template.options
         member_hostname = options.hostname
         member.notes.add_if(
-            member_hostname and member_hostname != hostname,
+            member_hostname and member_hostname != pod_hostname,
             "hostname",
-            f"all members of a pod share one in Kubernetes: {hostname}",
+            f"all members of a pod share one in Kubernetes: {pod_hostname}",
         )
         for key, is_set in (
             ("pid", Namespace.PID in options.host_namespaces),
@@ -127,7 +130,7 @@ def note_pod_wide_settings(group: PodGroup) -> None:
             ("group_add", options.group_add),
             ("sysctls", options.sysctls),
         ):
-            member.notes.add_if(is_set, key, "applies to all members of its pod in Kubernetes", OPENS)
+            member.notes.add_if(is_set, key, "applies to all members of its pod in Kubernetes", LOSES_PROTECTION)
 
 
 def merge_pod_templates(pods: Sequence[Document]) -> Document:
@@ -138,18 +141,19 @@ def merge_pod_templates(pods: Sequence[Document]) -> Document:
     revisions = [pod["metadata"]["annotations"][REVISION_ANNOTATION] for pod in pods]
     result["metadata"]["annotations"][REVISION_ANNOTATION] = ".".join(revisions)
 
-    # `_deep_merge` joins lists, which is wrong for tolerations, node requirements and sysctls.
+    # `_deep_merge` joins lists, which is wrong for tolerations, node requirements and sysctls, so correct these three.
+    # First, the pod tolerates only the taints that all of its members tolerate.
     spec = result["spec"]
-    common = pods[0]["spec"].get("tolerations", [])
+    common_tolerations = pods[0]["spec"].get("tolerations", [])
     for pod in pods[1:]:
         tolerated = pod["spec"].get("tolerations", [])
-        common = [toleration for toleration in common if toleration in tolerated]
+        common_tolerations = [toleration for toleration in common_tolerations if toleration in tolerated]
     spec.pop("tolerations", None)
-    if common:
-        spec["tolerations"] = common
+    if common_tolerations:
+        spec["tolerations"] = common_tolerations
 
-    nodes = spec.get("affinity", {}).get("nodeAffinity", {})
-    if required := nodes.get("requiredDuringSchedulingIgnoredDuringExecution"):
+    node_affinity = spec.get("affinity", {}).get("nodeAffinity", {})
+    if required := node_affinity.get("requiredDuringSchedulingIgnoredDuringExecution"):
         # Kubernetes combines separate terms with OR, so put all expressions into one term.
         expressions = []
         for term in required["nodeSelectorTerms"]:
@@ -157,13 +161,14 @@ def merge_pod_templates(pods: Sequence[Document]) -> Document:
         required["nodeSelectorTerms"] = [{"matchExpressions": expressions}]
 
     if sysctls := spec.get("securityContext", {}).get("sysctls"):
-        # In reverse, so that the first member's value wins.
+        # Keep one value per sysctl. Iterating in reverse lets the first member's value win.
         sysctls_by_name = {sysctl["name"]: sysctl for sysctl in reversed(sysctls)}
         spec["securityContext"]["sysctls"] = list(reversed(sysctls_by_name.values()))
     return result
 
 
 def _deep_merge(first: Any, second: Any) -> Any:
+    """Merge two manifest values: dicts by key, lists as a union, numbers by maximum. Otherwise `first` wins."""
     if isinstance(first, dict) and isinstance(second, dict):
         merged = dict(first)
         for key, value in second.items():

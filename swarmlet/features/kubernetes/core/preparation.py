@@ -1,9 +1,9 @@
-"""Init containers that do what a node does before a task starts: seed volumes, and give files their owners.
+"""Build the init containers that seed new volumes with the image's files, and that set the owners of mounted files.
 
 `fsGroup` is never used. It would make all data group-writable at every start, which PostgreSQL and sshd refuse.
 
-Pods mount the directory `data` of a volume, which hides `lost+found`. A seed is built beside it and then renamed, so
-`data` is either absent or complete. An existing `data` is never changed.
+Pods mount the directory `data` of a volume, which hides `lost+found`. The initial content is built in a
+temporary directory and then renamed, so `data` is either absent or complete. An existing `data` is never changed.
 """
 
 from collections.abc import Iterable
@@ -14,13 +14,14 @@ from swarmlet.features.kubernetes.core.pod import build_field_variable, select_p
 from swarmlet.features.kubernetes.core.pod_groups import PodMember
 
 DATA_DIRECTORY = "data"
-SOURCE = "/.swarmlet/source"
-TARGET = "/.swarmlet/target"
-TOOLS = "/.swarmlet/tools"
+SOURCE_PATH = "/.swarmlet/source"
+TARGET_PATH = "/.swarmlet/target"
+TOOLS_PATH = "/.swarmlet/tools"
 TOOLS_VOLUME = "swarmlet-tools"
 TOOLS_IMAGE = "docker.io/library/busybox:1.37-musl"
 """Statically linked, so that it runs in images without a shell."""
 PROGRAMS = frozenset({"sh", "cp", "mv", "rm", "mkdir", "chown", "chmod", "sync"})
+"""The programs that the scripts need. If an image lacks any of them, busybox supplies them."""
 
 SEED_SCRIPT = """\
 new=.seed-$POD
@@ -32,42 +33,55 @@ fi
 [ -d data ] || exit 1
 rm -rf .seed-* || true
 """
-"""Takes the image's directory and the owner. If several pods seed one claim, the first rename wins."""
+"""Creates `data` as a copy of the image's directory $1, or else empty and owned by $2.
+
+If several pods seed one claim at the same time, the first rename wins.
+"""
 INSTALL_SCRIPT = f"""\
 set -e
 while [ "$1" ]; do
   file=data/$1
-  mkdir -p "${{file%/*}}"; cp "{SOURCE}/$1" "$file"; chown "$2" "$file"; chmod "$3" "$file"
+  mkdir -p "${{file%/*}}"; cp "{SOURCE_PATH}/$1" "$file"; chown "$2" "$file"; chmod "$3" "$file"
   shift 3
 done
 """
-"""Takes the path, the owner and the mode of each file."""
+"""Copies files into `data` and sets their owners and modes. Takes three arguments per file: path, owner and mode."""
 
 
 def build_script_containers(
     member: PodMember, script: str, arguments: Iterable[str], volumes: dict[str, str]
 ) -> list[Document]:
-    """Build the init containers that run a script as root in a service's image. `volumes` has names by mount path."""
-    containers = []
-    programs = "/bin"
-    if not member.image.programs >= PROGRAMS:
-        member.notes.add("image", f"is not known to have a shell, so its init containers also pull {TOOLS_IMAGE}")
-        install = f"cp /bin/busybox {TOOLS} && {TOOLS}/busybox --install -s {TOOLS}"
-        containers.append(_container(TOOLS_VOLUME, TOOLS_IMAGE, ["sh", "-c", install], {TOOLS: TOOLS_VOLUME}))
-        programs = TOOLS
-        volumes = {**volumes, TOOLS: TOOLS_VOLUME}
+    """Build the init containers that run a script as root in a service's image.
 
-    name = member.names.name_with_suffix(f"init-{volumes[TARGET]}")
+    `volumes` maps each mount path to the name of the pod volume to mount there.
+    """
+    containers = []
+    programs_directory = "/bin"
+    has_all_programs = member.image.programs >= PROGRAMS
+    if not has_all_programs:
+        member.notes.add("image", f"is not known to have a shell, so its init containers also pull {TOOLS_IMAGE}")
+        install_busybox = f"cp /bin/busybox {TOOLS_PATH} && {TOOLS_PATH}/busybox --install -s {TOOLS_PATH}"
+        containers.append(
+            _build_root_container(TOOLS_VOLUME, TOOLS_IMAGE, ["sh", "-c", install_busybox], {TOOLS_PATH: TOOLS_VOLUME})
+        )
+        programs_directory = TOOLS_PATH
+        volumes = {**volumes, TOOLS_PATH: TOOLS_VOLUME}
+
+    name = member.names.name_with_suffix(f"init-{volumes[TARGET_PATH]}")
     command = ["sh", "-c", script, "sh", *arguments]
     settings = {
         "imagePullPolicy": select_pull_policy(member),
-        "workingDir": TARGET,
-        "env": [{"name": "PATH", "value": f"{programs}:/usr/bin"}, build_field_variable("POD", "metadata.uid")],
+        "workingDir": TARGET_PATH,
+        "env": [
+            {"name": "PATH", "value": f"{programs_directory}:/usr/bin"},
+            build_field_variable("POD", "metadata.uid"),
+        ],
     }
-    return [*containers, _container(name, name_target_image(member), command, volumes) | settings]
+    return [*containers, _build_root_container(name, name_target_image(member), command, volumes) | settings]
 
 
-def _container(name: str, image: str, command: list[str], volumes: dict[str, str]) -> Document:
+def _build_root_container(name: str, image: str, command: list[str], volumes: dict[str, str]) -> Document:
+    """Build a container that runs as root with only the capabilities needed to copy files and set their owners."""
     return {
         "name": name,
         "image": image,

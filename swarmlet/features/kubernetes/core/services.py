@@ -1,13 +1,13 @@
 """Export a service's DNS names and published ports as Kubernetes Services.
 
-As in Compose, a name is reachable on every port, which takes a headless Service. Only `expose` is trusted to list all
-ports, which allows a stable IP.
+As in Compose, a service's name must be reachable on every port, which requires a headless Service. Only if the service
+has `expose` are its declared ports assumed to be complete, so that it can get a Service with a stable IP.
 """
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
-from swarmlet.features.kubernetes.core.document import BREAKS, OPENS, Document
+from swarmlet.features.kubernetes.core.document import BREAKS, LOSES_PROTECTION, Document
 from swarmlet.features.kubernetes.core.names import KubernetesNames
 from swarmlet.features.kubernetes.core.pod_groups import PodMember
 from swarmlet.model.host_names import to_dns_label
@@ -38,24 +38,35 @@ def build_name_services(member: PodMember, stack: Sequence[PodMember], *, is_sta
     spec = member.spec
     names = member.names
     notes = member.notes
-    is_clustered = is_stateful or spec.has_dns_round_robin or _mentions(spec, re.escape(f"tasks.{spec.name}"))
-    is_single = spec.replicas <= 1 and spec.autoscale is None and spec.mode is ServiceMode.REPLICATED
-    # The members of a clustered application become ready only after they have found each other. They are the replicas
-    # of one stateful service, or a service each.
-    includes_unready = is_clustered or is_single
+
+    # A clustered application, such as a replicated database, addresses its individual pods through DNS.
+    is_clustered = is_stateful or spec.has_dns_round_robin or _mentions_host(spec, re.escape(f"tasks.{spec.name}"))
+    has_one_replica = spec.replicas <= 1 and spec.autoscale is None and spec.mode is ServiceMode.REPLICATED
+    # The members of a clustered application become ready only after they have found each other, so DNS must list
+    # unready pods. Such members are either the replicas of one service, or separate services with one replica each.
+    includes_unready = is_clustered or has_one_replica
     if spec.template.health_check or spec.template.readiness:
-        unready = "its name also leads to pods that are not ready, so that the members of a cluster find each other"
-        ready = "its name leads only to ready pods: if they need each other to start, set `endpoint_mode: dnsrr`"
-        notes.add("healthcheck", unready if includes_unready else ready)
+        unready_message = (
+            "its name also leads to pods that are not ready, so that the members of a cluster find each other"
+        )
+        ready_only_message = (
+            "its name leads only to ready pods: if they need each other to start, set `endpoint_mode: dnsrr`"
+        )
+        notes.add("healthcheck", unready_message if includes_unready else ready_only_message)
 
+    # A Service with a cluster IP forwards only the ports it lists, so it is used only if `expose` declares them.
     is_headless = is_clustered or not spec.template.exposed_ports
-    cached = "its name resolves to pod IPs, which clients such as nginx cache: `expose` all its ports for a stable IP"
-    notes.add_if(not is_clustered, "expose", cached if is_headless else "its name serves only the declared ports")
+    headless_message = (
+        "its name resolves to pod IPs, which clients such as nginx cache: `expose` all its ports for a stable IP"
+    )
+    notes.add_if(
+        not is_clustered, "expose", headless_message if is_headless else "its name serves only the declared ports"
+    )
 
-    labels = [names.name, *_select_aliases(member, stack)]
+    service_names = [names.name, *_select_aliases(member, stack)]
     ports = {(port, protocol): port for port, protocol in list_declared_ports(spec)}
     settings = {"clusterIP": "None" if is_headless else None, "publishNotReadyAddresses": includes_unready or None}
-    return [build_service(names, label, ports, **settings) for label in labels]
+    return [build_service(names, service_name, ports, **settings) for service_name in service_names]
 
 
 def _select_aliases(member: PodMember, stack: Sequence[PodMember]) -> list[str]:
@@ -79,29 +90,43 @@ def build_published_services(member: PodMember) -> list[Document]:
     spec = member.spec
     names = member.names
     notes = member.notes
-    private = []
-    public: dict[tuple[str, ...], list[PublishedPort]] = {}
+
+    # Separate the ports that are bound to one host address, and group the others by the clients that may use them.
+    single_address_ports = []
+    ports_by_allowed_ranges: dict[tuple[str, ...], list[PublishedPort]] = {}
     for port in spec.template.ports:
         if port.host_address not in ALL_INTERFACES:
-            private.append(port)
+            single_address_ports.append(port)
             continue
         ranges = _list_allowed_ranges(spec, port)
         if ranges or spec.allow_from is None:
-            public.setdefault(ranges, []).append(port)
+            ports_by_allowed_ranges.setdefault(ranges, []).append(port)
         else:
             notes.add("ports", f"{port.target} is not published, since allow_from admits no external address")
 
     documents = []
-    for index, (ranges, ports) in enumerate(public.items()):
-        # `Local` keeps the client's address for the NetworkPolicy, which also guards the node ports.
-        guard = {"loadBalancerSourceRanges": list(ranges), "externalTrafficPolicy": "Local"} if ranges else {}
+    for index, (ranges, ports) in enumerate(ports_by_allowed_ranges.items()):
+        # `Local` preserves the client's address, so that the NetworkPolicy can also restrict access through node ports.
+        source_restriction = (
+            {"loadBalancerSourceRanges": list(ranges), "externalTrafficPolicy": "Local"} if ranges else {}
+        )
         name = names.name_with_suffix(f"published-{index + 1}" if index else "published")
-        documents.append(build_service(names, name, _published(ports), type="LoadBalancer", **guard))
+        documents.append(
+            build_service(names, name, _map_published_ports(ports), type="LoadBalancer", **source_restriction)
+        )
 
-    if private:
-        documents.append(build_service(names, names.name_with_suffix("private"), _published(private), type="ClusterIP"))
-        listened = ", ".join(str(Address(port.host_address, port.published or 0)) for port in private)
-        notes.add("ports", f"{listened}: a Service cannot bind to one node address: use kubectl port-forward", BREAKS)
+    if single_address_ports:
+        documents.append(
+            build_service(
+                names, names.name_with_suffix("private"), _map_published_ports(single_address_ports), type="ClusterIP"
+            )
+        )
+        listen_addresses = ", ".join(
+            str(Address(port.host_address, port.published or 0)) for port in single_address_ports
+        )
+        notes.add(
+            "ports", f"{listen_addresses}: a Service cannot bind to one node address: use kubectl port-forward", BREAKS
+        )
     return documents
 
 
@@ -114,7 +139,9 @@ def _list_allowed_ranges(spec: ServiceSpec, port: PublishedPort) -> tuple[str, .
     return tuple(sorted(ranges))
 
 
-def build_service(names: KubernetesNames, name: str, ports: Mapping[tuple[int, str], int], **more: object) -> Document:
+def build_service(
+    names: KubernetesNames, name: str, ports: Mapping[tuple[int, str], int], **extra_fields: object
+) -> Document:
     """Build a Service manifest. `ports` maps (port, protocol) to the target port."""
     service_ports = []
     for (port, protocol), target in sorted(ports.items()):
@@ -123,7 +150,7 @@ def build_service(names: KubernetesNames, name: str, ports: Mapping[tuple[int, s
             entry["name"] = f"port-{port}-{protocol}"
             entry["protocol"] = protocol.upper()
         service_ports.append(entry)
-    return names.build_manifest("v1 Service", name, **more, selector=names.pod_selector(), ports=service_ports)
+    return names.build_manifest("v1 Service", name, **extra_fields, selector=names.pod_selector(), ports=service_ports)
 
 
 def list_declared_ports(spec: ServiceSpec) -> list[tuple[int, str]]:
@@ -144,32 +171,39 @@ def note_service_discovery(member: PodMember) -> None:
     notes = member.notes
     notes.add_if(names.name != spec.name.lower(), "", f"is named {names.name}, also in DNS: change its clients", BREAKS)
 
-    service = f"({'|'.join(map(re.escape, names.pods))})"
-    swarmlet_names = (
-        rf"(tasks|\d+)\.{service}",
-        rf"{service}\.{names.stack}\.swarmlet\.internal",
-        rf"{names.stack}-{service}-\d+",
+    # Look for names that resolve only in swarmlet: `tasks.db`, `2.db`, `db.shop.swarmlet.internal`, `shop-db-2`, and
+    # the address of Docker's embedded DNS server.
+    any_service = f"({'|'.join(map(re.escape, names.pods))})"
+    swarmlet_dns_patterns = (
+        rf"(tasks|\d+)\.{any_service}",
+        rf"{any_service}\.{names.stack}\.swarmlet\.internal",
+        rf"{names.stack}-{any_service}-\d+",
         r"127\.0\.0\.11",
     )
     message = "it uses DNS names of swarmlet, such as tasks.db or 2.db: write db or db-2.db"
-    notes.add_if(_mentions(spec, "|".join(swarmlet_names)), "environment", message, BREAKS)
+    notes.add_if(_mentions_host(spec, "|".join(swarmlet_dns_patterns)), "environment", message, BREAKS)
 
     notes.add_if(spec.fixed_addresses, "networks", "static IPs are omitted: connect to the service by name", BREAKS)
     message = "no PROXY protocol header is sent, not even by probes: its program may wait for one"
     notes.add_if(spec.template.proxy_protocol, "x-swarmlet.proxy_protocol", message, BREAKS)
     notes.add_if(spec.balancing != Balancing(), "x-swarmlet.balance", "a client may get any pod")
-    notes.add_if(spec.connections != ConnectionLimits(), "x-swarmlet.connections", "a Service has no limits", OPENS)
+    notes.add_if(
+        spec.connections != ConnectionLimits(), "x-swarmlet.connections", "a Service has no limits", LOSES_PROTECTION
+    )
     notes.add_if(spec.port_names, "ports", "their names, and so those of their SRV records, differ in Kubernetes")
 
 
-def _mentions(spec: ServiceSpec, pattern: str) -> bool:
-    """Return whether a service's environment or command contains a host name."""
-    texts = (*spec.template.environment.values(), *(spec.template.entrypoint or ()), *(spec.template.command or ()))
-    return any(re.search(rf"(?<![\w-])({pattern})(?![\w.-])", text) for text in texts)
+def _mentions_host(spec: ServiceSpec, pattern: str) -> bool:
+    """Return whether a service's environment or command contains a whole host name that matches `pattern`."""
+    values = (*spec.template.environment.values(), *(spec.template.entrypoint or ()), *(spec.template.command or ()))
+    return any(re.search(rf"(?<![\w-])({pattern})(?![\w.-])", value) for value in values)
 
 
-def _published(ports: Iterable[PublishedPort]) -> dict[tuple[int, str], int]:
-    """Map each (published port, protocol) to its target. A port that swarmlet would choose gets a fixed number."""
+def _map_published_ports(ports: Iterable[PublishedPort]) -> dict[tuple[int, str], int]:
+    """Map each (published port, protocol) to its container port.
+
+    If swarmlet would choose the published port, use the start of the allowed range, or else the container port.
+    """
     targets: dict[tuple[int, str], int] = {}
     for port in ports:
         first_choice = port.choice[0] if port.choice else port.target

@@ -1,4 +1,4 @@
-"""Export mounts as Kubernetes volumes and claims."""
+"""Export a service's mounts as Kubernetes volumes and claims, with notes that warn the user about differences."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -7,16 +7,22 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from swarmlet.features.kubernetes.core.document import BREAKS, OPENS, Document, format_byte_quantity, omit_empty
+from swarmlet.features.kubernetes.core.document import (
+    BREAKS,
+    LOSES_PROTECTION,
+    Document,
+    format_byte_quantity,
+    omit_empty,
+)
 from swarmlet.features.kubernetes.core.pod_groups import PodGroup, PodMember
 from swarmlet.features.kubernetes.core.preparation import (
     DATA_DIRECTORY,
     SEED_SCRIPT,
-    TARGET,
+    TARGET_PATH,
     TOOLS_VOLUME,
     build_script_containers,
 )
-from swarmlet.model.host_names import short_hash, to_dns_label
+from swarmlet.model.host_names import LABEL_CHARS_MAX, short_hash, to_dns_label
 from swarmlet.model.kubernetes import ExportedFile, ExportedVolume
 from swarmlet.model.service.job import ConcurrencyPolicy
 from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec, VolumeMode
@@ -25,6 +31,8 @@ from swarmlet.model.volumes import VolumeOptions
 
 CLAIM_KIND = "PersistentVolumeClaim"
 SHARED_MEMORY = "/dev/shm"  # nosec B108 # a path in a manifest
+_TEMPLATE_STEM_CHARS_MAX = 17
+"""How much of a volume's name is kept in the name of its claim template."""
 BIDIRECTIONAL = "Bidirectional"
 HOST_TO_CONTAINER = "HostToContainer"
 PROPAGATION = {
@@ -35,6 +43,8 @@ PROPAGATION = {
 
 
 class _VolumeUse(NamedTuple):
+    """A service and its mount of a volume."""
+
     user: PodMember
     mount: Mount
 
@@ -43,7 +53,8 @@ class PodVolumes(Struct):
     """Collects one pod's volumes and the manifests that back them."""
 
     group: PodGroup
-    stack: Sequence[PodMember]
+    stack_members: Sequence[PodMember]
+    """All services of the stack, including those in other pods."""
     volumes: dict[str, Document] = field(default_factory=dict)
     """Volumes by name or claim.
 
@@ -53,8 +64,8 @@ class PodVolumes(Struct):
     documents: list[Document] = field(default_factory=list)
     claim_templates: dict[str, Document] = field(default_factory=dict)
     init_containers: dict[str, Document] = field(default_factory=dict)
-    files: list[ExportedFile] = field(default_factory=list)
-    data: list[ExportedVolume] = field(default_factory=list)
+    files_to_copy: list[ExportedFile] = field(default_factory=list)
+    volumes_to_copy: list[ExportedVolume] = field(default_factory=list)
 
     @property
     def has_single_writer(self) -> bool:
@@ -63,9 +74,9 @@ class PodVolumes(Struct):
         return has_claim and not _has_several_pods(self.group.primary_member.spec)
 
     def add_volume(self, member: PodMember, name: str, source: Document) -> str:
-        """Add a volume to the pod and return its name, which starts with the member's name if there are several."""
+        """Add a volume to the pod and return its name, prefixed with the service's name if services share the pod."""
         if len(self.group.members) > 1:
-            name = f"{member.names.name}-{name}"[-63:].lstrip("-")
+            name = f"{member.names.name}-{name}"[-LABEL_CHARS_MAX:].lstrip("-")
         claim = source.get("persistentVolumeClaim")
         key = f"claim {claim['claimName']}" if claim else name
         volume = self.volumes.setdefault(key, {"name": name, **source})
@@ -84,7 +95,7 @@ class PodVolumes(Struct):
 
 
 def name_volume(stack: str, spec: ServiceSpec, mount: Mount) -> str:
-    """Return swarmlet's name for a named or anonymous volume, before replicas are considered."""
+    """Return swarmlet's name for a named or anonymous volume, without the suffix of a per-replica copy."""
     return mount.source or f"{stack}.{spec.name}~{path_label(normpath(mount.target))}"
 
 
@@ -94,7 +105,7 @@ def build_volume_mounts(member: PodMember, storage: PodVolumes) -> list[Document
     notes = member.notes
     mounts = []
     for index, mount in enumerate(template.mounts):
-        mounts.append(_mount(member, storage, mount, f"volume-{index}"))
+        mounts.append(_build_volume_mount(member, storage, mount, f"volume-{index}"))
 
     for index, device in enumerate(template.options.devices):
         if device.is_cdi:
@@ -118,7 +129,8 @@ def build_volume_mounts(member: PodMember, storage: PodVolumes) -> list[Document
     return mounts
 
 
-def _mount(member: PodMember, storage: PodVolumes, mount: Mount, name: str) -> Document:
+def _build_volume_mount(member: PodMember, storage: PodVolumes, mount: Mount, name: str) -> Document:
+    """Add the pod volume for one mount to `storage`, and return the container's `volumeMounts` entry."""
     propagation = PROPAGATION.get(mount.propagation)
     if propagation == BIDIRECTIONAL and not member.spec.template.options.privileged:
         member.notes.add(
@@ -131,7 +143,7 @@ def _mount(member: PodMember, storage: PodVolumes, mount: Mount, name: str) -> D
         _add_seed_script(member, storage, mount, volume)
         sub_path = DATA_DIRECTORY
     else:
-        volume = storage.add_volume(member, name, _unmanaged_source(member, storage, mount))
+        volume = storage.add_volume(member, name, _build_unmanaged_source(member, storage, mount))
         sub_path = None
     settings = omit_empty(subPath=sub_path, readOnly=mount.read_only or None, mountPropagation=propagation)
     return {"name": volume, "mountPath": mount.target, **settings}
@@ -139,19 +151,23 @@ def _mount(member: PodMember, storage: PodVolumes, mount: Mount, name: str) -> D
 
 def _add_seed_script(member: PodMember, storage: PodVolumes, mount: Mount, volume: str) -> None:
     """Add the init container that gives a new volume the image's files, or else an empty directory with an owner."""
-    seeder, seed_mount = _list_mounts(member, storage, mount)[0]
-    uid, gid = seeder.image.resolve_user(seeder.spec.template.user or seeder.image.user)
-    has_files = seed_mount.copies_from_image and normpath(seed_mount.target) not in seeder.image.missing_volumes
-    source = seed_mount.target if has_files else ""
-    storage.add_script(seeder, SEED_SCRIPT, [source, f"{uid or 0}:{gid or 0}"], {TARGET: volume})
+    # Pods start in any order, so all pods that share a volume must seed it from the same service's image.
+    seeding_member, seed_mount = _list_volume_uses(member, storage, mount)[0]
+    uid, gid = seeding_member.image.resolve_user(seeding_member.spec.template.user or seeding_member.image.user)
+    has_files = seed_mount.copies_from_image and normpath(seed_mount.target) not in seeding_member.image.missing_volumes
+    image_directory = seed_mount.target if has_files else ""
+    storage.add_script(seeding_member, SEED_SCRIPT, [image_directory, f"{uid or 0}:{gid or 0}"], {TARGET_PATH: volume})
 
 
-def _list_mounts(member: PodMember, storage: PodVolumes, mount: Mount) -> list[_VolumeUse]:
-    """Return all mounts of a volume. Pods start in any order, so they all seed it from the first mount's image."""
+def _list_volume_uses(member: PodMember, storage: PodVolumes, mount: Mount) -> list[_VolumeUse]:
+    """Return all mounts of a volume in the stack, starting with the best one from which to seed the volume.
+
+    Writers come before read-only users. Within each group, services that depend on another user come last.
+    """
     if not mount.source:
         return [_VolumeUse(member, mount)]
     uses = []
-    for user in storage.stack:
+    for user in storage.stack_members:
         for user_mount in user.spec.template.mounts:
             if user_mount.source == mount.source:
                 uses.append(_VolumeUse(user, user_mount))
@@ -165,25 +181,29 @@ def _list_mounts(member: PodMember, storage: PodVolumes, mount: Mount) -> list[_
     return sorted(uses, key=rank) or [_VolumeUse(member, mount)]
 
 
-def _unmanaged_source(member: PodMember, storage: PodVolumes, mount: Mount) -> Document:
+def _build_unmanaged_source(member: PodMember, storage: PodVolumes, mount: Mount) -> Document:
+    """Build the volume source for a mount whose data swarmlet does not store: a host path, tmpfs or driver volume."""
     spec = member.spec
     notes = member.notes
-    if path := host_path_of(mount, 1):
+    if path := host_path_of(mount, slot=1):
         has_data = mount.has_node_local_data and spec.pin_to_data and spec.mode is not ServiceMode.GLOBAL
         message = f"pods are not pinned to the node that has the data in {path}: use a named volume"
         notes.add_if(has_data, "x-swarmlet.pin_to_data", message, BREAKS)
         notes.add_if(SLOT_PLACEHOLDER.search(mount.source), "volumes", f"all replicas mount {path}", BREAKS)
         notes.add("volumes", f"{path} must exist on every node that runs one of its pods")
-        # Otherwise the runtime creates the directory, and a database starts empty.
+        # Require the directory to exist. Otherwise the runtime would create it on a node without the data, and a
+        # database would start empty.
         must_exist = has_data and (mount.may_create_source_directory or mount.driver_options)
         return {"hostPath": omit_empty(path=path, type="Directory" if must_exist else None)}
 
+    # Memory-backed mounts become an emptyDir.
     if mount.volume_class is None:
         has_options = mount.mode or mount.options or mount.driver_options
-        notes.add_if(has_options, "tmpfs", f"mode and options of {mount.target} are not supported", OPENS)
+        notes.add_if(has_options, "tmpfs", f"mode and options of {mount.target} are not supported", LOSES_PROTECTION)
         size = format_byte_quantity(mount.size_bytes) if mount.size_bytes else None
         return {"emptyDir": omit_empty(medium="Memory", sizeLimit=size)}
 
+    # A volume with `driver_opts`, such as NFS, becomes a claim for a PersistentVolume that the user must create.
     name = member.names.volumes[mount.source]
     notes.add("volumes", f"create the PersistentVolume {name} from the driver_opts of {mount.source}", BREAKS)
     claim = _build_claim(member, name, mount.source, is_shared=mount.is_shared)
@@ -198,12 +218,14 @@ def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, na
     names = member.names
     notes = member.notes
     volume = name_volume(names.stack, spec, mount)
-    uses = _list_mounts(member, storage, mount)
+    uses = _list_volume_uses(member, storage, mount)
     claim = names.volumes[volume]
     is_global = spec.mode is ServiceMode.GLOBAL
+
+    # An anonymous volume is temporary if it belongs to a job, or to a service that is not pinned to its data.
     if not mount.source and (storage.group.is_job or not spec.pin_to_data):
         return storage.add_volume(member, name, {"emptyDir": {}})
-    _note_volume(member, mount, volume)
+    _note_lost_volume_options(member, mount, volume)
 
     # The kind of storage depends on whether other pods mount the volume, and on whether each replica has its own.
     is_shared = any(use.user.names.pod_selector() != names.pod_selector() for use in uses)
@@ -212,8 +234,8 @@ def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, na
         for use in uses:
             if use.user.spec.volume_mode is VolumeMode.PER_REPLICA and not use.mount.read_only:
                 is_per_replica = True
-    is_split = is_shared and (is_per_replica or is_global)
-    notes.add_if(is_split, "volumes", f"its copies of {volume} are no longer shared with other services", BREAKS)
+    loses_sharing = is_shared and (is_per_replica or is_global)
+    notes.add_if(loses_sharing, "volumes", f"its copies of {volume} are no longer shared with other services", BREAKS)
 
     if is_global:
         path = f"/var/lib/{names.stack}/{claim}"
@@ -229,26 +251,34 @@ def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, na
     return storage.add_volume(member, name, {"persistentVolumeClaim": {"claimName": claim}})
 
 
-def _note_volume(member: PodMember, mount: Mount, volume: str) -> None:
+def _note_lost_volume_options(member: PodMember, mount: Mount, volume: str) -> None:
+    """Warn about the volume's swarmlet features that a claim lacks, and about data that the user must copy."""
     notes = member.notes
     options = member.spec.volume_options.get(volume, VolumeOptions())
     message = f"{volume} is replicated only if its storage class does that"
-    notes.add_if(options.replicas > 1 or mount.needs_lease, "volumes.x-swarmlet.replicas", message, OPENS)
-    notes.add_if(options.btrfs, "volumes.x-swarmlet.btrfs", f"{volume} no longer has points in time", OPENS)
-    notes.add_if(options.size_bytes, "volumes.x-swarmlet.size", f"{volume} is limited by its claim instead", OPENS)
-    notes.add_if(options.backup, "volumes.x-swarmlet.backup", f"{volume} is no longer backed up", OPENS)
+    notes.add_if(options.replicas > 1 or mount.needs_lease, "volumes.x-swarmlet.replicas", message, LOSES_PROTECTION)
+    notes.add_if(options.btrfs, "volumes.x-swarmlet.btrfs", f"{volume} no longer has points in time", LOSES_PROTECTION)
+    notes.add_if(
+        options.size_bytes, "volumes.x-swarmlet.size", f"{volume} is limited by its claim instead", LOSES_PROTECTION
+    )
+    notes.add_if(options.backup, "volumes.x-swarmlet.backup", f"{volume} is no longer backed up", LOSES_PROTECTION)
     lacks_data = (mount.seed or mount.is_external) and volume not in member.facts.volumes
     notes.add_if(lacks_data, "volumes", f"copy the files of {volume} to `{DATA_DIRECTORY}` in its claim", BREAKS)
 
 
 def _add_claim_template(member: PodMember, storage: PodVolumes, volume: str) -> str:
-    """Add a StatefulSet's claim template, and the claims that it would create, so that they can be filled first."""
-    # Without the hash, the volume `a-b` of `c` and the volume `a` of `b-c` would get the same claims.
-    name = f"{to_dns_label(volume)[:17].rstrip('-')}-{short_hash(volume)}"
+    """Add a StatefulSet's claim template for a per-replica volume, and return the template's name.
+
+    The claims that the StatefulSet would create are added too, so that data can be copied into them before it starts.
+    """
+    # Claims are named `template-workload-ordinal`. Without the hash, the volume `a-b` of the service `c` and the volume
+    # `a` of the service `b-c` would get the same claims.
+    name = f"{to_dns_label(volume)[:_TEMPLATE_STEM_CHARS_MAX].rstrip('-')}-{short_hash(volume)}"
     workload = storage.group.primary_member.names.name
     storage.claim_templates[name] = _build_claim(member, name, SLOT_PLACEHOLDER.sub("1", volume), is_shared=False)
 
-    # Slots beyond the replica count get a claim only if they still have data.
+    # A slot is a replica's number, starting at 1. Slots beyond the replica count get a claim only if they still have
+    # data. A replica's volume has the slot in place of the name's placeholder, or else, from slot 2, as a `~N` suffix.
     slots = set(range(1, member.spec.replicas + 1))
     slots.update(existing.slot or 1 for existing in member.facts.volumes.values())
     for slot in sorted(slots):
@@ -261,13 +291,15 @@ def _add_claim_template(member: PodMember, storage: PodVolumes, volume: str) -> 
 
 
 def _add_claim(member: PodMember, storage: PodVolumes, name: str, volume: str, *, is_shared: bool) -> None:
+    """Add a claim for a volume, and list the volume's data to be copied if the volume exists."""
     member.notes.add("volumes", "a claim has a fixed size: twice the volume's known usage, and at least 1Gi")
     storage.documents.append(_build_claim(member, name, volume, is_shared=is_shared))
     if volume in member.facts.volumes:
-        storage.data.append(ExportedVolume(volume=volume, claim=name, sub_path=DATA_DIRECTORY))
+        storage.volumes_to_copy.append(ExportedVolume(volume=volume, claim=name, sub_path=DATA_DIRECTORY))
 
 
 def _build_claim(member: PodMember, name: str, volume: str, *, is_shared: bool) -> Document:
+    """Build a PersistentVolumeClaim for twice the volume's known usage, and at least 1 GiB."""
     size_gib = max(1, math.ceil(2 * member.facts.used_bytes.get(volume, 0) / 1024**3))
     return member.names.build_manifest(
         f"v1 {CLAIM_KIND}",

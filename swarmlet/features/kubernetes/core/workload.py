@@ -1,4 +1,4 @@
-"""Export a pod's workload controller, HorizontalPodAutoscaler and PodDisruptionBudget.
+"""Export a pod's controller, autoscaler and disruption budget, with notes that warn the user about differences.
 
 The controller is normally a Deployment. A global service becomes a DaemonSet. A service that is exclusive, has volumes
 of its own or uses its slot becomes a StatefulSet, which never runs two pods with the same name. Its pods are numbered
@@ -7,7 +7,7 @@ from 1, like slots. Services that run to completion become a Job (see `jobs`).
 
 from swarmlet.features.kubernetes.core.document import (
     BREAKS,
-    OPENS,
+    LOSES_PROTECTION,
     Document,
     ceil_seconds,
     format_milli_quantity,
@@ -22,8 +22,8 @@ from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdateO
 from swarmlet.model.spec import RestartCondition, ServiceMode
 
 REVISION_HISTORY_LIMIT = 10
-_SELECT = {SelectPolicy.MAX: "Max", SelectPolicy.MIN: "Min", SelectPolicy.DISABLED: "Disabled"}
-_AUTOSCALE = "x-swarmlet.autoscale"
+_SELECT_POLICIES = {SelectPolicy.MAX: "Max", SelectPolicy.MIN: "Min", SelectPolicy.DISABLED: "Disabled"}
+_AUTOSCALE_KEY = "x-swarmlet.autoscale"
 KUBERNETES_HPA_TOLERANCE = 0.1
 
 
@@ -38,7 +38,8 @@ def select_workload_kind(storage: PodVolumes) -> str:
     templates = [member.spec.template for member in group.members]
     if storage.claim_templates or any(template.exclusive or uses_slot(template) for template in templates):
         return "StatefulSet"
-    # A StatefulSet replaces the host name, by which programs such as RabbitMQ find their data.
+    # A single pod with a claim is safest in a StatefulSet, which never runs two copies of it. But a StatefulSet
+    # overrides an explicit host name, by which programs such as RabbitMQ find their data.
     has_hostname = any(template.options.hostname for template in templates)
     return "StatefulSet" if storage.has_single_writer and not has_hostname else "Deployment"
 
@@ -58,20 +59,21 @@ def build_workload_manifest(storage: PodVolumes, pod: Document, kind: str) -> Do
 
     kind_fields: Document
     if kind == "DaemonSet":
-        at_once = "34%" if update.parallelism is None else update.parallelism or "100%"
-        kind_fields = {"updateStrategy": _rolling(update, at_once)}
+        # By default, swarmlet updates a third of the replicas at a time. A parallelism of 0 means all at once.
+        batch_size = "34%" if update.parallelism is None else update.parallelism or "100%"
+        kind_fields = {"updateStrategy": _build_rolling_strategy(update, batch_size)}
     elif kind == "StatefulSet":
         message = "a StatefulSet updates one pod at a time, and replaces those of a lost node only once it is deleted"
         primary.notes.add("deploy", message)
         kind_fields = {
             "replicas": None if spec.autoscale else spec.replicas,
-            "serviceName": group.rest[0].names.name,
+            "serviceName": group.regular_members[0].names.name,
             "ordinals": {"start": 1},
             "podManagementPolicy": "Parallel",  # the first member of a cluster is not ready without the others
             "volumeClaimTemplates": list(storage.claim_templates.values()),
         }
     else:
-        kind_fields = _deployment(primary, storage.has_single_writer)
+        kind_fields = _build_deployment_fields(primary, storage.has_single_writer)
 
     _note_rollout(primary)
     return names.build_manifest(
@@ -84,43 +86,47 @@ def build_workload_manifest(storage: PodVolumes, pod: Document, kind: str) -> Do
     )
 
 
-def _deployment(primary: PodMember, has_single_writer: bool) -> Document:
+def _build_deployment_fields(primary: PodMember, has_single_writer: bool) -> Document:
+    """Return the spec fields that only a Deployment has. `has_single_writer` means one pod with a claim."""
     spec = primary.spec
     rollout = primary.spec.rollout
     message = "needs a Deployment, where a deleted pod and its replacement may briefly write to the same volume"
-    primary.notes.add_if(has_single_writer, "hostname", message, OPENS)
-    at_once = rollout.update.max_parallel_updates(max(spec.replicas, 1))
+    primary.notes.add_if(has_single_writer, "hostname", message, LOSES_PROTECTION)
+    batch_size = rollout.update.max_parallel_updates(max(spec.replicas, 1))
     # Kubernetes requires a deadline above `minReadySeconds`.
     deadline_s = max(ceil_seconds(rollout.deadline_s, 1), ceil_seconds(rollout.update.batch_monitor_s) + 1)
     return {
         # Omit `replicas` when autoscaling, so that `kubectl apply` does not reset the autoscaler's count.
         "replicas": None if spec.autoscale else spec.replicas,
-        "strategy": {"type": "Recreate"} if has_single_writer else _rolling(rollout.update, at_once),
+        "strategy": {"type": "Recreate"} if has_single_writer else _build_rolling_strategy(rollout.update, batch_size),
         "progressDeadlineSeconds": deadline_s,
     }
 
 
-def _rolling(update: UpdatePolicy, at_once: int | str) -> Document:
-    surge, unavailable = (at_once, 0) if update.order is UpdateOrder.START_FIRST else (0, at_once)
+def _build_rolling_strategy(update: UpdatePolicy, batch_size: int | str) -> Document:
+    """Build a rolling update that starts new pods first (surge) or stops old pods first, as the service specifies."""
+    surge, unavailable = (batch_size, 0) if update.order is UpdateOrder.START_FIRST else (0, batch_size)
     return {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}
 
 
 def _note_restarts(group: PodGroup) -> None:
+    """Warn about restart policies that a long-running workload cannot express, since it always restarts its pods."""
     for member in group.init_members:
         explanation = (
             "it runs to completion and others depend on it, so it becomes an init container: it runs in each new "
             "pod before the others"
         )
         member.notes.add("restart", f"{explanation}, and again until it succeeds")
-    for member in group.rest:
+    for member in group.regular_members:
         restart = member.spec.template.restart
-        # `on-failure` is the default, so a note about it would appear for nearly every server.
-        ends = restart.condition is RestartCondition.NEVER
-        member.notes.add_if(ends, "restart", "its pods are restarted whenever they exit")
+        # `on-failure` differs too, but it is the default, so a note about it would appear for nearly every server.
+        is_never_restarted = restart.condition is RestartCondition.NEVER
+        member.notes.add_if(is_never_restarted, "restart", "its pods are restarted whenever they exit")
         member.notes.add_if(restart.attempts_max, "deploy.restart_policy.max_attempts", "restarts are unlimited")
 
 
 def _note_rollout(primary: PodMember) -> None:
+    """Warn about each rollout setting that Kubernetes' controllers do not support."""
     policy = primary.spec.rollout
     update = primary.spec.rollout.update
     notes = primary.notes
@@ -152,49 +158,57 @@ def build_autoscaler_manifests(group: PodGroup, kind: str) -> list[Document]:
     if scaling is None or spec.mode is ServiceMode.GLOBAL:
         return []
     if group.is_job:
-        notes.add(_AUTOSCALE, "a Job cannot be autoscaled")
+        notes.add(_AUTOSCALE_KEY, "a Job cannot be autoscaled")
         return []
 
     for metric in scaling.metrics:
         message = f"let Prometheus scrape :{metric.port}{metric.path} through the NetworkPolicy, and install an adapter"
-        notes.add(f"{_AUTOSCALE}.metrics", message, BREAKS)
-    is_other = scaling.tolerance != KUBERNETES_HPA_TOLERANCE
-    notes.add_if(is_other, f"{_AUTOSCALE}.tolerance", "is a setting of the controller manager, 0.1")
+        notes.add(f"{_AUTOSCALE_KEY}.metrics", message, BREAKS)
+    has_custom_tolerance = scaling.tolerance != KUBERNETES_HPA_TOLERANCE
+    notes.add_if(has_custom_tolerance, f"{_AUTOSCALE_KEY}.tolerance", "is a setting of the controller manager, 0.1")
 
     autoscaler = names.build_manifest(
         "autoscaling/v2 HorizontalPodAutoscaler",
         scaleTargetRef={"apiVersion": "apps/v1", "kind": kind, "name": names.name},
         minReplicas=scaling.replicas_min,
         maxReplicas=scaling.replicas_max,
-        metrics=_metrics(scaling),
-        behavior={"scaleUp": _rules(scaling.scale_up), "scaleDown": _rules(scaling.scale_down)},
+        metrics=_build_autoscaler_metrics(scaling),
+        behavior={
+            "scaleUp": _build_scaling_rules(scaling.scale_up),
+            "scaleDown": _build_scaling_rules(scaling.scale_down),
+        },
     )
     return [autoscaler]
 
 
-def _metrics(scaling: Autoscale) -> list[Document]:
+def _build_autoscaler_metrics(scaling: Autoscale) -> list[Document]:
     metrics: list[Document] = []
     for name, percent in (("cpu", scaling.cpu_percent), ("memory", scaling.memory_percent)):
         if percent:
             target = {"type": "Utilization", "averageUtilization": percent}
             metrics.append({"type": "Resource", "resource": {"name": name, "target": target}})
-    return metrics + [_pods_metric(metric) for metric in scaling.metrics]
+    return metrics + [_build_pods_metric(metric) for metric in scaling.metrics]
 
 
-def _pods_metric(metric: PrometheusMetric) -> Document:
+def _build_pods_metric(metric: PrometheusMetric) -> Document:
     selector = {"matchLabels": metric.labels} if metric.labels else None
     target = {"type": "AverageValue", "averageValue": format_milli_quantity(round(metric.target_average * 1000))}
     return {"type": "Pods", "pods": {"metric": omit_empty(name=metric.name, selector=selector), "target": target}}
 
 
-def _rules(rules: ScalingRules) -> Document:
+def _build_scaling_rules(rules: ScalingRules) -> Document:
+    """Convert the limits on scaling up or down to an entry of the autoscaler's `behavior`."""
     policies = []
     for policy in rules.policies:
         for kind, value in (("Percent", policy.percent), ("Pods", policy.tasks)):
             if value:
                 policies.append({"type": kind, "value": value, "periodSeconds": ceil_seconds(policy.period_s, 1)})
     window_s = ceil_seconds(rules.stabilization_s)
-    return {"stabilizationWindowSeconds": window_s, "selectPolicy": _SELECT[rules.select], "policies": policies}
+    return {
+        "stabilizationWindowSeconds": window_s,
+        "selectPolicy": _SELECT_POLICIES[rules.select],
+        "policies": policies,
+    }
 
 
 def build_disruption_budgets(group: PodGroup) -> list[Document]:

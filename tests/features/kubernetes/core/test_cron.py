@@ -18,8 +18,8 @@ MONDAY = datetime(2024, 1, 1, tzinfo=UTC)
 def converted(schedule: str) -> tuple[str, list[str]]:
     notes = ExportNotes("web")
     found = convert_cron_schedule(schedule, notes)
-    assert {key for _, key, _ in notes.found} <= {SCHEDULE_KEY}
-    return found, [message for _, _, message in notes.found]
+    assert {key for _, key, _ in notes.entries} <= {SCHEDULE_KEY}
+    return found, [message for _, _, message in notes.entries]
 
 
 @pytest.mark.parametrize(

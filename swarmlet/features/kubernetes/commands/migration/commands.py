@@ -75,35 +75,45 @@ def migrate(
 
     if not registry:
         raise typer.BadParameter("--registry must not be empty")
-    classes = {"storage_class": storage_class, "ingress_class": ingress_class, "certificate_issuer": certificate_issuer}
-    export = build_validated_request(ExportOptions, registry=registry, allow_unprotected=allow_unprotected, **classes)
+    export = build_validated_request(
+        ExportOptions,
+        registry=registry,
+        allow_unprotected=allow_unprotected,
+        storage_class=storage_class,
+        ingress_class=ingress_class,
+        certificate_issuer=certificate_issuer,
+    )
     client = connect()
     kubectl = Kubectl(kubeconfig, namespace)
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP
-            signal.signal(number, signal.default_int_handler)
+
+    # Make these signals raise KeyboardInterrupt, so that the migration rolls back as it does after Ctrl-C.
+    for signal_number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signal_number) is signal.SIG_DFL:  # nohup ignores SIGHUP
+            signal.signal(signal_number, signal.default_int_handler)
+
     announce_inspection(stack)
     try:
         migration = Migration(client, kubectl, stack, MigrationOptions(export, skip_volume or (), copy_image, timeout))
-        place = f"namespace {kubectl.namespace} at {kubectl.server}"
+        destination = f"namespace {kubectl.namespace} at {kubectl.server}"
         steps = list(describe_plan(migration.plan))
         result = MigrationResult(stack=stack, server=kubectl.server, namespace=kubectl.namespace, steps=steps)
         if migration.plan.record.is_complete:
-            print_result(result, f"{stack}: already migrated to {place}; nothing was changed")
+            print_result(result, f"{stack}: already migrated to {destination}; nothing was changed")
         elif dry_run:
-            print_result(result, [f"dry run: migrate {stack} to {place}", *steps])
+            print_result(result, [f"dry run: migrate {stack} to {destination}", *steps])
         else:
-            confirm_data_loss(steps, f"Migrate {stack} to {place}?", yes)
+            confirm_data_loss(steps, f"Migrate {stack} to {destination}?", yes)
             migration.run()
-            rest = "Services and jobs without volumes still run on swarmlet"
+            still_running = "Services and jobs without volumes still run on swarmlet"
             advice = f"send clients to Kubernetes, then run 'swarmlet stack rm {stack}', which keeps the volumes"
-            print_result(result, [f"{stack}: ready in {place}", f"{rest}: {advice}."])
+            print_result(result, [f"{stack}: ready in {destination}", f"{still_running}: {advice}."])
     except (SwarmletError, KeyboardInterrupt):
         _warn_if_locked(client, stack)
         raise
 
 
 def _warn_if_locked(client: ApiClient, stack: str) -> None:
+    """Warn the user if a failed migration has left the stack's volumes locked, and thus its services stopped."""
     with suppress(SwarmletError):
         if any(volume.lock for volume in client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))):
             remedy = "repeat this command to finish, or see 'swarmlet stack unlock --help'"

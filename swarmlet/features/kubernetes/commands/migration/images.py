@@ -19,23 +19,29 @@ from swarmlet.model.kubernetes import ExportedImage
 
 
 def check_registry(prefix: str) -> None:
-    """Raise `ActionFailed` unless skopeo reaches a registry. Only a push can show that it may write there."""
+    """Raise `ActionFailed` unless skopeo can reach the registry. Write access is not checked until the first push."""
     try:
         run_program(
-            [*_skopeo(), "inspect", "--raw", f"docker://{prefix.rstrip('/')}/probe"], f"reach the registry {prefix}"
+            [*_skopeo_command(), "inspect", "--raw", f"docker://{prefix.rstrip('/')}/probe"],
+            f"reach the registry {prefix}",
         )
     except ActionFailed as error:
+        # The image `probe` is not expected to exist, so any error other than these two shows that the registry replied.
         if error.kind == "NotInstalled" or "pinging container registry" in str(error):
             raise
 
 
 def copy_image(client: ApiClient, image: ExportedImage, progress: ProgressPrinter) -> None:
-    """Copy an image with the platforms that the cluster has, unless the registry has it. Raises `SwarmletError`."""
+    """Copy an image from swarmlet's registry to the target registry, unless it is there. Raises `SwarmletError`.
+
+    Of a multi-platform image, only the platforms that the swarmlet cluster has fetched are copied.
+    """
     try:
         details = client.call(GET_IMAGE, query=ImageQuery(name=image.source))
     except ApiError as error:
         if error.problem.status != HTTPStatus.NOT_FOUND:
             raise
+        # swarmlet's registry lacks the image, which is fine if the user has pushed it to the target already.
         if _read_remote_manifest(image.target):
             return
         remedy = f"push it to {image.target} yourself, and repeat this command"
@@ -48,45 +54,50 @@ def copy_image(client: ApiClient, image: ExportedImage, progress: ProgressPrinte
 
     received = ByteCounter(progress, f"{image.target}: read")
     files = _list_image_files(details)
-    # Unlike an OCI layout, skopeo's own format can hold Docker's manifests unchanged.
+    # Download the image in skopeo's `dir:` format, which, unlike an OCI layout, holds Docker's manifests unchanged.
     with tempfile.TemporaryDirectory(prefix="swarmlet-image-") as directory:
         Path(directory, "manifest.json").write_bytes(manifest)
         for name, blob in files.items():
             with Path(directory, name.removeprefix("sha256:")).open("wb") as file:
                 file.writelines(map(received.count, repository.read_blob(blob)))
         progress.update(f"{image.target}: pushing")
-        argv = [*_skopeo(), "copy", "--all", f"dir:{directory}", f"docker://{image.target}"]
-        run_program(argv, f"push {image.target} (check --registry and 'skopeo login')", None, TRANSFER_TIMEOUT_S)
+        argv = [*_skopeo_command(), "copy", "--all", f"dir:{directory}", f"docker://{image.target}"]
+        run_program(argv, f"push {image.target} (check --registry and 'skopeo login')", timeout_s=TRANSFER_TIMEOUT_S)
 
 
 def _list_image_files(details: ImageDetails) -> dict[str, Descriptor]:
     """Return the manifests and blobs of an image, keyed by their file names with a `sha256:` prefix."""
     files = {}
-    parts = []
-    for part in details.manifests:
-        if part.digest == details.digest or part.digest in details.manifests[0].children:
-            parts.append(part)
-            files[f"{part.digest}.manifest.json"] = Descriptor("", part.digest, part.size_bytes)
-    for part in parts:
-        for blob in part.blobs:
+    manifests = []
+    for manifest in details.manifests:
+        # Take the image's top-level manifest, which is listed first, and the per-platform manifests that it names.
+        if manifest.digest == details.digest or manifest.digest in details.manifests[0].children:
+            manifests.append(manifest)
+            files[f"{manifest.digest}.manifest.json"] = Descriptor("", manifest.digest, manifest.size_bytes)
+    for manifest in manifests:
+        for blob in manifest.blobs:
             files[blob.digest] = Descriptor("", blob.digest, blob.size_bytes)
     return files
 
 
-def _skopeo() -> list[str]:
-    """Return the command prefix. Unlike Podman, Debian 12's skopeo ignores this variable."""
+def _skopeo_command() -> list[str]:
+    """Return the start of a skopeo command line.
+
+    CONTAINERS_REGISTRIES_CONF is passed as an option, because Debian 12's skopeo, unlike Podman, ignores it.
+    """
     settings = os.environ.get("CONTAINERS_REGISTRIES_CONF")
     return ["skopeo", f"--registries-conf={settings}"] if settings else ["skopeo"]
 
 
 def _read_remote_manifest(name: str) -> bytes:
+    """Return an image's manifest from the target registry, or b"" if it cannot be read."""
     with suppress(ActionFailed):  # registries report a missing repository in many ways, and a push shows real errors
-        return run_program([*_skopeo(), "inspect", "--raw", f"docker://{name}"], f"read {name}")
+        return run_program([*_skopeo_command(), "inspect", "--raw", f"docker://{name}"], f"read {name}")
     return b""
 
 
 def _drop_missing_platforms(manifest: bytes, details: ImageDetails) -> bytes:
-    """Reduce an index to the platforms that the cluster has fetched, since a registry refuses an incomplete one."""
+    """Remove the platforms that swarmlet has not fetched from an image index: registries refuse dangling entries."""
     index = json.loads(manifest)
     present_digests = {part.digest for part in details.manifests}
     platforms = index.get("manifests", [])

@@ -48,24 +48,33 @@ def run_program(
 def _communicate(
     process: subprocess.Popen[bytes], feed: Callable[[Write], None] | None, timeout_s: float
 ) -> tuple[bytes, bytes]:
+    """Stream input from `feed` to a process while collecting its output, and return (stdout, end of stderr).
+
+    Unlike `Popen.communicate`, this does not hold the input in memory, and times out only on inactivity.
+    """
     stdin = process.stdin
     stdout = process.stdout
     stderr = process.stderr
     assert stdin and stdout and stderr
     received = {stdout: bytearray(), stderr: bytearray()}
-    unfinished = [stdout, stderr]
+    open_pipes = [stdout, stderr]
     os.set_blocking(stdin.fileno(), False)
 
     def exchange(pending: memoryview) -> memoryview:
-        readable, writable, _ = select.select(unfinished, [stdin] if pending else [], [], timeout_s)
+        """Wait until a pipe is ready, read and write what is possible, and return the input that is still unwritten."""
+        readable, writable, _ = select.select(open_pipes, [stdin] if pending else [], [], timeout_s)
         if not (readable or writable):
             raise subprocess.TimeoutExpired(process.args, timeout_s)
         for pipe in readable:
-            received[pipe] += (chunk := pipe.read(ERROR_BYTES_MAX))
+            chunk = pipe.read(ERROR_BYTES_MAX)
+            received[pipe] += chunk
             if not chunk:
-                unfinished.remove(pipe)
-        del received[stderr][:-ERROR_BYTES_MAX]
-        return pending[stdin.write(pending) or 0 :] if writable else pending
+                open_pipes.remove(pipe)
+        del received[stderr][:-ERROR_BYTES_MAX]  # keep only the end of the error output
+        if not writable:
+            return pending
+        written_bytes = stdin.write(pending) or 0
+        return pending[written_bytes:]
 
     def write(chunk: bytes) -> None:
         pending = memoryview(chunk)
@@ -73,18 +82,22 @@ def _communicate(
             try:
                 pending = exchange(pending)
             except BrokenPipeError:
-                raise EOFError from None  # the API client would take an OSError for a failure of its connection
+                # `feed` may call this from within the API client, which would mistake an OSError for a failure of
+                # its own connection.
+                raise EOFError from None
 
+    # Send the input and close stdin, then read the remaining output. A program that exits early is judged by its exit
+    # status.
     with stdin, suppress(EOFError):
         if feed:
             feed(write)
-    while unfinished:
+    while open_pipes:
         exchange(memoryview(b""))
     return bytes(received[stdout]), bytes(received[stderr])
 
 
 class Kubectl:
-    """A namespace of a Kubernetes cluster."""
+    """Runs kubectl against one namespace. Each `purpose` completes the error message "cannot …"."""
 
     def __init__(self, kubeconfig: Path, namespace: str) -> None:
         """Use the file's current context, and its namespace unless one is given. Raises `ActionFailed`."""
@@ -92,25 +105,25 @@ class Kubectl:
         config = json.loads(self.run(f"read {kubeconfig}", "config", "view", "--minify", "--output=json"))
         self.server: str = config["clusters"][0]["cluster"]["server"]
         self.namespace: str = namespace or config["contexts"][0]["context"].get("namespace", "default")
-        # The user may switch contexts in another terminal meanwhile.
+        # Pin the context, because the user may switch contexts in another terminal during the migration.
         self.argv += [f"--context={config['current-context']}", f"--namespace={self.namespace}"]
 
     def run(self, purpose: str, *arguments: str, timeout_s: float = REQUEST_TIMEOUT_S) -> str:
         """Run a command and return its output."""
-        return run_program([*self.argv, *arguments], purpose, None, timeout_s).decode(errors="replace")
+        return run_program([*self.argv, *arguments], purpose, timeout_s=timeout_s).decode(errors="replace")
 
     def send(self, purpose: str, documents: Iterable[Object], *arguments: str) -> bytes:
-        """Run a command on some objects, if there are any."""
+        """Run a command with the objects on standard input, and return its output. Do nothing if there are none."""
         text = "\n".join(map(json.dumps, documents)).encode()
         return text and run_program([*self.argv, *arguments, "--filename=-"], purpose, lambda write: write(text))
 
     def get(self, *arguments: str) -> list[Object]:
         """Return the existing objects among those that `kubectl get` selects."""
         text = self.run("read Kubernetes' objects", "get", "--output=json", "--ignore-not-found", *arguments)
-        found = json.loads(text) if text else {"items": []}
-        return list(found.get("items", [found]))
+        response = json.loads(text) if text else {"items": []}
+        return list(response.get("items", [response]))  # a single object is not wrapped in a list
 
     def apply(self, documents: Iterable[Object], *options: str) -> None:
-        """Create or update objects. A client-side apply would repeat each secret in an annotation."""
+        """Create or update objects on the server side: a client-side apply would copy secrets into an annotation."""
         server_side = ("--server-side", "--force-conflicts", "--validate=strict")
         self.send("apply the objects", documents, "apply", *server_side, *options)

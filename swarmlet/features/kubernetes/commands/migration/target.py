@@ -1,4 +1,4 @@
-"""A migration's record and workloads in Kubernetes."""
+"""Store a migration's progress in Kubernetes, and delete or wait for its workloads there."""
 
 import hashlib
 import json
@@ -23,7 +23,7 @@ class RecordStore:
     """The ConfigMap with a stack's `Record`. A write fails if another command has written since the last read."""
 
     def __init__(self, kubectl: Kubectl, stack: str) -> None:
-        # Not every stack's name is a valid name in Kubernetes.
+        # The stack's name is hashed, because it may not be a valid name in Kubernetes.
         name = f"swarmlet-migration-{hashlib.sha256(stack.encode()).hexdigest()[:10]}"
         self._kubectl = kubectl
         self._stack = stack
@@ -37,7 +37,7 @@ class RecordStore:
         return None
 
     def write(self, record: Record) -> None:
-        """Store the record."""
+        """Store the record. Kubernetes rejects the write if its `resourceVersion` is outdated."""
         data = {"stack": self._stack, "record": record.model_dump_json()}
         document = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": self._metadata, "data": data}
         verb = "replace" if "resourceVersion" in self._metadata else "create"
@@ -46,7 +46,7 @@ class RecordStore:
 
 
 def delete_workloads(kubectl: Kubectl, migration: str, timeout_s: float) -> None:
-    """Delete a migration's workloads and copiers, and wait until their pods have ended. Claims stay."""
+    """Delete a migration's workloads and data-copying pods, and wait until all pods have ended. Claims are kept."""
     selection = (",".join((*WORKLOAD_KINDS, "Pod")), f"--selector={OWNER_LABEL}={migration}", "--cascade=foreground")
     kubectl.run("stop the pods in Kubernetes", "delete", *selection, timeout_s=max(timeout_s, REQUEST_TIMEOUT_S))
 
@@ -60,38 +60,44 @@ def wait_until_ready(
         ActionFailed: With the reasons, if no further object has become ready for `timeout_s`.
     """
     names = [name_of(document) for document in documents]
-    last_unready = last_explained = last_advanced = time.monotonic()
+    started_at = time.monotonic()
+    last_unready_at = started_at
+    last_explained_at = started_at
+    last_progress_at = started_at
     fewest_waiting = len(names)
     while names:
         existing = {name_of(document): document for document in kubectl.get(*names)}
         waiting = [name for name in names if name not in existing or not readiness.is_ready(existing[name])]
         if waiting:
-            last_unready = time.monotonic()
+            last_unready_at = time.monotonic()
             progress.update(f"waiting for {', '.join(waiting)}")
             unready = [existing[name] for name in waiting if name in existing]
+
+            # The timeout restarts whenever fewer objects are waiting than ever before.
             if len(waiting) < fewest_waiting:
                 fewest_waiting = len(waiting)
-                last_advanced = last_unready
-            if last_unready - last_advanced >= timeout_s:
+                last_progress_at = last_unready_at
+            if last_unready_at - last_progress_at >= timeout_s:
                 summary = f"not ready after {timeout_s:g} s: {', '.join(waiting)}"
                 raise ActionFailed("NotReady", "\n".join((summary, *_explain(kubectl, unready))))
-            if last_unready - last_explained >= EXPLAIN_INTERVAL_S:
-                last_explained = last_unready
+            if last_unready_at - last_explained_at >= EXPLAIN_INTERVAL_S:
+                last_explained_at = last_unready_at
                 with suppress(ActionFailed):
                     for reason in _explain(kubectl, unready):
                         progress.update(escape_unprintable(reason))
-        elif time.monotonic() - last_unready >= stable_s:
+        elif time.monotonic() - last_unready_at >= stable_s:
             return
         time.sleep(POLL_S)
 
 
 def _explain(kubectl: Kubectl, waiting: Sequence[Object]) -> Iterator[str]:
+    """Yield the reasons why each workload is not ready, from container statuses, events and logs."""
     objects = kubectl.get("replicasets,pods,pvc")
     events = kubectl.get("events", "--field-selector=type=Warning")
     for workload in waiting:
         related = list(readiness.find_dependents(workload, objects))
         reasons = list(dict.fromkeys(readiness.explain(related, events)))[:REASONS_MAX]
-        # The rollback deletes the pods, and their logs with them.
+        # Show the log now, because the rollback that follows a timeout deletes the pods and their logs.
         reasons += _read_failure_log(kubectl, related)
         for reason in reasons:
             yield f"{name_of(workload)}: {reason}"

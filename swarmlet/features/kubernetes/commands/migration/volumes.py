@@ -1,7 +1,7 @@
 """Stream a locked volume into a claim, through GNU tar in a pod.
 
-The files are unpacked beside their destination, compared with a second stream, synced, stamped and only then renamed.
-So the destination is complete or absent, and the stamp of an existing one is true.
+The files are unpacked into a work directory in the claim, compared with a second stream, synced, stamped and only then
+renamed. The destination is therefore complete or absent, and the stamp always describes an existing destination.
 """
 
 import hashlib
@@ -30,20 +30,27 @@ from swarmlet.model.quantities import format_size
 SNAPSHOT_PREFIX = "stack-migrate-"
 WORK_DIRECTORY = ".swarmlet-migration"
 STALL_TIMEOUT_S = 600.0
-ENTER = f'cd "$1"; data=$2 stamp=$3 work={WORK_DIRECTORY}\n'
+
+# Fragments of the bash scripts that run in the pod. Each script gets the claim's mount path, the destination directory
+# in the claim (`$data`), and the stamp, a string that identifies the version of the volume being copied.
+SCRIPT_PROLOGUE = f'cd "$1"; data=$2 stamp=$3 work={WORK_DIRECTORY}\n'
 END_MARKER = "end-of-script"
 """Proves that a script has succeeded: kubectl may exit with 0 if its connection drops (kubernetes/kubernetes#73056)."""
 READ_STAMP = 'if [ -e "$data" ]; then cat $work/stamp || echo foreign; fi'
-CLEAR = {
+CLEAR_DESTINATION = {
     CopyAction.REPLACE: 'rm -rf $work/new; [ ! -e "$data" ] || mv -T "$data" $work/new',
     CopyAction.SET_ASIDE: 'mv -T "$data" "$work/before-$stamp"',
 }
-PREPARE = "; rm -rf $work/new; mkdir -p $work/new; chmod g-s $work/new"
-# tar accepts an archive that was cut between two files, so the pod also reports the digest of what it received.
-TAR = "{{ tee /dev/fd/3 | LC_ALL=C tar -f - --ignore-zeros --numeric-owner -C $work/new {} >&2; }} 3>&1 | sha256sum"
-ATTRIBUTES = "--acls --xattrs --xattrs-include='user.*' --xattrs-include=security.capability"
-# tar only warns about an attribute that it cannot set, and never compares them. A lost ACL gives its mask to the group.
-# A file system without ACLs causes that warning for every file, so it counts only if the listing has a `+`.
+CREATE_STAGING_DIRECTORY = "; rm -rf $work/new; mkdir -p $work/new; chmod g-s $work/new"
+# tar accepts an archive that was truncated between two files, so the pod also prints the digest of its input.
+TAR_TEMPLATE = (
+    "{{ tee /dev/fd/3 | LC_ALL=C tar -f - --ignore-zeros --numeric-owner -C $work/new {} >&2; }} 3>&1 | sha256sum"
+)
+TAR_ATTRIBUTE_OPTIONS = "--acls --xattrs --xattrs-include='user.*' --xattrs-include=security.capability"
+# This filter of tar's output fails if an ACL or extended attribute was lost. tar itself only warns about that, and
+# `--compare` ignores it, although a lost ACL grants the permissions of its mask to the file's group. On a file system
+# without ACLs, tar warns about every file, so that warning counts only if some file has an ACL, which tar's listing
+# shows as a `+` after the ten characters of the mode.
 CHECK_ATTRIBUTES = """awk '
   !/^tar: / { if (substr($0, 11, 1) == "+") has_acls = 1; next }
   /^tar: acl_[a-z_]*_at: / { refused = $0; next }
@@ -54,10 +61,13 @@ CHECK_ATTRIBUTES = """awk '
     if (lost) { print lost; print "use a storage class with ACLs and extended attributes, or remove them"; exit 1 }
   }'"""
 PASSES = {
-    "copied": TAR.format(f"--extract -vv --preserve-permissions {ATTRIBUTES} 2>&1 | {CHECK_ATTRIBUTES}"),
-    "verified": TAR.format("--compare"),
+    "copied": TAR_TEMPLATE.format(
+        f"--extract -vv --preserve-permissions {TAR_ATTRIBUTE_OPTIONS} 2>&1 | {CHECK_ATTRIBUTES}"
+    ),
+    "verified": TAR_TEMPLATE.format("--compare"),
 }
-FINISH = 'echo "$stamp" >$work/stamp; sync -f .; mv -T $work/new "$data"; sync -f .'
+"""The scripts that each read the whole volume as a tar stream, keyed by their verb in progress messages."""
+COMMIT_COPY = 'echo "$stamp" >$work/stamp; sync -f .; mv -T $work/new "$data"; sync -f .'
 
 
 class VolumeCopier:
@@ -72,40 +82,44 @@ class VolumeCopier:
         self._action = choose_copy_action(copy.claim, self._run(READ_STAMP), self._stamp, record)
 
     def copy(self, client: ApiClient, progress: ProgressPrinter) -> None:
-        """Bring the claim up to date. The volume must be locked. Raises `SwarmletError`."""
+        """Copy the locked volume into the claim, unless the claim is up to date. Raises `SwarmletError`."""
         name = self._copy.volume.name
         claim = self._copy.claim
+
+        # Wait for any running volume operation, and remove the snapshots that a killed migration has left behind.
         operation = client.latest.call(GET_VOLUME, name).operation
         if operation and not operation.is_finished:
             wait_for_operation(client, operation, progress)
         for snapshot in client.latest.call(GET_VOLUME, name).snapshots:
-            if snapshot.name.startswith(SNAPSHOT_PREFIX):  # left by a command that was killed
+            if snapshot.name.startswith(SNAPSHOT_PREFIX):
                 client.call(REMOVE_SNAPSHOT, name, snapshot.name)
         if self._action is CopyAction.KEEP:
             progress.update(f"{name}: already copied")
             return
 
-        started = client.call(TAKE_SNAPSHOT, name, body=VolumeSnapshotRequest(name=self._snapshot))
+        # Stream a snapshot twice, first to unpack and then to verify it, and only then move the copy into place.
+        snapshot_operation = client.call(TAKE_SNAPSHOT, name, body=VolumeSnapshotRequest(name=self._snapshot))
         try:
-            self._run(CLEAR[self._action] + PREPARE)
+            self._run(CLEAR_DESTINATION[self._action] + CREATE_STAGING_DIRECTORY)
             if self._action is CopyAction.SET_ASIDE:
                 print(f"note: claim {claim} keeps the files of the last attempt in {WORK_DIRECTORY}/", file=sys.stderr)
-            wait_for_operation(client, started, progress)
+            wait_for_operation(client, snapshot_operation, progress)
             for verb, script in PASSES.items():
                 sent = ByteCounter(progress, f"{name}: {verb}")
                 self._stream(client, script, sent)
                 progress.update(f"{name}: {verb} all {format_size(sent.total_bytes)}")
-            self._run(FINISH)
+            self._run(COMMIT_COPY)
         finally:
-            discard_snapshot(client, name, started)
+            discard_snapshot(client, name, snapshot_operation)
 
     def _stream(self, client: ApiClient, script: str, sent: ByteCounter) -> None:
+        """Pipe the snapshot into a script in the pod, and check that the pod has received exactly the bytes sent."""
         name = self._copy.volume.name
         hasher = hashlib.sha256()
-        digest = None
+        sent_digest = None
 
         def feed(write: Write) -> None:
-            nonlocal digest
+            nonlocal sent_digest
 
             def forward(chunk: bytes) -> None:
                 hasher.update(chunk)
@@ -113,15 +127,18 @@ class VolumeCopier:
 
             with open_session(client, DOWNLOAD_SNAPSHOT, name, self._snapshot) as session:
                 session.communicate((), forward)
-            digest = hasher.hexdigest()
+            sent_digest = hasher.hexdigest()
 
+        # The script's output is that of sha256sum: the digest, then a space and the file name.
         received_digest = self._run(script, feed).partition(" ")[0]
-        if received_digest != digest:
+        if received_digest != sent_digest:
             raise ActionFailed("CopyFailed", f"cannot copy volume {name}: the stream was cut or damaged on the way")
 
     def _run(self, script: str, feed: Callable[[Write], None] | None = None) -> str:
+        """Run a bash script in the pod and return its output. `feed` writes the script's standard input."""
         volume, claim, sub_path = self._copy
-        script = f"{ENTER}{script}\necho {END_MARKER}"
+        script = f"{SCRIPT_PROLOGUE}{script}\necho {END_MARKER}"
+        # With `bash -c`, the first argument after the script ("copy") becomes `$0`.
         command = ["bash", "-euo", "pipefail", "-c", script, "copy", f"{CLAIMS_PATH}/{claim}", sub_path]
         purpose = f"copy volume {volume.name} to claim {claim}"
         output = run_program([*self._exec, *command, self._stamp], purpose, feed, STALL_TIMEOUT_S).decode().strip()

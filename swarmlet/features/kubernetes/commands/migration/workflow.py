@@ -1,12 +1,13 @@
-"""The steps of a migration, in an order in which only one side ever accepts clients' writes.
+"""Migrate a stack from swarmlet (the source) to Kubernetes, so that only one side ever accepts clients' writes.
 
 1. While the source runs: copy the images and secrets, and bind the claims.
 2. Lock the source's volumes, which stops their tasks, and copy them.
-3. Start the workloads without their entry points, and wait until they are ready.
+3. Start the workloads without their entry points (the objects that admit clients), and wait until they are ready.
 4. Commit, then apply the entry points.
 
-A failure before the commit stops the workloads and unlocks the source. After it, the only way is forward. The record
-and the lock change only by compare-and-swap, so a command that another has taken over can neither commit nor unlock.
+A failure before the commit stops the workloads and unlocks the source. After the commit, there is no rollback.
+The record and the lock change only by compare-and-swap. Once a second `stack migrate` has taken over, the first can
+therefore neither commit nor unlock.
 """
 
 import secrets
@@ -67,37 +68,43 @@ class Migration:
         self._kubectl = kubectl
         self._stack = stack
         self._options = options
-        self._store = RecordStore(kubectl, stack)
-        self._run = secrets.token_hex(4)
+        self._record_store = RecordStore(kubectl, stack)
+        self._run_id = secrets.token_hex(4)
         self._progress = ProgressPrinter()
         self.plan = self._make_plan()
         self._record = self.plan.record
         self._documents = [objects.mark_owner(document, self._record.id) for document in self.plan.export.documents]
         if not self._record.is_committed:
             check_registry(options.export.registry)
-            new = [document for document in self._documents if name_of(document) not in self.plan.existing]
-            kubectl.apply([*new, *self._build_copiers()], "--dry-run=server")
+            # Let Kubernetes validate the new objects now, before anything is changed.
+            new_documents = [document for document in self._documents if name_of(document) not in self.plan.existing]
+            kubectl.apply([*new_documents, *self._build_copiers()], "--dry-run=server")
 
     def run(self) -> None:
         """Carry out the steps that are left. Raises `SwarmletError`."""
         self._progress = ProgressPrinter()
         if not self._record.is_committed:
-            lock = choose_lock(self.plan, self._run)
+            lock = choose_lock(self.plan, self._run_id)
+
+            # Take over the migration, and record each claim that this or an earlier attempt may fill with data.
             claims = {copy.claim for copy in self.plan.copies}
             for name in self._record.claims:
-                if f"{CLAIM.lower()}/{name}" in self.plan.existing:  # it may have the copy of an earlier attempt
+                if f"{CLAIM.lower()}/{name}" in self.plan.existing:
                     claims.add(name)
-            self._save(run=self._run, claims=sorted(claims))
+            self._update_record(run=self._run_id, claims=sorted(claims))
             try:
                 self._start_and_commit(lock)
             except BaseException:
                 self._roll_back(lock)
                 raise
+
+        # Only a committed migration admits clients, through Ingresses, published Services and the like.
         if not self._record.is_complete:
-            self._apply(filter(objects.is_entry_point, self._documents))
-            self._save(is_complete=True)
+            self._apply_unless_foreign(filter(objects.is_entry_point, self._documents))
+            self._update_record(is_complete=True)
 
     def _make_plan(self) -> Plan:
+        """Read both clusters' state and return the plan. Raises `ActionFailed` if the migration cannot proceed."""
         kubectl = self._kubectl
         source = self._client.latest
         namespace = self._kubectl.namespace
@@ -108,18 +115,20 @@ class Migration:
         export = source.call(EXPORT_KUBERNETES, self._stack, query=ExportQuery(**dict(self._options.export)))
         if not export.documents:
             raise ActionFailed("CannotMigrate", f"the export is empty: see 'swarmlet stack export {self._stack}'")
-        record = self._store.read() or Record(id=secrets.token_hex(6))
+        record = self._record_store.read() or Record(id=secrets.token_hex(6))
         volumes = {volume.name: volume for volume in source.call(LIST_VOLUMES, query=StackQuery(stack=self._stack))}
 
-        # All namespaces share PriorityClasses, and their names give their values, so existing ones are left alone.
+        # PriorityClasses are cluster-wide and are named after their value, so an existing one is reused unchanged.
         existing = {}
-        shared_names = set()
+        existing_priority_classes = set()
         for document in kubectl.get(*map(name_of, export.documents)):
             if document["kind"] == "PriorityClass":
-                shared_names.add(name_of(document))
+                existing_priority_classes.add(name_of(document))
             else:
                 existing[name_of(document)] = document
-        export.documents = [document for document in export.documents if name_of(document) not in shared_names]
+        export.documents = [
+            document for document in export.documents if name_of(document) not in existing_priority_classes
+        ]
 
         plan = Plan(export, volumes, self._options.skipped_volumes, record, existing)
         has_claims = any(document["kind"] == CLAIM for document in export.documents)
@@ -130,51 +139,59 @@ class Migration:
         return plan
 
     def _start_and_commit(self, lock: Lock) -> None:
+        """Copy the images and data, start the workloads in Kubernetes, and commit once they are ready."""
         plan = self.plan
         kubectl = self._kubectl
         timeout_s = self._options.timeout_s
 
-        # Prepare what needs no downtime.
-        if plan.present_lock:
-            self._set_lock(str(lock), plan.present_lock)
+        # First do the steps that need no downtime. If an earlier attempt has left the volumes locked, take over its
+        # lock.
+        if plan.current_lock:
+            self._set_lock(str(lock), expected=plan.current_lock)
         for image in plan.export.images:
             copy_image(self._client, image, self._progress)
-        self._save()  # fails if another command has taken over meanwhile, whose workloads may be serving clients
+        # Rewriting the record fails if another `stack migrate` has taken over meanwhile. That keeps this run from
+        # deleting the other run's workloads, which may be serving clients.
+        self._update_record()
         delete_workloads(kubectl, self._record.id, timeout_s)
         self._apply_prerequisites()
 
         if plan.volumes:
             self._copy_volumes(lock)
 
-        # The stamps are recorded before a workload can write to the copies, so that a later attempt keeps its files.
+        # Record which copies the workloads start on before they can write to them. A later attempt then keeps a backup
+        # of those copies instead of deleting them.
         stamps = {stamp_of(copy.volume, lock) for copy in plan.copies}
-        self._save(started=sorted(stamps.union(self._record.started)))
+        self._update_record(started=sorted(stamps.union(self._record.started)))
         workloads = [document for document in self._documents if document["kind"] in WORKLOAD_KINDS]
-        self._apply(workloads)
+        self._apply_unless_foreign(workloads)
         wait_until_ready(kubectl, workloads, self._progress, timeout_s, STABLE_S)
 
+        # Commit only if nobody has changed the source's images or volumes since they were copied.
         source = self._client.latest
         export_query = ExportQuery(**dict(self._options.export))
         export = retry(lambda: source.call(EXPORT_KUBERNETES, self._stack, query=export_query))
         volumes = retry(lambda: source.call(LIST_VOLUMES, query=StackQuery(stack=self._stack)))
         if not is_source_unchanged(plan, lock, export, volumes):
             raise ActionFailed("SourceChanged", "another command has changed the stack or its volumes: repeat this one")
-        self._save(is_committed=True)
+        self._update_record(is_committed=True)
 
-    def _apply(self, documents: Iterable[Object]) -> None:
-        """Apply objects unless their names have been taken since the plan, which may be hours old."""
+    def _apply_unless_foreign(self, documents: Iterable[Object]) -> None:
+        """Apply objects, or raise `ActionFailed` if someone else has created one of them since the plan was made."""
         requested = list(documents)
-        # While a rollback is possible, look ahead to the later steps.
+        # Before the commit, check the objects of later steps too, so that a conflict is found while a rollback is still
+        # possible.
         names = list(map(name_of, requested if self._record.is_committed else self._documents))
         if names and (problems := list(find_foreign_objects(self._kubectl.get(*names), self._record))):
             raise ActionFailed("CannotMigrate", "\n".join(problems))
         self._kubectl.apply(requested)
 
     def _apply_prerequisites(self) -> None:
-        """Apply all that runs nothing and admits no client."""
+        """Apply the objects that neither start pods nor admit clients, such as Secrets, ConfigMaps and claims."""
         contents = self._read_file_contents()
 
-        # A claim cannot be changed, and one without storage may have asked for the wrong class.
+        # Claims are immutable, and an earlier attempt's unbound claim may name the wrong StorageClass. So unbound
+        # claims are deleted and created again, while bound claims are left as they are.
         claims = self._kubectl.get("pvc", f"--selector={objects.OWNER_LABEL}={self._record.id}")
         bound_names = {name_of(claim) for claim in claims if objects.is_bound(claim)}
         unbound_claims = [claim for claim in claims if name_of(claim) not in bound_names]
@@ -185,7 +202,7 @@ class Migration:
             comes_later = document["kind"] in WORKLOAD_KINDS or objects.is_entry_point(document)
             if not comes_later and name_of(document) not in bound_names:
                 prerequisites.append(objects.fill_files(document, contents))
-        self._apply(prerequisites)
+        self._apply_unless_foreign(prerequisites)
 
     def _read_file_contents(self) -> dict[ExportedFile, bytes]:
         """Fetch the mounted secrets and configs from the source, each only once."""
@@ -196,7 +213,7 @@ class Migration:
         for kind, name in sources:
             values[kind, name] = reveal_secret(self._client, apis[kind], name)
 
-        # For a file with a path, the value is the index of the bundle that contains it.
+        # A file with a path is part of a bundle (an uploaded directory), and its source holds only the bundle's index.
         indexes = {file.source: values[file.source_kind, file.source] for file in files if file.path}
         bundles = {}
         for source, index in indexes.items():
@@ -208,12 +225,15 @@ class Migration:
         return contents
 
     def _copy_volumes(self, lock: Lock) -> None:
+        """Start the pods that receive the data, lock the source's volumes, and copy each volume into its claim."""
         kubectl = self._kubectl
         pods = self._build_copiers()
         pod_by_claim = {}
         for pod in pods:
             for claim in objects.claims_of(pod["spec"]):
                 pod_by_claim[claim] = name_of(pod)
+
+        # No other pod may use a claim whose data is about to be replaced.
         for other_pod in kubectl.get("pods"):
             used_claims = objects.claims_of(other_pod["spec"]) & pod_by_claim.keys()
             if used_claims:
@@ -227,15 +247,17 @@ class Migration:
         for copy in self.plan.copies:
             copiers.append(VolumeCopier(kubectl, pod_by_claim[copy.claim], copy, lock, self._record))
 
-        self._set_lock(str(lock), str(lock) if self.plan.present_lock else "")
+        # The downtime begins here, unless this run has already taken over the lock of an earlier attempt.
+        self._set_lock(str(lock), expected=str(lock) if self.plan.current_lock else "")
         self._progress.update(f"{self._stack}: the volumes are locked")
         for copier in copiers:
             copier.copy(self._client, self._progress)
         kubectl.send("delete the copying pods", pods, "delete")
 
     def _build_copiers(self) -> list[Object]:
+        """Build the temporary pods that receive the volumes' data, labelled as belonging to this migration."""
         claims = [copy.claim for copy in self.plan.copies]
-        pods = objects.build_copiers(self._documents, claims, self._options.copy_image, self._run)
+        pods = objects.build_copiers(self._documents, claims, self._options.copy_image, self._run_id)
         return [objects.mark_owner(pod, self._record.id) for pod in pods]
 
     def _roll_back(self, lock: Lock) -> None:
@@ -243,11 +265,12 @@ class Migration:
         may_unlock = not self._record.is_committed  # a commit whose response was lost may have been stored
         try:
             _warn("rolling back")
-            stored = self._store.read()
-            if stored and (stored.is_committed or stored.run != self._run):
-                may_unlock = not stored.is_committed
+            stored_record = self._record_store.read()
+            if stored_record and (stored_record.is_committed or stored_record.run != self._run_id):
+                may_unlock = not stored_record.is_committed
             else:
-                self._save(run="", is_committed=False)  # so that a commit that is still on its way fails
+                # This write changes the record's version, so that a commit request that is still in flight fails.
+                self._update_record(run="", is_committed=False)
                 may_unlock = True
                 delete_workloads(self._kubectl, self._record.id, self._options.timeout_s)
         except SwarmletError as error:
@@ -255,20 +278,22 @@ class Migration:
         finally:
             try:
                 if may_unlock:
-                    self._set_lock("", str(lock))
+                    self._set_lock("", expected=str(lock))
             except SwarmletError as error:
                 _warn(f"the volumes were not unlocked: {error}")
 
     def _set_lock(self, lock: str, expected: str) -> None:
+        """Set the lock token of the source's volumes if it is `expected` now. An empty token means unlocked."""
         retry(
             lambda: self._client.call(
                 SET_VOLUME_LOCK, self._stack, body=VolumeLockRequest(lock=lock, expected=expected)
             )
         )
 
-    def _save(self, **changes: FieldOf[Record]) -> None:
+    def _update_record(self, **changes: FieldOf[Record]) -> None:
+        """Change and store the progress record. Fails if another command has written the record meanwhile."""
         self._record = self._record.model_copy(update=changes)
-        self._store.write(self._record)
+        self._record_store.write(self._record)
 
 
 def _warn(message: str) -> None:

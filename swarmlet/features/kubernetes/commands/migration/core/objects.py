@@ -1,4 +1,4 @@
-"""The Kubernetes objects that a migration derives from an export."""
+"""Build the Kubernetes objects of a migration, including the copiers: temporary pods that receive volume data."""
 
 from base64 import b64encode
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -7,6 +7,7 @@ from typing import Any
 from swarmlet.model.kubernetes import ExportedFile
 
 Object = dict[str, Any]
+"""A Kubernetes object as parsed JSON."""
 OWNER_LABEL = "swarmlet.io/migration"
 COPIER_LABEL = "swarmlet.io/copier"
 CLAIM = "PersistentVolumeClaim"
@@ -21,21 +22,24 @@ UNPRIVILEGED = {
     "capabilities": {"drop": ["ALL"]},
     "seccompProfile": {"type": "RuntimeDefault"},
 }
-"""The security context for pulling an application's image, whose `true` may be any program."""
+"""The security context of the containers that only pull an image. The image's `true` may be any program."""
 
 
 def name_of(document: Object) -> str:
-    """Return a name as kubectl takes it, such as `service/web`."""
+    """Return an object's name in the form that kubectl accepts, such as `service/web`."""
     return f"{document['kind'].lower()}/{document['metadata']['name']}"
 
 
 def is_bound(claim: Object) -> bool:
-    """Return whether a claim has storage."""
+    """Return whether a PersistentVolumeClaim is bound to a PersistentVolume."""
     return bool(claim["spec"].get("volumeName"))
 
 
 def is_entry_point(document: Object) -> bool:
-    """Return whether an object must wait for the commit, because it lets clients or a schedule write data."""
+    """Return whether an object lets clients or a schedule write data.
+
+    Such objects are applied only after the migration has committed, because a rollback would lose those writes.
+    """
     is_published = document["kind"] == "Service" and document["spec"].get("type") in ("LoadBalancer", "NodePort")
     return is_published or document["kind"] in DEFERRED_KINDS
 
@@ -46,9 +50,9 @@ def mark_owner(document: Object, migration: str) -> Object:
     return document | {"metadata": document["metadata"] | {"labels": labels}}
 
 
-def fill_files(document: Object, values: Mapping[ExportedFile, bytes]) -> Object:
-    """Return a Secret or ConfigMap with the content of its files, given that for each file."""
-    for file, content in values.items():
+def fill_files(document: Object, contents: Mapping[ExportedFile, bytes]) -> Object:
+    """Return a Secret or ConfigMap with the contents of its files filled in. Other objects are returned unchanged."""
+    for file, content in contents.items():
         if (file.kind, file.name) == (document["kind"], document["metadata"]["name"]):
             field = "data" if file.kind == "Secret" else "binaryData"
             document = document | {field: document.get(field, {}) | {file.key: b64encode(content).decode()}}
@@ -65,14 +69,15 @@ def claims_of(pod: Object) -> set[str]:
 
 
 def build_copiers(documents: Sequence[Object], claims: Collection[str], image: str, run: str) -> list[Object]:
-    """Return the pods that receive the data of some claims.
+    """Return the copiers, which are the temporary pods that receive the data of `claims`.
 
-    A claim's first pod decides its node or zone. So claims that a workload mounts together share a pod, which is placed
-    like that workload. It also pulls the workload's images, so that a failed pull shows before the downtime.
+    The first pod that mounts a claim decides the node or zone of its storage. Claims that a workload mounts together
+    therefore share one copier, which is scheduled like that workload. The copier also pulls the workload's images, so
+    that a failed pull is noticed before the downtime begins.
     """
     pods = list(list_pods(documents))
 
-    # Each pod merges the groups from which it mounts a claim.
+    # Start with one group per claim, then merge the groups whose claims are mounted by the same pod.
     groups = [{claim} for claim in claims]
     for _, mounted_claims in pods:
         merged_group = set[str]()
@@ -92,23 +97,25 @@ def build_copiers(documents: Sequence[Object], claims: Collection[str], image: s
 
 
 def list_pods(documents: Sequence[Object]) -> Iterator[tuple[Object, set[str]]]:
-    """Yield the spec and the claims of each distinct pod."""
+    """Yield the pod spec and the claim names of each workload's pod; for a StatefulSet, once per ordinal."""
     for document in documents:
         if document["kind"] not in (*WORKLOAD_KINDS, "CronJob"):
             continue
         spec = document["spec"].get("jobTemplate", document)["spec"]
         pod = spec["template"]["spec"]
         templates = spec.get("volumeClaimTemplates", ())
-        prefixes = [f"{template['metadata']['name']}-{document['metadata']['name']}" for template in templates]
+        claim_prefixes = [f"{template['metadata']['name']}-{document['metadata']['name']}" for template in templates]
 
-        # A StatefulSet that was scaled down has more claims than replicas, but each claim is one of the documents.
+        # A StatefulSet that was scaled down has more claims than replicas. Every claim is one of the documents, so the
+        # number of documents is an upper bound for the number of ordinals with a claim.
         first_ordinal = spec.get("ordinals", {}).get("start", 0)
         ordinal_count = len(documents) if templates else 1
         for ordinal in range(first_ordinal, first_ordinal + ordinal_count):
-            yield pod, claims_of(pod) | {f"{prefix}-{ordinal}" for prefix in prefixes}
+            yield pod, claims_of(pod) | {f"{prefix}-{ordinal}" for prefix in claim_prefixes}
 
 
-def _build_copier(name: str, claims: Sequence[str], users: Sequence[Object], image: str) -> Object:
+def _build_copier(name: str, claims: Sequence[str], workload_pods: Sequence[Object], image: str) -> Object:
+    """Build a pod that mounts `claims` and sleeps, so that `kubectl exec` can stream data into them."""
     volumes = []
     mounts = []
     for index, claim in enumerate(claims):
@@ -126,19 +133,24 @@ def _build_copier(name: str, claims: Sequence[str], users: Sequence[Object], ima
     # The copier is placed like the pods that will use its claims, and away from other copiers.
     affinity = {}
     node_selector = {}
-    for pod in users:
+    for pod in workload_pods:
         node_selector.update(pod.get("nodeSelector", {}))
         if "nodeAffinity" in pod.get("affinity", {}):
             affinity["nodeAffinity"] = pod["affinity"]["nodeAffinity"]
-    apart = {"labelSelector": {"matchLabels": {COPIER_LABEL: "true"}}, "topologyKey": "kubernetes.io/hostname"}
-    spread = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": apart}]}
+    copiers_on_same_node = {
+        "labelSelector": {"matchLabels": {COPIER_LABEL: "true"}},
+        "topologyKey": "kubernetes.io/hostname",
+    }
+    avoid_other_copiers = {
+        "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": copiers_on_same_node}]
+    }
 
     spec = {
-        "containers": [copy_container, *_build_pull_containers(users)],
+        "containers": [copy_container, *_build_pull_containers(workload_pods)],
         "volumes": volumes,
         "nodeSelector": node_selector,
-        "tolerations": users[0].get("tolerations", []) if users else [],
-        "affinity": affinity | {"podAntiAffinity": spread},
+        "tolerations": workload_pods[0].get("tolerations", []) if workload_pods else [],
+        "affinity": affinity | {"podAntiAffinity": avoid_other_copiers},
         "restartPolicy": "Never",
         "terminationGracePeriodSeconds": 1,
         "automountServiceAccountToken": False,
@@ -152,7 +164,7 @@ def _build_copier(name: str, claims: Sequence[str], users: Sequence[Object], ima
 
 
 def _build_pull_containers(pods: Sequence[Object]) -> list[Object]:
-    """Return a container for each image of the pods, which does nothing once its image is pulled."""
+    """Return one container for each image of the pods. It only makes the node pull the image, and then exits."""
     images = set()
     for pod in pods:
         for container in pod["containers"] + pod.get("initContainers", []):

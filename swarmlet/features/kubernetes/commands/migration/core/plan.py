@@ -1,7 +1,8 @@
-"""What a migration copies, why it must not start, and what becomes of the data of earlier attempts.
+"""Plan a stack's migration to Kubernetes: what to copy, what prevents it, and how to treat earlier attempts' data.
 
-Its state is in three places, so that any machine can resume it: the `Record` in the namespace, the lock on the source's
-volumes, and a stamp beside each copy. A copy is current only if the volumes have been locked ever since it was made.
+A migration's state is in three places, so that any machine can resume it: the `Record` in the namespace, the lock on
+the source's volumes, and a stamp file in each claim, which identifies the copied data (`stamp_of`). A copy is current
+only if the volumes have been locked ever since it was made.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -32,25 +33,28 @@ class Record(CheckedModel):
     """The progress of a migration, stored in a ConfigMap."""
 
     id: str
-    """The value of `OWNER_LABEL` on its objects."""
+    """Identifies the migration. The objects that it creates have this value in `OWNER_LABEL`."""
     run: str = ""
-    """Identifies the command that is working on it. A new command takes over from an earlier one."""
+    """Identifies the invocation of `stack migrate` that is in charge. A new one takes over from an earlier one."""
     claims: list[str] = Field(default_factory=list)
-    """The claims that may have a copy."""
+    """The names of the claims into which any attempt may have copied data."""
     started: list[str] = Field(default_factory=list)
-    """The stamps of the copies on which workloads have been started."""
+    """The stamps (`stamp_of`) of the copies on which workloads were started, and which may thus have been modified."""
     is_committed: bool = False
-    """Kubernetes may have served clients. From then on no data is copied, and the source is not unlocked."""
+    """Whether Kubernetes may have served clients. From then on no data is copied, and the source stays locked."""
     is_complete: bool = False
+    """Whether the last step, applying the objects that admit clients, has succeeded."""
 
 
 class Lock(NamedTuple):
     """The parts of the token with which the source's volumes are locked."""
 
     migration: str
+    """The ID of the migration."""
     since: str
-    """The run that found them unlocked."""
+    """The ID of the run (invocation of `stack migrate`) since which the volumes have been locked without a break."""
     run: str
+    """The ID of the run that holds the lock now."""
 
     def __str__(self) -> str:
         return "-".join(self)
@@ -70,7 +74,7 @@ class CopyAction(StrEnum):
     KEEP = "keep"
     REPLACE = "replace"
     SET_ASIDE = "set-aside"
-    """Replace it but keep the files, since a pod may have written to them."""
+    """Move the existing files to a backup directory before copying, since a pod may have written to them."""
 
 
 class Plan(NamedTuple):
@@ -80,18 +84,19 @@ class Plan(NamedTuple):
     volumes: Mapping[str, VolumeView]
     """The stack's own volumes, by name."""
     skipped: Collection[str]
+    """The names of the volumes that the user has excluded with `--skip-volume`."""
     record: Record
     existing: Mapping[str, Object]
     """The exported objects that the namespace already has, by `name_of`."""
 
     @property
-    def present_lock(self) -> str:
-        """The lock that the source's volumes have."""
+    def current_lock(self) -> str:
+        """The token with which the source's volumes are locked, or "" if none of them is locked."""
         return max((volume.lock for volume in self.volumes.values()), default="")
 
     @property
     def copies(self) -> list[VolumeCopy]:
-        """The volumes to copy, provided that there are no problems."""
+        """The volumes to copy. Valid only if `find_problems` reports nothing."""
         copies = []
         for entry in self.export.volumes:
             if entry.volume not in self.skipped:
@@ -102,14 +107,14 @@ class Plan(NamedTuple):
 def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str]:
     """Yield the reasons why the migration must not go on, each with its remedy."""
     stack = plan.export.stack
-    is_own_lock = plan.present_lock.startswith(f"{plan.record.id}-")
-    if plan.present_lock and not is_own_lock:
+    is_own_lock = plan.current_lock.startswith(f"{plan.record.id}-")
+    if plan.current_lock and not is_own_lock:
         yield (
             f"a migration to another cluster or namespace has locked {stack}, and may have newer data: "
             f"continue there, or run 'swarmlet stack unlock {stack}'"
         )
     if plan.record.is_committed:
-        # Only the entry points are left to apply.
+        # After the commit, only the objects that admit clients (`is_entry_point`) are left to apply.
         if plan.record.started and not is_own_lock:
             yield (
                 f"{stack} was migrated to this namespace and then unlocked, so both sides may have new data: "
@@ -125,6 +130,7 @@ def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str
 
 
 def _check_volumes(plan: Plan) -> Iterator[str]:
+    """Yield a problem for each volume that cannot be copied or skipped, and for each claim with outdated data."""
     exported_names = {entry.volume for entry in plan.export.volumes}
     for name in sorted(set(plan.skipped) - exported_names):
         yield f"--skip-volume {name}: the stack uses no such volume: see 'swarmlet volume ls {plan.export.stack}'"
@@ -141,7 +147,7 @@ def _check_volumes(plan: Plan) -> Iterator[str]:
         if obstacle:
             yield f"volume {entry.volume} {obstacle}: to migrate without its data, pass --skip-volume {entry.volume}"
 
-    # A workload would start on whatever an earlier attempt has left in a claim that this one does not fill.
+    # If an earlier attempt filled a claim that this attempt skips, a workload would start on the outdated copy.
     for claim in sorted(set(plan.record.claims) - refreshed_claims):
         name = f"{CLAIM.lower()}/{claim}"
         if name in plan.existing:
@@ -157,6 +163,7 @@ def find_foreign_objects(existing: Iterable[Object], record: Record) -> Iterator
 
 
 def _find_obstacle(volume: VolumeView | None, *, is_mounted: bool) -> str:
+    """Return why a volume cannot be copied, or "" if it can. `volume` is None if the stack does not own it."""
     if volume is None or any(not user.startswith(f"{volume.stack}.") for user in volume.used_by):
         return "is shared with another stack"
     if volume.volume_class not in ("local", "replicated"):
@@ -167,56 +174,79 @@ def _find_obstacle(volume: VolumeView | None, *, is_mounted: bool) -> str:
 
 
 def _check_storage(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str]:
-    classes = {}
+    """Yield a problem for each claim whose StorageClass does not exist, or differs from the class it is bound with."""
+    annotations_by_class = {}
     for storage_class in storage_classes:
         metadata = storage_class["metadata"]
-        classes[metadata["name"]] = metadata.get("annotations", {})
-    has_default = any(annotations.get(DEFAULT_CLASS_ANNOTATION) == "true" for annotations in classes.values())
-    remedy = f"pass --storage-class with one of: {', '.join(classes)}" if classes else "install a storage provisioner"
+        annotations_by_class[metadata["name"]] = metadata.get("annotations", {})
+    has_default = any(
+        annotations.get(DEFAULT_CLASS_ANNOTATION) == "true" for annotations in annotations_by_class.values()
+    )
+    remedy = (
+        f"pass --storage-class with one of: {', '.join(annotations_by_class)}"
+        if annotations_by_class
+        else "install a storage provisioner"
+    )
 
     for claim in plan.export.documents:
         if claim["kind"] != CLAIM:
             continue
-        requested = claim["spec"].get("storageClassName")
-        existing = plan.existing.get(name_of(claim))
-        if requested is None and not has_default:
+        requested_class = claim["spec"].get("storageClassName")
+        existing_claim = plan.existing.get(name_of(claim))
+        if requested_class is None and not has_default:
             yield f"Kubernetes has no default storage class: {remedy}"
-        elif requested and requested not in classes:
-            yield f"Kubernetes has no storage class '{requested}': {remedy}"
-        elif requested and existing and is_bound(existing) and existing["spec"].get("storageClassName") != requested:
+        elif requested_class and requested_class not in annotations_by_class:
+            yield f"Kubernetes has no storage class '{requested_class}': {remedy}"
+        elif (
+            requested_class
+            and existing_claim
+            and is_bound(existing_claim)
+            and existing_claim["spec"].get("storageClassName") != requested_class
+        ):
             yield f"{name_of(claim)} already has another storage class: delete it, or keep that class"
 
 
 def choose_lock(plan: Plan, run: str) -> Lock:
-    """Return a run's lock. It continues the present one if that covers every volume to copy."""
-    is_held = plan.present_lock and all(copy.volume.lock for copy in plan.copies)
-    since = plan.present_lock.split("-")[1] if is_held else run
+    """Return the lock token for this run of the command.
+
+    If every volume to copy is still locked by an earlier run, the token keeps that run's `since`, so that the copies
+    made in the meantime remain valid.
+    """
+    is_still_locked = plan.current_lock and all(copy.volume.lock for copy in plan.copies)
+    # A token has the form `migration-since-run`.
+    since = plan.current_lock.split("-")[1] if is_still_locked else run
     return Lock(plan.record.id, since, run)
 
 
 def stamp_of(volume: VolumeView, lock: Lock) -> str:
-    """Identify the content of a locked volume. A restore or a failover changes its epoch."""
+    """Return the stamp of a locked volume: a string that changes whenever its content may have changed.
+
+    It includes the volume's epoch, which a restore or a failover changes even while the volume is locked.
+    """
     return f"{lock.migration}-{lock.since}-{volume.id}-{volume.epoch}"
 
 
-def choose_copy_action(claim: str, found: str, expected: str, record: Record) -> CopyAction:
-    """Decide on a claim from the stamp of its data, which is empty if it has none. Raises `ActionFailed`."""
-    if found and not found.startswith(f"{record.id}-"):
+def choose_copy_action(claim: str, actual_stamp: str, expected_stamp: str, record: Record) -> CopyAction:
+    """Decide whether to keep or replace a claim's data by comparing its stamp with that of the source volume.
+
+    `actual_stamp` is empty if the claim has no data. Raises `ActionFailed` if the data is not from this migration.
+    """
+    if actual_stamp and not actual_stamp.startswith(f"{record.id}-"):
         raise ActionFailed("ForeignData", f"claim {claim} has data that is not from this migration: delete the claim")
-    if found == expected:
+    if actual_stamp == expected_stamp:
         return CopyAction.KEEP
-    return CopyAction.SET_ASIDE if found in record.started else CopyAction.REPLACE
+    return CopyAction.SET_ASIDE if actual_stamp in record.started else CopyAction.REPLACE
 
 
 def is_source_unchanged(plan: Plan, lock: Lock, export: ExportView, volumes: Sequence[VolumeView]) -> bool:
-    """Return whether the stack still has the planned images and volumes, and these have the copied content."""
-    stamps = {stamp_of(volume, lock) for volume in volumes if volume.lock == str(lock)}
-    is_same = (export.images, export.volumes) == (plan.export.images, plan.export.volumes)
-    return is_same and all(stamp_of(copy.volume, lock) in stamps for copy in plan.copies)
+    """Return whether the stack still has the planned images and volumes, and no volume has changed since its copy."""
+    current_stamps = {stamp_of(volume, lock) for volume in volumes if volume.lock == str(lock)}
+    is_export_unchanged = (export.images, export.volumes) == (plan.export.images, plan.export.volumes)
+    return is_export_unchanged and all(stamp_of(copy.volume, lock) in current_stamps for copy in plan.copies)
 
 
 def describe_plan(plan: Plan) -> Iterator[str]:
-    """Yield the lines that the user confirms."""
+    """Yield one line for each remaining step of the migration, for the user to confirm."""
     export = plan.export
     if plan.record.is_committed:
         if not plan.record.is_complete:
@@ -229,11 +259,11 @@ def describe_plan(plan: Plan) -> Iterator[str]:
         yield f"copy image {source_without_digest} to {image.target}"
     yield from dict.fromkeys(f"copy {file.source_kind} {file.source}" for file in export.files)
 
-    users = set[str]()
+    services_to_stop = set[str]()
     for volume in plan.volumes.values():
-        users.update(user for user in volume.used_by if user.startswith(f"{export.stack}."))
-    if users:
-        yield f"lock the volumes and stop {', '.join(sorted(users))}: the downtime begins here"
+        services_to_stop.update(user for user in volume.used_by if user.startswith(f"{export.stack}."))
+    if services_to_stop:
+        yield f"lock the volumes and stop {', '.join(sorted(services_to_stop))}: the downtime begins here"
     for volume, claim, _ in plan.copies:
         size = f" ({format_size(volume.used_bytes)})" if volume.used_bytes else ""
         yield f"copy volume {volume.name}{size} to claim {claim}"

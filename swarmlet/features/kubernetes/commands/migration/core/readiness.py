@@ -11,36 +11,39 @@ from swarmlet.features.kubernetes.commands.migration.core.objects import (
 )
 
 STARTING_REASONS = ("ContainerCreating", "PodInitializing")
+EVENTS_PER_OBJECT_MAX = 2
 
 
-def is_ready(found: Object) -> bool:
-    """Return whether a workload is rolled out, a Job has completed, or a copier runs and has pulled its images."""
-    status = found.get("status", {})
-    if found["kind"] == "Pod":
+def is_ready(document: Object) -> bool:
+    """Return whether a workload is rolled out, a Job has completed, or a pod that receives volume data is ready."""
+    status = document.get("status", {})
+    if document["kind"] == "Pod":
         return _is_copier_ready(status)
-    if found["kind"] == "Job":
+    if document["kind"] == "Job":
         return "completionTime" in status
 
-    if found["kind"] == "DaemonSet":
+    if document["kind"] == "DaemonSet":
         desired = status.get("desiredNumberScheduled")
-        counts = ("numberReady", "updatedNumberScheduled")
+        count_fields = ("numberReady", "updatedNumberScheduled")
     else:
-        desired = found["spec"]["replicas"]
-        counts = ("readyReplicas", "updatedReplicas")
-    is_observed = status.get("observedGeneration") == found["metadata"]["generation"]
-    return is_observed and all(status.get(count, 0) == desired for count in counts)
+        desired = document["spec"]["replicas"]
+        count_fields = ("readyReplicas", "updatedReplicas")
+    is_observed = status.get("observedGeneration") == document["metadata"]["generation"]
+    return is_observed and all(status.get(field, 0) == desired for field in count_fields)
 
 
 def _is_copier_ready(status: Object) -> bool:
-    is_copying = False
+    """Return whether the pod that receives volume data has pulled all its images and runs its copy container."""
+    is_copy_container_running = False
     for container in status.get("containerStatuses", ()):
         state = container["state"]
-        # These errors come after the pull: an image need not have the command `true`.
+        # The other containers only pull an image and run `true`, which the image may lack. These two errors occur after
+        # the pull, so they count as success.
         if "waiting" in state and state["waiting"].get("reason") not in ("CreateContainerError", "RunContainerError"):
             return False
         if container["name"] == COPY_CONTAINER:
-            is_copying = "running" in state
-    return is_copying
+            is_copy_container_running = "running" in state
+    return is_copy_container_running
 
 
 def find_dependents(owner: Object, objects: Sequence[Object]) -> Iterator[Object]:
@@ -67,7 +70,10 @@ def exit_code_of(container: Object) -> int:
 
 
 def explain(related: Sequence[Object], events: Sequence[Object]) -> Iterator[str]:
-    """Yield the reasons why a workload is not ready, given its `find_dependents` and the namespace's warnings."""
+    """Yield the reasons why a workload is not ready.
+
+    `related` is the workload with its ReplicaSets, pods and claims. `events` are the namespace's warning events.
+    """
     for document in related:
         for container in list_containers(document):
             waiting = container["state"].get("waiting", {})
@@ -79,5 +85,5 @@ def explain(related: Sequence[Object], events: Sequence[Object]) -> Iterator[str
             yield f"{name_of(document)} has no storage"
 
         own_events = [event for event in events if event["involvedObject"].get("uid") == document["metadata"]["uid"]]
-        for event in own_events[-2:]:
+        for event in own_events[-EVENTS_PER_OBJECT_MAX:]:
             yield event.get("message", "").strip()
