@@ -1,4 +1,4 @@
-"""The keys of a volume's `x-swarmlet.backup` section."""
+"""Declare the keys of a volume's `x-swarmlet.backup` section; `key(parser, default)` declares one Compose key."""
 
 from swarmlet.compose.keys import ConvertibleMapping, key
 from swarmlet.compose.parse_context import ParseContext, compose_error_at
@@ -25,16 +25,16 @@ from swarmlet.model.backups import (
     Retention,
 )
 
-_DEFAULT = BackupPolicy()
+_DEFAULT_POLICY = BackupPolicy()
 
 
-def _repository_name(node: Node) -> str:
+def _read_repository_name(node: Node) -> str:
     remedy = "is not a repository's name, write one that 'swarmlet volume backup repository ls' shows"
     check_pattern(node, string(node), REPOSITORY_NAME_PATTERN, remedy)
     return string(node)
 
 
-def _hook(node: Node) -> str:
+def _read_hook_command(node: Node) -> str:
     if len(string(node)) > HOOK_CHARACTERS_MAX:
         raise compose_error_at(node, f"is longer than {HOOK_CHARACTERS_MAX} characters: put it in a script")
     if not string(node).strip():
@@ -42,7 +42,7 @@ def _hook(node: Node) -> str:
     return string(node)
 
 
-def _exclusions(node: Node) -> tuple[str, ...]:
+def _read_exclusions(node: Node) -> tuple[str, ...]:
     items = expect_sequence(node).items
     if len(items) > EXCLUSIONS_MAX:
         raise compose_error_at(node, f"has more than {EXCLUSIONS_MAX} patterns: use '*' to combine some")
@@ -58,13 +58,13 @@ class RetentionFields(ConvertibleMapping[Retention]):
     """The keys that say which backups to keep."""
 
     model = Retention
-    last = key(integer(1, KEPT_MAX), _DEFAULT.keep.last)
+    last = key(integer(1, KEPT_MAX), _DEFAULT_POLICY.keep.last)
     """Keep this many of the newest backups. Default: 3."""
-    daily = key(integer(0, KEPT_MAX), _DEFAULT.keep.daily)
+    daily = key(integer(0, KEPT_MAX), _DEFAULT_POLICY.keep.daily)
     """Also keep the newest backup of this many days. Default: 7."""
-    weekly = key(integer(0, KEPT_MAX), _DEFAULT.keep.weekly)
+    weekly = key(integer(0, KEPT_MAX), _DEFAULT_POLICY.keep.weekly)
     """Also keep the newest backup of this many weeks. Default: 4."""
-    monthly = key(integer(0, KEPT_MAX), _DEFAULT.keep.monthly)
+    monthly = key(integer(0, KEPT_MAX), _DEFAULT_POLICY.keep.monthly)
     """Also keep the newest backup of this many months. Default: 6."""
 
 
@@ -72,33 +72,34 @@ class BackupFields(ConvertibleMapping[BackupPolicy]):
     """The keys of a volume's backup policy."""
 
     model = BackupPolicy
-    schedule = key(read_schedule, _DEFAULT.schedule)
+    schedule = key(read_schedule, _DEFAULT_POLICY.schedule)
     """A cron expression, as for jobs. Default: "@daily"."""
-    time_zone = key(read_time_zone, _DEFAULT.time_zone)
+    time_zone = key(read_time_zone, _DEFAULT_POLICY.time_zone)
     """The schedule's time zone. Default: UTC."""
-    repository = key(_repository_name, _DEFAULT.repository)
+    repository = key(_read_repository_name, _DEFAULT_POLICY.repository)
     """The repository to use. Default: `default`, which is on another node unless an administrator has changed it."""
-    method = key(one_of(*BackupMethod), _DEFAULT.method)
+    method = key(one_of(*BackupMethod), _DEFAULT_POLICY.method)
     """`auto` (the default), `files`, `postgres`, `mysql` or `hook`."""
     service = key(string, "")
     """The service in whose container a dump runs, if several write to the volume."""
-    dump = key(_hook, "")
+    dump = key(_read_hook_command, "")
     """For `hook`: a shell command that writes a consistent dump to standard output."""
-    load = key(_hook, "")
+    load = key(_read_hook_command, "")
     """For `hook`: a shell command that waits for the server, and loads a dump from standard input."""
-    exclusions = key(_exclusions, (), name="exclude")
+    exclusions = key(_read_exclusions, (), name="exclude")
     """Files and directories to leave out. A name matches anywhere, a path from the volume's root. `*` is a wildcard."""
-    keep = key(RetentionFields.read, _DEFAULT.keep)
+    keep = key(RetentionFields.read, _DEFAULT_POLICY.keep)
     """The backups to keep. All others are deleted after a successful backup."""
-    test = key(one_of(*RestoreTestMode), _DEFAULT.test)
+    test = key(one_of(*RestoreTestMode), _DEFAULT_POLICY.test)
     """What a test restore does: `start` the services on the restored data (the default), only compare the `files`, or
     `none`.
     """
-    test_interval_s = key(duration, _DEFAULT.test_interval_s, name="test_interval")
+    test_interval_s = key(duration, _DEFAULT_POLICY.test_interval_s, name="test_interval")
     """How often a new backup is restored as a test. Default: 168h."""
 
     def check(self) -> None:
         """Require both commands for a hook, and reject them for other methods."""
+        # `report_error` does nothing if the key that it names is absent.
         if BackupMethod(self.method).is_dump:
             self.report_error("exclude", "does not apply to a dump, write 'method: files' or remove this")
         if self.method != BackupMethod.HOOK:
@@ -108,8 +109,8 @@ class BackupFields(ConvertibleMapping[BackupPolicy]):
             self.report_error("method", "a hook needs the commands 'dump' and 'load', write both")
 
 
-def read_backup(node: Node, reading: ParseContext) -> BackupPolicy | bool:
+def read_backup(node: Node, context: ParseContext) -> BackupPolicy | bool:
     """Parse a volume's `backup` key: a policy, `true` for the default one, or `false`."""
     if isinstance(node, Scalar) and not is_null(node):
-        return boolean(node, reading) and _DEFAULT
-    return BackupFields.read(node, reading)
+        return boolean(node, context) and _DEFAULT_POLICY
+    return BackupFields.read(node, context)

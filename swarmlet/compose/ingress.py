@@ -39,46 +39,54 @@ _CADDY_LABELS_ERROR = (
 
 
 def add_ingress_routes(
-    services: Services, declared: Services, documents: Sequence[Node], reading: ParseContext
+    services: Services, declared: Services, documents: Sequence[Node], context: ParseContext
 ) -> Services:
     """Return the services with their ingress routes and ingress ports filled in.
 
     `declared` also includes the services that are not deployed, because their labels may define middlewares.
     `documents` are the Compose files before merging.
     """
-    stack = _RouteCollector(services, reading)
+    collector = _RouteCollector(services, context)
     for name, service in services.items():
-        stack.add_shared_middlewares(name, service)
-        if service.keys.ours.has_key("ingress"):
-            stack.add_declared_routes(name, service)
-    stack.check_caddy_labels()
-    stack.add_label_routes(declared, documents)
+        collector.add_shared_middlewares(name, service)
+        if service.fields.extension.has_key("ingress"):
+            collector.add_declared_routes(name, service)
+    collector.check_caddy_labels()
+    collector.add_label_routes(declared, documents)
     for name, service in services.items():
-        stack.check_canary_analysis(name, service)
-    return {name: stack.apply_routes(name, service) for name, service in services.items()}
+        collector.check_canary_analysis(name, service)
+    return {name: collector.apply_routes(name, service) for name, service in services.items()}
 
 
 class _RouteCollector:
     """Collects a stack's ingress routes and detects conflicts between them."""
 
-    def __init__(self, services: Services, reading: ParseContext) -> None:
+    def __init__(self, services: Services, context: ParseContext) -> None:
         self._services = services
-        self._reading = reading
+        self._context = context
         self._owners: dict[HostAndPath, str] = {}
+        """The service that serves each host and path."""
         self._routes: dict[str, list[HttpRoute]] = defaultdict(list)
         self._ports: dict[str, set[int]] = defaultdict(set)
         """Ports to which the ingress forwards, by service. Guessed ports are excluded."""
-        self._shared: dict[str, dict[str, SharedMiddleware]] = defaultdict(dict)
+        self._shared_middlewares: dict[str, dict[str, SharedMiddleware]] = defaultdict(dict)
         self._readiness: dict[str, HealthCheck] = {}
-        self._proxy = reading.given.proxy or next((name for name in services if _is_proxy(services[name])), "")
+        """The readiness checks that come from Traefik's health check labels, by service."""
+        self._own_proxy = context.inputs.proxy or next((name for name in services if _is_proxy(services[name])), "")
+        """The user's own reverse proxy, which then handles proxy labels instead of swarmlet's ingress; "" if none."""
 
     def apply_routes(self, name: str, service: ParsedService) -> ParsedService:
-        if not (self._routes[name] or self._ports[name] or self._shared[name]):
+        """Return the service with its collected routes, ports, middlewares and readiness check in its spec."""
+        if not (self._routes[name] or self._ports[name] or self._shared_middlewares[name]):
             return service
         ports = tuple(sorted(self._ports[name]))
         readiness = service.spec.template.readiness or self._readiness.get(name)
         template = service.spec.template.model_copy(update={"ingress_ports": ports, "readiness": readiness})
-        update = {"ingress": tuple(self._routes[name]), "middlewares": self._shared[name], "template": template}
+        update = {
+            "ingress": tuple(self._routes[name]),
+            "middlewares": self._shared_middlewares[name],
+            "template": template,
+        }
         return replace(service, spec=service.spec.model_copy(update=update))
 
     def check_canary_analysis(self, name: str, service: ParsedService) -> None:
@@ -89,16 +97,17 @@ class _RouteCollector:
         )
         if canary is not None and canary.analysis is not None and not gets_requests:
             message = "has an analysis, which needs requests from the ingress: write 'ingress', or remove 'analysis'"
-            service.keys.ours.rollout.report_error("canary", message)
+            service.fields.extension.rollout.report_error("canary", message)
 
     # Routes from x-swarmlet
 
     def add_shared_middlewares(self, name: str, service: ParsedService) -> None:
-        extension = service.keys.ours
-        for title, middleware in extension.middlewares.items():
-            with self._reading.collect_errors():
+        """Collect the middlewares that a service defines in `x-swarmlet.middlewares`."""
+        extension = service.fields.extension
+        for middleware_name, middleware in extension.middlewares.items():
+            with self._context.collect_errors():
                 node = extension.node_for_key("middlewares") or extension.node
-                self._shared[name][title] = self._resolve_auth_services(middleware, node)
+                self._shared_middlewares[name][middleware_name] = self._resolve_auth_services(middleware, node)
 
     def _resolve_auth_services(self, middleware: M, node: Node) -> M:
         """Validate the forward auth services and replace their names with full ids. Raises `ComposeError`."""
@@ -107,26 +116,29 @@ class _RouteCollector:
             if auth.service not in self._services:
                 remedy = suggest_closest(auth.service, self._services, "the name of one, or use a shared middleware")
                 raise compose_error_at(node, f"forward auth: {auth.service} is not a service of this stack, {remedy}")
-            if reason := _ingress_blocker(self._services[auth.service].spec):
+            if reason := _find_ingress_blocker(self._services[auth.service].spec):
                 raise compose_error_at(node, f"forward auth: {auth.service} {reason}")
             self._ports[auth.service].add(auth.port)
-            resolved.append(auth.model_copy(update={"service": f"{self._reading.stack}.{auth.service}"}))
+            resolved.append(auth.model_copy(update={"service": f"{self._context.stack}.{auth.service}"}))
         return middleware.model_copy(update={"forward_auth": tuple(resolved)}) if resolved else middleware
 
     def _with_auth_services(self, route: HttpRoute, node: Node) -> HttpRoute:
+        """Return the route with the names of its forward auth services replaced by full ids."""
         return route.model_copy(update={"policy": route.policy and self._resolve_auth_services(route.policy, node)})
 
     def add_declared_routes(self, name: str, service: ParsedService) -> None:
-        extension = service.keys.ours
+        """Collect the routes in a service's `x-swarmlet.ingress`, recording errors for invalid or duplicate ones."""
+        extension = service.fields.extension
         node = extension.node_for_key("ingress")
-        if extension.ingress and (reason := _ingress_blocker(service.spec)):
+        if extension.ingress and (reason := _find_ingress_blocker(service.spec)):
             extension.report_error("ingress", reason)
             return
         for route_fields in extension.ingress:
-            with self._reading.collect_errors():
+            with self._context.collect_errors():
                 known_ports = _declared_ports(service) or _probed_ports(service.spec)
                 port = choose_http_port(known_ports)
-                if port is None and route_fields.port is None and not (route_fields.redirect or route_fields.is_denied):
+                is_proxied = not (route_fields.redirect or route_fields.is_denied)
+                if is_proxied and port is None and route_fields.port is None:
                     ports = ", ".join(map(str, sorted(known_ports)))
                     raise compose_error_at(
                         route_fields.node, f"the service names several ports ({ports}), write 'port: …' here"
@@ -136,9 +148,9 @@ class _RouteCollector:
                         message = f"services.{owner} already serves {_host_and_path(route)}, write another host or path"
                         raise compose_error_at(route_fields.node, message)
                     resolved = self._with_auth_services(route, route_fields.node)
-                    self._add(name, self._with_canary(resolved, name, route_fields.node))
+                    self._add_route(name, self._with_canary(resolved, name, route_fields.node))
         if len(self._routes[name]) > ROUTES_MAX and node is not None:
-            self._reading.report_error(node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
+            self._context.report_error(node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
 
     def _with_canary(self, route: HttpRoute, name: str, node: Node) -> HttpRoute:
         """Validate the route's canary service and replace its name with its full id. Raises `ComposeError`."""
@@ -151,10 +163,10 @@ class _RouteCollector:
                 canary_service, [candidate for candidate in self._services if candidate != name], "the name of one"
             )
             raise compose_error_at(node, f"canary: {canary_service} is not another service of this stack, {remedy}")
-        if reason := _ingress_blocker(self._services[canary_service].spec):
+        if reason := _find_ingress_blocker(self._services[canary_service].spec):
             raise compose_error_at(node, f"canary: {canary_service} {reason}")
         self._ports[canary_service].add(route.port)
-        canary = policy.canary.model_copy(update={"service": f"{self._reading.stack}.{canary_service}"})
+        canary = policy.canary.model_copy(update={"service": f"{self._context.stack}.{canary_service}"})
         return route.model_copy(update={"policy": policy.model_copy(update={"canary": canary})})
 
     # Routes from proxy labels
@@ -166,35 +178,37 @@ class _RouteCollector:
             caddy_labels = [label for label in _proxy_labels(service) if is_caddy_label(label.name)]
             if not caddy_labels:
                 continue
-            if self._proxy:
+            if self._own_proxy:
                 message = (
-                    f"labels for Caddy are left to {self._proxy}, which publishes the HTTP ports. "
+                    f"labels for Caddy are left to {self._own_proxy}, which publishes the HTTP ports. "
                     "They do not protect routes in 'x-swarmlet: ingress'"
                 )
-                self._reading.warn(caddy_labels[0].node, message)
-            elif self._reading.given.proxy is None:
+                self._context.warn(caddy_labels[0].node, message)
+            elif self._context.inputs.proxy is None:
                 # The CLI parses before each deploy, and cannot know whether another stack runs the proxy.
                 message = f"{_CADDY_LABELS_ERROR}. A deploy is refused unless your own proxy publishes port 80 or 443"
-                self._reading.warn(caddy_labels[0].node, message)
+                self._context.warn(caddy_labels[0].node, message)
             else:
-                self._reading.report_error(caddy_labels[0].node, _CADDY_LABELS_ERROR)
+                self._context.report_error(caddy_labels[0].node, _CADDY_LABELS_ERROR)
 
     def add_label_routes(self, declared: Services, documents: Sequence[Node]) -> None:
+        """Translate the stack's Traefik labels into routes, unless the user runs their own proxy."""
         services = self._services
-        warn = self._reading.warn
+        warn = self._context.warn
         labels_by_service = _collect_traefik_labels(services)
 
-        if self._proxy:
+        if self._own_proxy:
             explanation = "which publishes the HTTP ports: without it, every node serves ingress itself"
             for labels in labels_by_service.values():
                 if any((label.name, label.value) != ("traefik.enable", "false") for label in labels):
-                    warn(labels[0].node, f"labels for Traefik are left to {self._proxy}, {explanation}")
+                    warn(labels[0].node, f"labels for Traefik are left to {self._own_proxy}, {explanation}")
             return
         if not labels_by_service:
             return
 
-        # A route to an unreachable service is kept with a problem, so that no other router gets its requests.
-        blockers = {name: _ingress_blocker(service.spec) for name, service in services.items()}
+        # A route to a service that the ingress cannot reach is kept, but marked with a problem that makes it deny
+        # requests. Dropping it would hand its requests to another router.
+        blockers = {name: _find_ingress_blocker(service.spec) for name, service in services.items()}
         reachable = {name for name in services if not blockers[name]}
         translator = traefik.TraefikTranslator(map(_traefik_labels, declared.values()), documents, reachable)
         candidates = []
@@ -209,42 +223,45 @@ class _RouteCollector:
         if proxied_routes:
             warn(proxied_routes[0].node, PROXY_CONFIGURATION_WARNING)
         for route in routes:
-            self._add_labelled(route, route.service, services[route.service])
+            self._add_labelled_route(route, route.service, services[route.service])
         for name, labels in labels_by_service.items():
-            if len(self._routes[name]) > ROUTES_MAX:  # dropping some could open their paths
-                self._reading.report_error(labels[0].node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
+            # Too many routes are an error, because dropping some could leave their paths unprotected.
+            if len(self._routes[name]) > ROUTES_MAX:
+                self._context.report_error(labels[0].node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
 
-    def _add_labelled(self, labelled_route: LabelledRoute, name: str, service: ParsedService) -> None:
+    def _add_labelled_route(self, labelled_route: LabelledRoute, name: str, service: ParsedService) -> None:
+        """Add a route that comes from Traefik labels, choosing its port. Conflicts are only warnings."""
         known_ports = _declared_ports(service) or _probed_ports(service.spec)
-        place = labelled_route.place
+        url_scope = labelled_route.url_scope
         port = labelled_route.port or choose_http_port(known_ports) or HTTP_PORT
-        route = HttpRoute(host=place.host, path=place.path, port=port, policy=labelled_route.policy)
+        route = HttpRoute(host=url_scope.host, path=url_scope.path, port=port, policy=labelled_route.policy)
         if owner := self._claim_route(route, name):
-            message = f"services.{owner} already serves {labelled_route.place}, write another host or path"
-            self._reading.warn(labelled_route.node, message)
+            message = f"services.{owner} already serves {labelled_route.url_scope}, write another host or path"
+            self._context.warn(labelled_route.node, message)
             return
         if labelled_route.readiness is not None:
             self._readiness.setdefault(name, labelled_route.readiness)
-        is_certain = labelled_route.port is not None or bool(known_ports)
-        if not is_certain and labelled_route.policy.is_proxied:
+        is_port_known = labelled_route.port is not None or bool(known_ports)
+        if not is_port_known and labelled_route.policy.is_proxied:
             remedy = "if it listens on another port, write 'expose: [\"8080\"]'"
-            self._reading.warn(
+            self._context.warn(
                 labelled_route.node, f"no port is specified, so requests go to port {HTTP_PORT}: {remedy}"
             )
-        with self._reading.collect_errors():
-            self._add(name, self._with_auth_services(route, labelled_route.node), is_certain=is_certain)
+        with self._context.collect_errors():
+            self._add_route(name, self._with_auth_services(route, labelled_route.node), is_port_known=is_port_known)
 
     def _claim_route(self, route: HttpRoute, name: str) -> str | None:
         """Claim the route's host and path for service `name`, or return the service that already has it."""
-        place = _host_and_path(route)
-        if place in self._owners:
-            return self._owners[place]
-        self._owners[place] = name
+        url_scope = _host_and_path(route)
+        if url_scope in self._owners:
+            return self._owners[url_scope]
+        self._owners[url_scope] = name
         return None
 
-    def _add(self, name: str, route: HttpRoute, *, is_certain: bool = True) -> None:
+    def _add_route(self, name: str, route: HttpRoute, *, is_port_known: bool = True) -> None:
+        """Record a route. Unless its port is only a guess, also record that the ingress forwards to that port."""
         self._routes[name].append(route)
-        if is_certain and route.policy is not None and route.policy.is_proxied:
+        if is_port_known and route.policy is not None and route.policy.is_proxied:
             self._ports[name].add(route.port)
 
 
@@ -252,7 +269,7 @@ def _host_and_path(route: HttpRoute) -> HostAndPath:
     return HostAndPath(route.host, route.path, is_exact=route.policy is not None and route.policy.is_exact)
 
 
-def _ingress_blocker(spec: ServiceSpec) -> str:
+def _find_ingress_blocker(spec: ServiceSpec) -> str:
     """Return why a service cannot receive ingress traffic, or "" if it can."""
     if spec.job is not None:
         return "is a job, which does not serve requests: remove one of the two"
@@ -266,7 +283,7 @@ def _ingress_blocker(spec: ServiceSpec) -> str:
 def _declared_ports(service: ParsedService) -> set[int]:
     """Return the TCP container ports listed in `ports` and `expose`."""
     ports = {port.target for port in service.spec.template.ports if port.protocol == "tcp"}
-    for exposed in service.keys.expose:
+    for exposed in service.fields.expose:
         number = exposed.removesuffix("/tcp")
         if number.isascii() and number.isdecimal():
             ports.add(int(number))
@@ -274,6 +291,7 @@ def _declared_ports(service: ParsedService) -> set[int]:
 
 
 def _probed_ports(spec: ServiceSpec) -> set[int]:
+    """Return the container ports of a service's HTTP and TCP probes."""
     ports = set()
     for check in (spec.template.health_check, spec.template.readiness):
         if check and isinstance(check.probe, HttpProbe | TcpProbe):
@@ -295,7 +313,7 @@ def _collect_traefik_labels(services: Services) -> dict[str, list[Label]]:
     """Return the Traefik labels by service, omitting services that have none or declare `x-swarmlet.ingress`."""
     labels_by_service = {}
     for name, service in services.items():
-        if service.keys.ours.has_key("ingress"):
+        if service.fields.extension.has_key("ingress"):
             continue
         if labels := _traefik_labels(service):
             labels_by_service[name] = labels
@@ -304,7 +322,7 @@ def _collect_traefik_labels(services: Services) -> dict[str, list[Label]]:
 
 def _proxy_labels(service: ParsedService) -> list[Label]:
     """Return a service's Traefik and Caddy labels from `deploy.labels`, `label_file` and `labels`."""
-    keys = service.keys
+    keys = service.fields
     labels_node = keys.node_for_key("labels")
     label_file_node = keys.node_for_key("label_file")
 

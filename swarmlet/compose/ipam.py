@@ -18,7 +18,7 @@ _NO_EFFECT_REASON = "no effect, each node assigns task addresses from its own su
 _EXAMPLE = "172.20.0.2"
 
 
-def _subnet(node: Node, reading: ParseContext) -> IPv4Network | None:
+def _subnet(node: Node, context: ParseContext) -> IPv4Network | None:
     subnet_text = string(node)
     try:
         network = ip_network(subnet_text, strict=False)
@@ -27,10 +27,10 @@ def _subnet(node: Node, reading: ParseContext) -> IPv4Network | None:
             node, f"{quote_for_message(subnet_text)} is not a valid subnet, write one like 172.20.0.0/24"
         ) from None
     if not isinstance(network, IPv4Network):
-        reading.warn(node, "has no effect, tasks communicate over IPv4")
+        context.warn(node, "has no effect, tasks communicate over IPv4")
         return None
     remedy = "a program that trusts callers by this subnet has to trust proxy.task_addresses (10.210.0.0/16)"
-    reading.warn(
+    context.warn(
         node, f"services are reached at their static IPs in this subnet, but connect from other addresses: {remedy}"
     )
     return network
@@ -53,7 +53,7 @@ class Ipam(ComposeMapping):
     """The keys of a network's `ipam` (IP address management) section."""
 
     driver = ignored_key(f"has {_NO_EFFECT_REASON}")
-    config = list_key(IpamPool, nullable=True, unique=short_or_long_syntax_getter("subnet"))
+    config = list_key(IpamPool, nullable=True, item_identity=short_or_long_syntax_getter("subnet"))
     """A list of subnets."""
     options = ignored_key(f"have {_NO_EFFECT_REASON}")
 

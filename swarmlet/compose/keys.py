@@ -1,7 +1,7 @@
 """Declare each Compose key once, with its reader, default, merge rules and level of support.
 
     class Healthcheck(ComposeMapping):
-        test = key(_test, (), replaces=always)
+        test = key(_test, (), replace_if=always_replace)
         interval = key(duration, 0.0)
 
 A `ComposeMapping` subclass describes a mapping with fixed keys, and an instance holds the parsed values
@@ -42,6 +42,7 @@ EMPTY: dict[str, Any] = {}
 SUGGESTED_KEYS_MAX = 8
 """Maximum number of alternative keys that an error message lists. With more, it lists none."""
 _ABSENT = Mapping(SourceLocation("", 0, 0), "", ())
+"""The empty mapping that is parsed in place of an absent nested section."""
 _EXTENSION_PATH = re.compile(r"(services|volumes)\..+\.x-swarmlet(\.|$)")
 
 
@@ -64,19 +65,20 @@ class KeyOptions(TypedDict, total=False):
     """The Compose key, if the attribute is named differently (for Python, or to match a model field)."""
     nullable: bool
     """Treat a null value as an absent key."""
-    means_empty: bool
+    keep_empty_string: bool
     """Treat an empty string as an explicit empty value, not as an absent key."""
-    form: Callable[[Node], Node]
+    normalize: Callable[[Node], Node]
     """Converts alternative syntaxes to the one used for merging (see `files.merging`)."""
-    replaces: Callable[[Node, Node], bool]
+    replace_if: Callable[[Node, Node], bool]
     """Decides whether a later value replaces the earlier one instead of being merged into it."""
-    unique: Callable[[Node], str]
+    item_identity: Callable[[Node], str]
     """Returns the identity of a list item. After a merge, the last item with each identity wins."""
-    moved: Callable[[str, str], str]
+    rebase_path: Callable[[str, str], str]
     """Maps (directory, path) from a file in another directory to a path relative to the stack's directory."""
-    below: "type[ComposeMapping]"
-    suffix: str
-    """Where the nested keys (`below`) occur: `[]` in list items, `.*` under user-chosen names."""
+    nested_fields: "type[ComposeMapping]"
+    """The class that declares the keys nested under this one."""
+    path_suffix: str
+    """Where the nested keys occur: `[]` means in list items, and `.*` under user-chosen names."""
 
 
 class ComposeKey(Struct, Generic[T], eq=False):
@@ -120,23 +122,24 @@ class ComposeMapping:
         own_keys = {key.name: key for key in vars(cls).values() if isinstance(key, ComposeKey)}
         cls.keys = inherited_keys | own_keys
 
-    def __init__(self, node: Node, reading: ParseContext) -> None:
+    def __init__(self, node: Node, context: ParseContext) -> None:
         """Parse all keys. Raises `ComposeError` if the node is not a mapping or lacks a required key."""
         self.node = node
-        self.reading = reading
+        self.parse_context = context
         self._nodes: dict[str, Node] = {}
         self._values: dict[str, Any] = {}
-        self._first_refused: ComposeError | None = None
+        self._first_key_error: ComposeError | None = None
+        """The error of the first unknown or unsupported key."""
         for entry in expect_mapping(node).entries:
             try:
                 key = self._accept_entry(entry)
             except ComposeError as error:
-                reading.findings.report_error(error)
-                self._first_refused = self._first_refused or error
+                context.diagnostics.report_error(error)
+                self._first_key_error = self._first_key_error or error
                 continue
             if key is not None:
                 self._nodes[key.name] = entry.value
-        self._read()
+        self._parse_values()
         self.check()
 
     def check(self) -> None:
@@ -155,20 +158,20 @@ class ComposeMapping:
         """Record an error at the key's value, if the key is present."""
         node = self.node_for_key(name)
         if node is not None:
-            self.reading.report_error(node, message)
+            self.parse_context.report_error(node, message)
 
     def warn(self, name: str, message: str) -> None:
         """Record a warning at the key's value, if the key is present."""
         node = self.node_for_key(name)
         if node is not None:
-            self.reading.warn(node, message)
+            self.parse_context.warn(node, message)
 
     def missing_key_error(self, message: str) -> ComposeError:
         """Return the error to raise for a missing required key.
 
         If another key was rejected (a misspelling, for example), its error is returned as the more likely cause.
         """
-        return self._first_refused or compose_error_at(self.node, message)
+        return self._first_key_error or compose_error_at(self.node, message)
 
     def build_model(self, model: type[ModelT], **others: Any) -> ModelT:
         """Build a model from the keys whose attribute names match its fields. `others` add or override fields."""
@@ -182,19 +185,20 @@ class ComposeMapping:
     def value_of(self, key: ComposeKey[T]) -> T:
         """Return a key's parsed value, or its default if the key is absent or invalid."""
         if key.name not in self._values:
-            self._values[key.name] = key.default(self.reading)
+            self._values[key.name] = key.default(self.parse_context)
         return cast(T, self._values[key.name])
 
-    def _read(self) -> None:
+    def _parse_values(self) -> None:
         """Parse all values. Raises `ComposeError` for the whole mapping if a required key is missing or invalid."""
         errors: dict[str, ComposeError] = {}
         for name, node in self._nodes.items():
             key = self.keys[name]
             try:
-                self._values[name] = key.read(node, self.reading)
+                self._values[name] = key.read(node, self.parse_context)
             except ComposeError as error:
+                # The error of a required key (one with an example) is raised below instead.
                 if key.example is None:
-                    self.reading.findings.report_error(error)
+                    self.parse_context.diagnostics.report_error(error)
                 errors[name] = error
         for name, key in self.keys.items():
             if key.example is not None and name not in self._values:
@@ -205,21 +209,25 @@ class ComposeMapping:
         """Return the entry's key declaration, or None if the entry is to be skipped."""
         key = self.keys.get(entry.key)
         if key is None:
-            if not (entry.key.startswith("x-") and self.extensible and not _EXTENSION_PATH.match(self.node.path)):
+            # Unknown `x-…` keys are skipped where Compose allows extensions, except inside `x-swarmlet` itself.
+            is_extension_key = entry.key.startswith("x-") and self.extensible
+            if not is_extension_key or _EXTENSION_PATH.match(self.node.path):
                 raise compose_error_at(entry, f"unknown key, {_unknown_key_hint(entry.key, self.keys)}")
             if "x-swarmlet" in self.keys and _is_misspelt_extension(entry.key):
                 raise compose_error_at(entry, "would be ignored with all its settings, write 'x-swarmlet' instead")
             if entry.key == "x-swarmlet":
-                self.reading.warn(entry, "has no effect here, write it inside of a service or a top-level volume")
+                self.parse_context.warn(entry, "has no effect here, write it inside of a service or a top-level volume")
             return None
-        is_empty = isinstance(entry.value, Scalar) and not entry.value.text and not entry.value.plain
-        if is_empty and not key.options.get("means_empty"):
+
+        # An empty string, often from an unset variable, counts as an absent key.
+        is_empty_string = isinstance(entry.value, Scalar) and not entry.value.text and not entry.value.plain
+        if is_empty_string and not key.options.get("keep_empty_string"):
             return None
         if is_null(entry.value) and key.options.get("nullable"):
             return None
         if key.support is KeySupport.WARNED:
-            self.reading.warn(entry, key.why)
-            _check_nested_keys(entry.value, key.parts, self.reading)
+            self.parse_context.warn(entry, key.why)
+            _check_nested_keys(entry.value, key.parts, self.parse_context)
         if key.support is KeySupport.REFUSED:
             raise compose_error_at(entry, f"not supported by swarmlet (yet), {key.why}")
         return key
@@ -234,9 +242,9 @@ class ConvertibleMapping(ComposeMapping, Generic[M]):
     model: ClassVar[type[FrozenModel] | None] = None
 
     @classmethod
-    def read(cls, node: Node, reading: ParseContext) -> M:
+    def read(cls, node: Node, context: ParseContext) -> M:
         """Parse a node as this section and return the converted value."""
-        return cls(node, reading).to_value()
+        return cls(node, context).to_value()
 
     def to_value(self) -> M:
         """Convert the parsed keys to the section's value. Raises `ComposeError` if they are inconsistent."""
@@ -249,47 +257,51 @@ class ConvertibleMapping(ComposeMapping, Generic[M]):
 def key(reader: Reader[T], default: D, **options: Unpack[KeyOptions]) -> ComposeKey[T | D]:
     """Declare an optional Compose key. `default` applies when the key is absent or invalid."""
     return ComposeKey(
-        read=_with_context_argument(reader), default=lambda _: default, options=_with_nested_fields(reader, options)
+        read=_with_context_argument(reader),
+        default=lambda _: default,
+        options=_add_nested_fields_option(reader, options),
     )
 
 
 def required_key(reader: Reader[T], example: str, **options: Unpack[KeyOptions]) -> ComposeKey[T]:
     """Declare a required Compose key. `example` appears in the error message if the key is missing."""
     return ComposeKey(
-        read=_with_context_argument(reader), example=example, options=_with_nested_fields(reader, options)
+        read=_with_context_argument(reader), example=example, options=_add_nested_fields_option(reader, options)
     )
 
 
 def nested_key(kind: type[F], **options: Unpack[KeyOptions]) -> ComposeKey[F]:
     """Declare a key that holds a nested mapping. If absent, it is treated as an empty mapping."""
     return ComposeKey(
-        read=kind, default=lambda reading: kind(_ABSENT, reading), options=_with_nested_fields(kind, options)
+        read=kind, default=lambda context: kind(_ABSENT, context), options=_add_nested_fields_option(kind, options)
     )
 
 
 def list_key(
-    kind: Reader[T], short: Reader[T] | str = "", or_one: bool = False, **options: Unpack[KeyOptions]
+    kind: Reader[T], short: Reader[T] | str = "", allow_single: bool = False, **options: Unpack[KeyOptions]
 ) -> ComposeKey[tuple[T, ...]]:
     """Declare a key that holds a list of mappings.
 
     Args:
         kind: Parses an item in the long syntax.
         short: Parses an item that is not a mapping, or names the key that such an item stands for.
-        or_one: Also accept a single item without a list.
+        allow_single: Also accept a single item without a list.
         **options: Parse and merge options.
     """
     read_long = _with_context_argument(kind)
     read_short = _with_context_argument(short) if callable(short) else None
 
-    def item(node: Node, reading: ParseContext) -> T:
+    def read_item(node: Node, context: ParseContext) -> T:
         if read_short is not None and not isinstance(node, Mapping):
-            return read_short(node, reading)
+            return read_short(node, context)
         if isinstance(short, str) and short:
             node = expand_short_syntax(short, node)
-        return read_long(node, reading)
+        return read_long(node, context)
 
-    reader = list_or_single_reader(item) if or_one else list_reader(item)
-    return ComposeKey(read=reader, default=lambda _: (), options={**_with_nested_fields(kind, options), "suffix": "[]"})
+    reader = list_or_single_reader(read_item) if allow_single else list_reader(read_item)
+    return ComposeKey(
+        read=reader, default=lambda _: (), options={**_add_nested_fields_option(kind, options), "path_suffix": "[]"}
+    )
 
 
 def expand_short_syntax(short: str, node: Node) -> Mapping:
@@ -329,14 +341,14 @@ def unsupported_key(why: str, parts: str = "") -> ComposeKey[Any]:
 def list_reader(reader: Reader[T]) -> Callable[[Node, ParseContext], tuple[T, ...]]:
     """Return a reader for a list. Invalid items are recorded as errors and skipped."""
     read = list_or_single_reader(reader)
-    return lambda node, reading: read(expect_sequence(node), reading)
+    return lambda node, context: read(expect_sequence(node), context)
 
 
-def read_named_entries(node: Node, reader: Callable[[MappingEntry], T], reading: ParseContext) -> dict[str, T]:
+def read_named_entries(node: Node, reader: Callable[[MappingEntry], T], context: ParseContext) -> dict[str, T]:
     """Parse each entry of a mapping with user-chosen names. Invalid entries are recorded as errors and skipped."""
     values: dict[str, T] = {}
     for entry in expect_mapping(node).entries:
-        with reading.collect_errors():
+        with context.collect_errors():
             values[entry.key] = reader(entry)
     return values
 
@@ -345,71 +357,87 @@ def list_or_single_reader(reader: Reader[T]) -> Callable[[Node, ParseContext], t
     """Return a reader for a list or a single item. Invalid items are recorded as errors and skipped."""
     read = _with_context_argument(reader)
 
-    def all_of(node: Node, reading: ParseContext) -> tuple[T, ...]:
+    def read_items(node: Node, context: ParseContext) -> tuple[T, ...]:
         values: list[T] = []
         for item in node.items if isinstance(node, Sequence) else (node,):
-            with reading.collect_errors():
-                values.append(read(item, reading))
+            with context.collect_errors():
+                values.append(read(item, context))
         return tuple(values)
 
-    return all_of
+    return read_items
 
 
 def _with_context_argument(reader: Reader[T]) -> Callable[[Node, ParseContext], T]:
+    """Adapt a reader so that it always takes (node, parse context), even if it needs only the node."""
     if len(signature(reader).parameters) > 1:
         return cast(Callable[[Node, ParseContext], T], reader)
     return lambda node, _: cast(Callable[[Node], T], reader)(node)
 
 
-def _with_nested_fields(reader: object, options: KeyOptions) -> KeyOptions:
-    fields = getattr(reader, "__self__", reader)
-    return {"below": fields, **options} if isinstance(fields, type) and issubclass(fields, ComposeMapping) else options
+def _add_nested_fields_option(reader: object, options: KeyOptions) -> KeyOptions:
+    """Set `nested_fields` if the reader is a `ComposeMapping` subclass or a class method of one."""
+    reader_class = getattr(reader, "__self__", reader)
+    return (
+        {"nested_fields": reader_class, **options}
+        if isinstance(reader_class, type) and issubclass(reader_class, ComposeMapping)
+        else options
+    )
 
 
-def _check_nested_keys(node: Node, parts: tuple[str, ...], reading: ParseContext, above: str = "") -> None:
-    """Report misspelt keys nested under an ignored key."""
+def _check_nested_keys(node: Node, parts: tuple[str, ...], context: ParseContext, parent_pattern: str = "") -> None:
+    """Report misspelt keys nested under an ignored key.
+
+    `parts` are the allowed paths below the ignored key, such as `.watch[].path`. `parent_pattern` is the path of `node`
+    in the same notation.
+    """
     if isinstance(node, Sequence):
         for item in node.items:
-            _check_nested_keys(item, parts, reading, f"{above}[]")
+            _check_nested_keys(item, parts, context, f"{parent_pattern}[]")
     elif isinstance(node, Mapping):
+        # Collect the keys allowed at this level: the next segment of each allowed path that passes through `node`.
         known_keys = set()
         for part in parts:
-            if part.startswith(f"{above}."):
-                relative_pattern = part.removeprefix(f"{above}.")
+            if part.startswith(f"{parent_pattern}."):
+                relative_pattern = part.removeprefix(f"{parent_pattern}.")
                 known_keys.add(re.split(r"[.[]", relative_pattern)[0])
 
         for entry in node.entries:
             if "*" in known_keys:
-                _check_nested_keys(entry.value, parts, reading, f"{above}.*")
+                _check_nested_keys(entry.value, parts, context, f"{parent_pattern}.*")
             elif entry.key in known_keys:
-                _check_nested_keys(entry.value, parts, reading, f"{above}.{entry.key}")
+                _check_nested_keys(entry.value, parts, context, f"{parent_pattern}.{entry.key}")
             elif known_keys and not entry.key.startswith("x-"):
                 close_matches = get_close_matches(entry.key.lower(), known_keys, n=1)
                 message = f"unknown key, {_suggest_keys(close_matches or sorted(known_keys))}"
-                reading.report_error(entry, message)
+                context.report_error(entry, message)
 
 
 def _is_misspelt_extension(name: str) -> bool:
-    """Return whether another extension's name is one slip away from `x-swarmlet`, unlike `x-swarm`."""
+    """Return whether an `x-…` key looks like a typo of `x-swarmlet`. `x-swarm` and `x-swarmlet-…` do not count."""
     return not name.startswith("x-swarmlet-") and bool(get_close_matches(name.lower(), ["x-swarmlet"], cutoff=0.85))
 
 
 def _unknown_key_hint(name: str, keys: MappingOf[str, ComposeKey[Any]]) -> str:
-    extension_fields = keys["x-swarmlet"].options.get("below") if "x-swarmlet" in keys else None
+    """Return advice for an unknown key: where it belongs, the most similar known key, or the valid keys."""
+    extension_fields = keys["x-swarmlet"].options.get("nested_fields") if "x-swarmlet" in keys else None
     if extension_fields is not None and name in extension_fields.keys:
         return "move it below 'x-swarmlet'"
-    usable = [key.name for key in keys.values() if key.support is KeySupport.SUPPORTED]
-    near = get_close_matches(name.lower(), usable, n=1, cutoff=0.7) or get_close_matches(name.lower(), keys, n=1)
-    if near and near[0] in usable:
-        return f"write {quote_for_message(near[0])} instead"
-    if near:
-        if keys[near[0]].support is KeySupport.REFUSED:
-            return (
-                f"the nearest, {quote_for_message(near[0])}, "
-                f"is not supported by swarmlet (yet) either, {keys[near[0]].why}"
-            )
-        return f"remove it: the nearest, {quote_for_message(near[0])}, has no effect either"
-    return _suggest_keys(usable)
+    supported_keys = [key.name for key in keys.values() if key.support is KeySupport.SUPPORTED]
+    # Prefer a very similar supported key to a closer one that is ignored or rejected.
+    matches = get_close_matches(name.lower(), supported_keys, n=1, cutoff=0.7) or get_close_matches(
+        name.lower(), keys, n=1
+    )
+    if not matches:
+        return _suggest_keys(supported_keys)
+
+    nearest = matches[0]
+    if nearest in supported_keys:
+        return f"write {quote_for_message(nearest)} instead"
+    if keys[nearest].support is KeySupport.REFUSED:
+        return (
+            f"the nearest, {quote_for_message(nearest)}, is not supported by swarmlet (yet) either, {keys[nearest].why}"
+        )
+    return f"remove it: the nearest, {quote_for_message(nearest)}, has no effect either"
 
 
 def _suggest_keys(names: list[str]) -> str:

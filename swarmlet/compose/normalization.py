@@ -1,6 +1,6 @@
 """Normalize Compose's alternative syntaxes so that two values can be merged.
 
-These are the shared `form`, `unique`, `replaces` and `moved` callbacks of key declarations.
+These are the shared `normalize`, `item_identity`, `replace_if` and `rebase_path` callbacks of key declarations.
 """
 
 from collections.abc import Callable
@@ -23,7 +23,7 @@ def assignments_to_mapping(node: Node) -> Node:
     """Convert a list of `NAME=value` strings to a mapping, in which the last wins. Other nodes are unchanged."""
     if not isinstance(node, Sequence) or not all(isinstance(item, Scalar) for item in node.items):
         return node
-    pairs = {assignment_name(item): _pair(item) for item in node.items if isinstance(item, Scalar)}
+    pairs = {assignment_name(item): _assignment_to_entry(item) for item in node.items if isinstance(item, Scalar)}
     return Mapping(node.place, node.path, tuple(pairs.values()))
 
 
@@ -35,14 +35,14 @@ def wrap_in_list(node: Node) -> Node:
 def names_to_mapping(value: Callable[[Node], Node]) -> Callable[[Node], Node]:
     """Return a function that converts a list of names to a mapping, with `value` supplying each name's value."""
 
-    def form(node: Node) -> Node:
+    def convert(node: Node) -> Node:
         if not isinstance(node, Sequence):
             return node
         names = {item.text: item for item in node.items if isinstance(item, Scalar)}
         entries = (MappingEntry(name, item.place, value(item)) for name, item in names.items())
         return Mapping(node.place, node.path, tuple(entries))
 
-    return form
+    return convert
 
 
 def null_node_at(item: Node) -> Scalar:
@@ -50,7 +50,7 @@ def null_node_at(item: Node) -> Scalar:
     return Scalar(item.place, item.path, "", plain=True)
 
 
-def always_replace(_base: Node, _over: Node) -> bool:
+def always_replace(_base: Node, _override: Node) -> bool:
     """Return True: the merge rule for keys whose value in a later Compose file always replaces the earlier one."""
     return True
 
@@ -85,6 +85,7 @@ def resolve_relative_path(folder: str, path: str) -> str:
     return path if not folder or path.startswith(("/", "~")) else normpath(join(folder, path))
 
 
-def _pair(item: Scalar) -> MappingEntry:
+def _assignment_to_entry(item: Scalar) -> MappingEntry:
+    """Convert `NAME=value` to a mapping entry. A bare `NAME` gets a null value."""
     name, equals, value = item.text.partition("=")
     return MappingEntry(name, item.place, replace(item, text=value, plain=False) if equals else null_node_at(item))

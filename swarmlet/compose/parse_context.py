@@ -60,8 +60,8 @@ def compose_error_at(node: Node | MappingEntry, message: str) -> ComposeError:
 
 def suggest_closest(word: str, choices: Iterable[str], otherwise: str) -> str:
     """Return a "write …" hint with the choice closest to a misspelt word, or with `otherwise` if none is close."""
-    near = get_close_matches(word, choices, n=1)
-    return f"write {near[0]}" if near else f"write {otherwise}"
+    close_matches = get_close_matches(word, choices, n=1)
+    return f"write {close_matches[0]}" if close_matches else f"write {otherwise}"
 
 
 class ParseBudget:
@@ -114,8 +114,10 @@ class ParseDiagnostics:
 
     def errors(self) -> tuple[ComposeError, ...]:
         """Return the errors in file order, without duplicates of the same location and message."""
-        ordered = sorted(self._errors, key=lambda error: self._order(error.place))
-        return tuple({(error.place, error.message): error for error in reversed(ordered)}.values())[::-1]
+        ordered = sorted(self._errors, key=lambda error: self._file_order_key(error.place))
+        # Iterate in reverse, so that the first of several duplicates is the one that remains in the dict.
+        distinct_errors = {(error.place, error.message): error for error in reversed(ordered)}
+        return tuple(reversed(distinct_errors.values()))
 
     @contextmanager
     def collect_errors(self) -> Iterator[None]:
@@ -129,11 +131,12 @@ class ParseDiagnostics:
         """Return the warnings in file order. Repeats within a file are folded into the first, with a count."""
         by_message: dict[tuple[str, str], list[ComposeWarning]] = {}
         all_warnings = [*self._warnings.values(), *map(_unset_variables_warning, self._unset.values())]
-        for warning in sorted(all_warnings, key=lambda warning: self._order(warning.place)):
+        for warning in sorted(all_warnings, key=lambda warning: self._file_order_key(warning.place)):
             by_message.setdefault((warning.place.filename, warning.message), []).append(warning)
         return tuple(_with_repeat_count(*warnings) for warnings in by_message.values())
 
-    def _order(self, place: SourceLocation) -> tuple[bool, str, int, int]:
+    def _file_order_key(self, place: SourceLocation) -> tuple[bool, str, int, int]:
+        """Return a sort key that puts the main Compose file first, and then orders by file, line and column."""
         return place.filename != self._filename, place.filename, place.line, place.column
 
 
@@ -145,6 +148,7 @@ def _with_repeat_count(first: ComposeWarning, *others: ComposeWarning) -> Compos
 
 
 def _unset_variables_warning(names: Mapping[str, tuple[SourceLocation, str]]) -> ComposeWarning:
+    """Build one warning for all unset variables of a file, located at the first use of the first variable."""
     place, path = next(iter(names.values()))
     if len(names) == 1:
         name = next(iter(names))
@@ -185,24 +189,24 @@ class CachingLookup(Mapping[str, T]):
 
     def __init__(self, find: Callable[[str], T | None]) -> None:
         self._find = find
-        self._found: dict[str, T] = {}
+        self._values: dict[str, T] = {}
         self.requested: set[str] = set()
         """The names that were looked up, whether or not they were found."""
 
     def __getitem__(self, name: str) -> T:
         self.requested.add(name)
-        if name not in self._found:
+        if name not in self._values:
             value = self._find(name)
             if value is None:
                 raise KeyError(name)
-            self._found[name] = value
-        return self._found[name]
+            self._values[name] = value
+        return self._values[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._found)
+        return iter(self._values)
 
     def __len__(self) -> int:
-        return len(self._found)
+        return len(self._values)
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,11 +225,11 @@ class ComposeInputs:
     contents: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The contents of config and secret files in base64, by path."""
     executables: Mapping[str, bool] = field(default_factory=dict)
-    """Whether those files are executable."""
+    """Whether each config or secret file is executable, by path."""
     paths: Mapping[str, PathKind] = field(default_factory=dict)
-    """What is at each relative path that a service mounts."""
+    """The file type (file, directory, missing, …) of each relative path that a service mounts."""
     bundles: Mapping[str, Bundle] = field(default_factory=dict, repr=False)
-    """The descriptions of those paths, by `BundleRequest.key`."""
+    """The client's description of the content that it uploads for each relative path, by `BundleRequest.key`."""
     profiles: frozenset[str] = frozenset()
     """The active Compose profiles."""
     folder: str = ""
@@ -233,9 +237,9 @@ class ComposeInputs:
     built: Mapping[str, str] = field(default_factory=dict)
     """The digests of the images of services with `build`, by service. Without one, a service gets its newest build."""
     proxy: str | None = None
-    """The service that holds the cluster's HTTP ports instead of the nodes, if any. It handles proxy labels.
+    """The user's own reverse proxy, if one publishes the cluster's HTTP ports. It then handles proxy labels.
 
-    None outside the agent, where the other stacks are unknown.
+    Empty if there is none. None when the CLI parses, because it does not know the other stacks.
     """
     encrypted_sizes: Mapping[str, int] = field(default_factory=dict)
     """Sizes of the configs and secrets that are sent encrypted, by id. They are parsed as that many zero bytes."""
@@ -279,29 +283,29 @@ class DeclaredVolume:
 
 @dataclass(frozen=True, slots=True)
 class RelativeMount:
-    """A service's mount of a relative path, and what it has become."""
+    """A service's mount of a relative path such as `./data`, which becomes a volume or read-only configuration."""
 
     service: str
     path: str
     target: str
     volume: str = ""
-    """The volume that stands for a data directory; empty for configuration."""
+    """The volume that replaces a directory that services write. Empty if the path is read-only configuration."""
 
 
 @dataclass(frozen=True, slots=True)
 class RelativePath:
-    """A relative path that a stack mounts, and what the client has found there."""
+    """A relative path that a stack mounts, with the type and content that the client found at that path."""
 
     request: BundleRequest
     kind: PathKind
     bundle: Bundle
     volume: str
-    """The name of its volume. It has none unless `request.is_seed`, but may have had one before."""
+    """The volume name for the path. It is in use only if `request.is_seed`, but may remain from an earlier deploy."""
     is_guessed: bool
-    """No mount says `:rw`, and not all say `:ro`, so what the client has found decides whether it is a volume."""
+    """Whether the path's content decided between volume and configuration: no mount says `:rw`, nor all `:ro`."""
     service: str
     target: str
-    """Its first mount, for messages."""
+    """`service` and `target` identify the first mount of the path, for messages."""
 
     def format_import_command(self, stack: str) -> str:
         """Return the command that fills the volume of a directory that a deploy cannot send."""
@@ -312,8 +316,8 @@ class RelativePath:
 class ParseContext:
     """The context passed to all readers while one stack is parsed."""
 
-    findings: ParseDiagnostics
-    given: ComposeInputs
+    diagnostics: ParseDiagnostics
+    inputs: ComposeInputs
     stack: str = ""
     deploying: bool = True
     """False when only validating. Missing config and secret contents are then warnings, not errors."""
@@ -328,31 +332,35 @@ class ParseContext:
     contents: Mapping[str, Mapping[str, DeclaredFile | None]] = field(default_factory=dict)
     """Declarations by section (`configs` or `secrets`) and name. None if invalid or not available."""
     encryptable_contents: dict[str, str] = field(default_factory=dict, repr=False)
-    """Contents that the client may encrypt because peers need not read them, in base64 by secret id."""
+    """The config and secret contents that the client may send encrypted, in base64 by secret id.
+
+    Contents that the receiving agent must read, such as a route's certificate, are left out.
+    """
     content_sources: dict[str, SecretSource] = field(default_factory=dict)
-    """Where on the client the contents of configs and secrets are, by secret id."""
+    """The file or variable on the client that holds each config and secret, by secret id."""
     placeholder_content: str | None = None
-    """Placeholder content, set while parsing a config or secret that is sent encrypted."""
+    """If set, stands in for the content of the config or secret being parsed, which is encrypted or unused."""
     ports: ParseBudget = field(default_factory=lambda: ParseBudget(PORTS_MAX, _MANY_PORTS))
     env_text_budget: ParseBudget = field(default_factory=lambda: ParseBudget(ENV_TEXT_LENGTH_MAX, _LONG_ENV_FILES))
     used_contents: frozenset[tuple[str, str]] = frozenset()
     """The section and name of each config and secret that a deployed service uses. No others are read."""
-    is_left_out: bool = False
+    is_inactive: bool = False
     """True while parsing a service whose profiles are not active. Its files may be missing."""
     secret_sources: dict[str, SecretSource] = field(default_factory=dict)
     """Where the client finds each secret that is not external. Filled during parsing."""
     relative_mounts: list[RelativeMount] = field(default_factory=list)
+    """Every mount of a relative path. Filled during parsing."""
     relative_paths: dict[str, RelativePath] = field(default_factory=dict)
-    """By the name of the bundle's config. Filled during parsing, like `relative_mounts`."""
+    """Each mounted relative path, by the name of the config that stores its content. Filled during parsing."""
 
     def warn(self, node: Node | MappingEntry, message: str) -> None:
         """Record a warning at a YAML node."""
-        self.findings.warn(node.place, node.path, message)
+        self.diagnostics.warn(node.place, node.path, message)
 
     def report_error(self, node: Node | MappingEntry, message: str) -> None:
         """Record an error at a YAML node and continue. Raises `ComposeError` after too many errors."""
-        self.findings.report_error(compose_error_at(node, message))
+        self.diagnostics.report_error(compose_error_at(node, message))
 
     def collect_errors(self) -> AbstractContextManager[None]:
         """Return a context manager that catches and records a `ComposeError`."""
-        return self.findings.collect_errors()
+        return self.diagnostics.collect_errors()

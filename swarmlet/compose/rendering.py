@@ -23,10 +23,11 @@ from swarmlet.model.redaction import SECRET_CHARS_MIN, SOUNDS_SECRET, Redactor
 
 HIDDEN = "${HIDDEN?use --reveal}"
 """Replaces a credential. It is a required variable, so that deploying the output fails instead of using it."""
-_MARK = "\0"
+_CREDENTIAL_MARK = "\0"
 """Stands for a credential until dollar signs are escaped. The parser accepts no value that contains it."""
 _NEEDS_NO_QUOTES = re.compile(r"(?i)(?!(true|false|null|y|yes|n|no|on|off)$)(\.*/|[a-z])[\w./:@=-]*")
 _STRING_TAG = "tag:yaml.org,2002:str"
+_UNLIMITED_WIDTH = 2**30
 
 Value = Node | str | MappingOf[str, "Value"]
 
@@ -34,21 +35,22 @@ Value = Node | str | MappingOf[str, "Value"]
 def render_stack(parsed: ParsedStack, *, reveal: bool) -> str:
     """Return the Compose file for a stack that was parsed without errors. `reveal` includes probable credentials."""
     assert parsed.tree is not None, "a stack without errors has a tree"
-    sections = _entries(parsed.tree, without=("name", "version"))
+    sections = _mapping_to_dict(parsed.tree, without=("name", "version"))
     services = {name: _resolve_service(parsed, name) for name in parsed.services}
     document = {"name": parsed.name} | {key: sections[key] for key in sections if key in KEYS} | {"services": services}
-    root = _to_yaml(document, "", (lambda text, _: text) if reveal else _credential_hider(parsed))
-    return str(yaml.serialize(root, Dumper=_Dumper, allow_unicode=True, width=2**30))
+    hide: Callable[[str, str], str] = (lambda text, _: text) if reveal else _build_credential_hider(parsed)
+    root = _to_yaml(document, pattern="", hide=hide)
+    return str(yaml.serialize(root, Dumper=_Dumper, allow_unicode=True, width=_UNLIMITED_WIDTH))
 
 
-def is_reproduced_by_rendering(parsed: ParsedStack, given: ComposeInputs) -> bool:
+def is_reproduced_by_rendering(parsed: ParsedStack, inputs: ComposeInputs) -> bool:
     """Return whether the rendered file gives the same specs and builds.
 
     It may not if routes or `allow_from` depend on a service that a profile or `!reset` leaves out.
     """
-    source = ComposeSource(given.sources[0].filename, render_stack(parsed, reveal=True))
-    again = check_stack(parsed.name, replace(given, sources=(source,), profiles=frozenset()))
-    return not again.errors and (again.services, again.builds) == (parsed.services, parsed.builds)
+    source = ComposeSource(inputs.sources[0].filename, render_stack(parsed, reveal=True))
+    reparsed = check_stack(parsed.name, replace(inputs, sources=(source,), profiles=frozenset()))
+    return not reparsed.errors and (reparsed.services, reparsed.builds) == (parsed.services, parsed.builds)
 
 
 class _Dumper(yaml.SafeDumper):
@@ -58,73 +60,85 @@ class _Dumper(yaml.SafeDumper):
         return _STRING_TAG
 
     def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:
+        """Indent list items below their key, which PyYAML does not do by default."""
         super().increase_indent(flow, indentless=False)
 
 
-def _entries(node: Node, without: Iterable[str] = ()) -> dict[str, Value]:
+def _mapping_to_dict(node: Node, without: Iterable[str] = ()) -> dict[str, Value]:
     return {entry.key: entry.value for entry in expect_mapping(node).entries if entry.key not in without}
 
 
 def _resolve_service(parsed: ParsedStack, name: str) -> dict[str, Value]:
+    """Return a service's keys, with its env files and label files merged into `environment` and `labels`."""
     template = parsed.services[name].template
     resolved: dict[str, Value] = {"environment": template.environment, "labels": template.labels}
-    keys = _entries(parsed.written[name].keys.node, without=("profiles", "env_file", "label_file", *resolved))
+    keys = _mapping_to_dict(
+        parsed.parsed_services[name].fields.node, without=("profiles", "env_file", "label_file", *resolved)
+    )
     return keys | {key: values for key, values in resolved.items() if values}
 
 
-def _credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
+def _build_credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
     """Return a function that marks the probable credentials in a value, given the value and its path pattern."""
     variables = list(parsed.substituted)
     for service, spec in parsed.services.items():
         variables.extend(spec.template.environment.items())
-        variables.extend(parsed.written[service].keys.reading.given.variables.items())
+        variables.extend(parsed.parsed_services[service].fields.parse_context.inputs.variables.items())
 
     credentials = set()
     for name, value in variables:
         is_boolean = value.lower() in ("true", "false")
         if SOUNDS_SECRET.search(name) and len(value) >= SECRET_CHARS_MIN and not is_boolean:
             credentials.add(value)
-    redactor = Redactor(list(credentials), placeholder=_MARK)
+    redactor = Redactor(list(credentials), placeholder=_CREDENTIAL_MARK)
 
     def hide(text: str, pattern: str) -> str:
-        # The keys that the user has named are the part of the pattern below the last declared key.
-        declared = max((key for key in _prefixes(pattern) if key in KEYS), key=len, default="")
-        name = pattern.removeprefix(declared).removeprefix(".")
-        if text and (SOUNDS_SECRET.search(name) or declared.endswith(".basic_auth")):
-            return _MARK
-        # These are public, so hiding a part of `postgres:16` would reveal that it is a password.
-        return text if declared in ("name", "services.*.image") else redactor.redact(text)
+        # Split the key path into the Compose key and the user-chosen name below it, such as a variable's name.
+        compose_key = max((key for key in _list_pattern_prefixes(pattern) if key in KEYS), key=len, default="")
+        user_chosen_name = pattern.removeprefix(compose_key).removeprefix(".")
+        if text and (SOUNDS_SECRET.search(user_chosen_name) or compose_key.endswith(".basic_auth")):
+            return _CREDENTIAL_MARK
+        # The stack name and images are left intact. They are easy to guess, so hiding `postgres` in `postgres:16` would
+        # reveal that it is also a password.
+        return text if compose_key in ("name", "services.*.image") else redactor.redact(text)
 
     return hide
 
 
-def _prefixes(pattern: str) -> Iterator[str]:
+def _list_pattern_prefixes(pattern: str) -> Iterator[str]:
+    """Yield a key path and its ancestors: `a`, `a.b` and `a.b[]` for `a.b[]`."""
     return (pattern[: separator.start()] for separator in re.finditer(r"[.\[]|$", pattern))
 
 
 def _to_yaml(value: Value, pattern: str, hide: Callable[[str, str], str]) -> yaml.Node:
+    """Convert the value at the key path `pattern` to a PyYAML node, hiding credentials and escaping `$`."""
     if isinstance(value, Sequence) and holds_assignments(pattern):
         value = assignments_to_mapping(value)
     if isinstance(value, Scalar) and is_null(value):
         return yaml.ScalarNode(_STRING_TAG, "null")
     if isinstance(value, Scalar | str):
         text = value if isinstance(value, str) else value.text
-        shown = hide(text, pattern)
-        is_typed = isinstance(value, Scalar) and value.kind is not YamlKind.STRING
-        if is_typed and shown == text and not any(map(holds_assignments, _prefixes(pattern))):
+        redacted = hide(text, pattern)
+        # Numbers and booleans stay unquoted, unless they were redacted or are values of variables or labels.
+        is_number_or_boolean = isinstance(value, Scalar) and value.kind is not YamlKind.STRING
+        if (
+            is_number_or_boolean
+            and redacted == text
+            and not any(map(holds_assignments, _list_pattern_prefixes(pattern)))
+        ):
             return yaml.ScalarNode(_STRING_TAG, text)
-        return _string(shown.replace("$", "$$").replace(_MARK, HIDDEN))
+        return _build_string_node(redacted.replace("$", "$$").replace(_CREDENTIAL_MARK, HIDDEN))
     if isinstance(value, Sequence):
         return yaml.SequenceNode(_STRING_TAG, [_to_yaml(item, f"{pattern}[]", hide) for item in value.items])
-    entries = value if isinstance(value, MappingOf) else _entries(value)
+    entries = value if isinstance(value, MappingOf) else _mapping_to_dict(value)
     pairs = []
     for key, child in entries.items():
         child_pattern = child_key_pattern(pattern, key)
-        pairs.append((_string(key), _to_yaml(child, child_pattern, hide)))
+        pairs.append((_build_string_node(key), _to_yaml(child, child_pattern, hide)))
     return yaml.MappingNode(_STRING_TAG, pairs)
 
 
-def _string(text: str) -> yaml.ScalarNode:
+def _build_string_node(text: str) -> yaml.ScalarNode:
     """Return a scalar that every version of YAML reads as this string."""
     if "\n" in text and text.replace("\n", "").isprintable():
         return yaml.ScalarNode(_STRING_TAG, text, style="|")

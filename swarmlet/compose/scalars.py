@@ -23,9 +23,11 @@ P = ParamSpec("P")
 T = TypeVar("T")
 ChoiceT = TypeVar("ChoiceT", bound=str)
 PORT_MAX = 65_535
+PORT_DIGITS_MAX = 5
 _LEGACY_BOOLEANS = {"y": True, "yes": True, "on": True, "n": False, "no": False, "off": False}
 _DECIMAL = re.compile(r"[0-9]{1,9}(\.[0-9]{0,9})?|\.[0-9]{1,9}")
 _INTEGER_LENGTH_MAX = 20
+_FILE_MODE_MAX = 0o7777
 
 
 def expect_mapping(node: Node) -> Mapping:
@@ -160,7 +162,7 @@ def decimal(node: Node, maximum: float) -> float:
     return float(digits)
 
 
-def boolean(node: Node, reading: ParseContext) -> bool:
+def boolean(node: Node, context: ParseContext) -> bool:
     """Parse a boolean. YAML 1.1 spellings such as `yes` and `off` are accepted with a warning."""
     spelling = scalar_as_text(node)
     lower = spelling.lower()
@@ -169,19 +171,22 @@ def boolean(node: Node, reading: ParseContext) -> bool:
     if lower not in _LEGACY_BOOLEANS:
         raise compose_error_at(node, f"cannot be {quote_for_message(spelling)}, write true or false")
     value = _LEGACY_BOOLEANS[lower]
-    reading.warn(node, f"{quote_for_message(spelling)} is not a boolean since YAML 1.2, write {str(value).lower()}")
+    context.warn(node, f"{quote_for_message(spelling)} is not a boolean since YAML 1.2, write {str(value).lower()}")
     return value
 
 
 def file_mode(node: Node) -> int:
     """Parse an octal file mode, which needs a leading 0 or quotes because Compose reads a bare 440 as decimal."""
     raw = scalar_as_text(node)
-    if node.kind is YamlKind.INTEGER and raw.isdigit() and not raw.startswith("0") and int(raw[:5]) <= 0o7777:
+    is_decimal = node.kind is YamlKind.INTEGER and raw.isdigit() and not raw.startswith("0")
+    # Five digits already exceed the largest mode, so a longer number need not be converted whole.
+    if is_decimal and int(raw[:5]) <= _FILE_MODE_MAX:
         octal = f"{int(raw[:5]):04o}"
+        # The author probably meant the digits as octal, unless they include an 8 or a 9.
         suggestion = octal.lstrip("0") if set(raw) & set("89") else raw
         raise compose_error_at(node, f"{raw} is decimal for {octal}, write 0{suggestion}")
     digits = raw.removeprefix("0o")
-    if not re.fullmatch("[0-7]{1,5}", digits) or int(digits, 8) > 0o7777:
+    if not re.fullmatch("[0-7]{1,5}", digits) or int(digits, 8) > _FILE_MODE_MAX:
         raise compose_error_at(node, f"{quote_for_message(raw)} is not a valid file mode, write octal digits like 0440")
     return int(digits, 8)
 
@@ -242,6 +247,7 @@ def name_value_pairs(node: Node) -> tuple[NameValuePair, ...]:
             node, f"must be a mapping or a list, not {_describe_node(node)}, write 'NAME: value' lines below it"
         )
     if isinstance(node, Sequence):
+        # Validate the items first: the parser raises for any item that is not a string.
         for item in node.items:
             parse_possibly_empty_string(item)
 
@@ -273,6 +279,7 @@ def _reject_nul(node: Scalar) -> str:
 
 
 def _describe_node(node: Node) -> str:
+    """Describe a node's type for an error message, with its value if it is a number or a boolean."""
     if isinstance(node, Scalar) and node.kind not in (YamlKind.NULL, YamlKind.STRING):
         return f"{node.kind} ({quote_for_message(node.text)})"
     return node.kind.value

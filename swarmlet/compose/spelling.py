@@ -18,29 +18,36 @@ _OCTAL = re.compile(r"[-+]?0+[1-7][0-7]+")
 """Matches the numbers with a leading zero whose octal and decimal values differ."""
 
 
-def warn_about_converted_scalars(node: Node, reading: ParseContext, pattern: str = "", is_text: bool = False) -> None:
+def warn_about_converted_scalars(
+    node: Node, context: ParseContext, pattern: str = "", is_variable_or_label: bool = False
+) -> None:
     """Warn about each scalar of a merged tree to which Docker Compose would give another value."""
     if isinstance(node, Mapping):
         for entry in node.entries if is_declared(pattern) else ():
-            below = child_key_pattern(pattern, entry.key)
-            warn_about_converted_scalars(entry.value, reading, below, holds_assignments(pattern))
+            child_pattern = child_key_pattern(pattern, entry.key)
+            warn_about_converted_scalars(
+                entry.value, context, child_pattern, is_variable_or_label=holds_assignments(pattern)
+            )
     elif not isinstance(node, Scalar):
         for item in node.items if is_declared(pattern) else ():
-            warn_about_converted_scalars(item, reading, f"{pattern}[]")
-    elif node.plain and is_text and _is_respelled(node.text):
+            warn_about_converted_scalars(item, context, f"{pattern}[]")
+    elif node.plain and is_variable_or_label and _is_respelled(node.text):
         problem = "is used as written, but Docker Compose would rewrite it as a number, boolean or date (1.10 as 1.1)"
-        reading.warn(node, f"{problem}: write it in quotes")
+        context.warn(node, f"{problem}: write it in quotes")
     elif node.plain and _OCTAL.fullmatch(node.text) and not pattern.endswith(".mode") and "x-" not in pattern:
-        reading.warn(node, "is read as decimal, but Docker Compose would read it as octal: remove the leading zero")
+        context.warn(node, "is read as decimal, but Docker Compose would read it as octal: remove the leading zero")
 
 
 def _is_respelled(text: str) -> bool:
-    """Return whether Go prints the value of a plain scalar differently from its text."""
+    """Return whether Docker Compose, which parses an unquoted scalar and prints it again, changes its text."""
     if text in BOOLEANS:
         return not text.islower()
+    # A plain integer survives if it fits into 64 bits.
     if re.fullmatch(r"0|-?[1-9][0-9]{0,19}", text):
         return not -(2**63) <= int(text) < 2**64
+    # A short decimal without trailing zeros survives if it is the shortest spelling of its float.
     if re.fullmatch(r"-?(0|[1-9][0-9]{0,5})\.[0-9]*[1-9]", text):
         return repr(float(text)) != text
+    # Every other number or date is assumed to change. Go's parser ignores underscores between digits.
     digits = text if text.startswith("_") else text.replace("_", "")
     return bool(NUMBER.fullmatch(digits) or _PREFIXED_INTEGER.fullmatch(digits) or _DATE.fullmatch(text))

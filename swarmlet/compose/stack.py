@@ -71,12 +71,13 @@ class ParsedStack:
     services: Mapping[str, ServiceSpec]
     errors: tuple[ComposeError, ...]
     warnings: tuple[ComposeWarning, ...]
-    written: Services = field(default_factory=dict, repr=False)
+    parsed_services: Services = field(default_factory=dict, repr=False)
+    """Every declared service with its Compose keys and source locations, including those of inactive profiles."""
     encryptable_contents: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """Contents that the client may encrypt because peers need not read them, in base64 by secret id."""
+    """The config and secret contents that the client may send encrypted, in base64 by secret id."""
     relative_mounts: Sequence[RelativeMount] = ()
     relative_paths: Mapping[str, RelativePath] = field(default_factory=dict)
-    """By the name of the bundle's config, which is in `Mount.seed` or `FileMount.source`."""
+    """The mounted relative paths, by the name of the config with their content (`Mount.seed`, `FileMount.source`)."""
     builds: Mapping[str, BuildSpec] = field(default_factory=dict)
     """The images to build, by service."""
     tree: Node | None = field(default=None, repr=False)
@@ -84,7 +85,7 @@ class ParsedStack:
     substituted: Collection[tuple[str, str]] = field(default=(), repr=False)
     """The names and values of the variables in `tree`."""
     content_sources: Mapping[str, SecretSource] = field(default_factory=dict)
-    """Where on the client the contents of configs and secrets are, by secret id."""
+    """The file or variable on the client that holds each config and secret, by secret id."""
 
     @property
     def spec(self) -> StackSpec:
@@ -93,15 +94,15 @@ class ParsedStack:
 
     @property
     def all_builds(self) -> dict[str, BuildSpec]:
-        """The builds of inactive profiles too, since others can use them as base images."""
-        return _list_builds(self.written)
+        """All builds, including those of inactive services, whose images other builds may use as a base."""
+        return _list_builds(self.parsed_services)
 
     @property
     def certificates(self) -> list[RouteCertificate]:
         """The distinct TLS certificates that ingress routes take from secrets."""
         certificates = []
         for name in self.services:
-            for route in self.written[name].keys.ours.ingress:
+            for route in self.parsed_services[name].fields.extension.ingress:
                 if route.certificate:
                     certificates.append(route.certificate)
         return list(dict.fromkeys(certificates))
@@ -111,7 +112,7 @@ class ParsedStack:
 
         Falls back to the start of the service, and returns None for an unknown service.
         """
-        parsed = self.written.get(service)
+        parsed = self.parsed_services.get(service)
         if parsed is None:
             return None
         name, _, item = key.partition(".")
@@ -122,127 +123,131 @@ class ParsedStack:
                     node = parsed_port.node
                     break
         elif name == "volumes":
-            # `item` is a path in the container. The innermost mount around it counts, and the last among equals.
-            mounts = reversed((*parsed.keys.volumes, *parsed.keys.tmpfs))
+            # `item` is a path in the container. Pick the innermost mount that contains it; for equal targets, the last.
+            mounts = reversed((*parsed.fields.volumes, *parsed.fields.tmpfs))
             enclosing = [mount for mount in mounts if f"{item}/".startswith(f"{mount.mount.target.rstrip('/')}/")]
             if enclosing:
                 node = max(enclosing, key=lambda mount: len(mount.mount.target)).node
-        elif name == "x-swarmlet" and item in parsed.keys.ours.keys:
-            node = parsed.keys.ours.node_for_key(item)
+        elif name == "x-swarmlet" and item in parsed.fields.extension.keys:
+            node = parsed.fields.extension.node_for_key(item)
 
         if not node and name:
-            node = parsed.keys.node_for_key(name)
-        return (node or parsed.keys.node).place
+            node = parsed.fields.node_for_key(name)
+        return (node or parsed.fields.node).place
 
 
-def parse_stack(name: str, given: ComposeInputs) -> ParsedStack:
+def parse_stack(name: str, inputs: ComposeInputs) -> ParsedStack:
     """Parse a stack's Compose files for deployment.
 
     Raises:
         ComposeError: The first error in file order. Its `others` attribute holds the rest.
     """
-    parsed = _parse(name, given, deploying=True)
+    parsed = _parse(name, inputs, deploying=True)
     if parsed.errors:
         parsed.errors[0].others = parsed.errors[1:]
         raise parsed.errors[0]
     return parsed
 
 
-def check_stack(name: str, given: ComposeInputs) -> ParsedStack:
+def check_stack(name: str, inputs: ComposeInputs) -> ParsedStack:
     """Validate a stack's Compose files and return all errors and warnings without raising.
 
     Missing things that only a deploy needs, such as secret contents, are not errors.
     """
-    return _parse(name, given, deploying=False)
+    return _parse(name, inputs, deploying=False)
 
 
-def declared_name(provisional: str, given: ComposeInputs) -> str | None:
+def declared_name(provisional: str, inputs: ComposeInputs) -> str | None:
     """Return the top-level `name` after merging and interpolation, or None if it is missing or unreadable.
 
     `provisional` is the value of `COMPOSE_PROJECT_NAME` while the files are read.
     """
-    findings = ParseDiagnostics(given.sources[0].filename)
-    given = replace(given, variables=chain_variables({STACK_VARIABLE: provisional}, given.variables))
-    reading = ParseContext(findings, given, provisional, False)
-    with suppress(ComposeError), findings.collect_errors():
-        return TopLevelFields(StackAssembler(reading).assemble(), reading).name or None
+    diagnostics = ParseDiagnostics(inputs.sources[0].filename)
+    inputs = replace(inputs, variables=chain_variables({STACK_VARIABLE: provisional}, inputs.variables))
+    context = ParseContext(diagnostics, inputs, provisional, deploying=False)
+    with suppress(ComposeError), diagnostics.collect_errors():
+        return TopLevelFields(StackAssembler(context).assemble(), context).name or None
     return None
 
 
-def _parse(name: str, given: ComposeInputs, deploying: bool) -> ParsedStack:
+def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
     """Parse as much of the stack as possible, collecting errors in the result."""
-    findings = ParseDiagnostics(given.sources[0].filename)
-    given = replace(given, variables=chain_variables({STACK_VARIABLE: name}, given.variables))
-    reading = ParseContext(findings, given, name, deploying)
-    written: Services = {}
+    diagnostics = ParseDiagnostics(inputs.sources[0].filename)
+    inputs = replace(inputs, variables=chain_variables({STACK_VARIABLE: name}, inputs.variables))
+    context = ParseContext(diagnostics, inputs, name, deploying)
+    parsed_services: Services = {}
     specs: dict[str, ServiceSpec] = {}
     builds: dict[str, BuildSpec] = {}
-    assembly = StackAssembler(reading)
+    assembler = StackAssembler(context)
     tree = None
-    with suppress(ComposeError), findings.collect_errors():
+    with suppress(ComposeError), diagnostics.collect_errors():
         if not re.fullmatch(NAME_PATTERN, name):
-            place = SourceLocation(given.sources[0].filename, 1, 1)
+            place = SourceLocation(inputs.sources[0].filename, 1, 1)
             raise ComposeError(place, "", f"{quote_for_message(name)} is not a valid stack name, {_NAME_REMEDY}")
-        tree = assembly.assemble()
-        written, specs, builds = _parse_stack_services(tree, assembly, reading)
+        tree = assembler.assemble()
+        parsed_services, specs, builds = _parse_stack_services(tree, assembler, context)
     return ParsedStack(
         name,
         specs,
-        findings.errors(),
-        findings.warnings(),
-        written,
-        reading.encryptable_contents,
-        reading.relative_mounts,
-        reading.relative_paths,
+        diagnostics.errors(),
+        diagnostics.warnings(),
+        parsed_services,
+        context.encryptable_contents,
+        context.relative_mounts,
+        context.relative_paths,
         builds,
         tree,
-        assembly.substituted,
-        content_sources=reading.content_sources,
+        assembler.substituted,
+        content_sources=context.content_sources,
     )
 
 
 def _parse_stack_services(
-    root: Node, assembly: StackAssembler, reading: ParseContext
+    root: Node, assembler: StackAssembler, context: ParseContext
 ) -> tuple[Services, dict[str, ServiceSpec], dict[str, BuildSpec]]:
-    warn_about_converted_scalars(root, reading)
-    reading = replace(reading, used_contents=_find_used_contents(root, reading.given.profiles))
-    file = TopLevelFields(root, reading)
-    if file.name and file.name != reading.stack:
-        mismatch = f"deployed as {quote_for_message(reading.stack)}, not as {quote_for_message(file.name)}"
-        reading.warn(
-            file.node_for_key("name") or root, f"the stack is {mismatch}: the name in the command takes precedence"
+    """Parse and cross-check the merged tree. Returns (all parsed services, specs to deploy, images to build)."""
+    warn_about_converted_scalars(root, context)
+    context = replace(context, used_contents=_find_used_contents(root, context.inputs.profiles))
+    top_level = TopLevelFields(root, context)
+    if top_level.name and top_level.name != context.stack:
+        mismatch = f"deployed as {quote_for_message(context.stack)}, not as {quote_for_message(top_level.name)}"
+        context.warn(
+            top_level.node_for_key("name") or root, f"the stack is {mismatch}: the name in the command takes precedence"
         )
 
-    if file.services is None:
-        raise file.missing_key_error("has no 'services', write 'services:'")
-    declared = replace(
-        reading,
-        volumes=file.volumes if file.has_key("volumes") else {},
-        networks=file.networks if file.has_key("networks") else {DEFAULT_NETWORK: default_network_name(reading.stack)},
-        contents={"configs": file.configs, "secrets": file.secrets},
+    if top_level.services is None:
+        raise top_level.missing_key_error("has no 'services', write 'services:'")
+    # Parse the services with the top-level declarations to which they may refer.
+    service_context = replace(
+        context,
+        volumes=top_level.volumes if top_level.has_key("volumes") else {},
+        networks=top_level.networks
+        if top_level.has_key("networks")
+        else {DEFAULT_NETWORK: default_network_name(context.stack)},
+        contents={"configs": top_level.configs, "secrets": top_level.secrets},
     )
-    names = [entry.key for entry in expect_mapping(file.services).entries]
-    parsed = _parse_services(file.services, declared, assembly.broken)
-    if not names:
-        raise compose_error_at(file.services, "declares no service, write at least one")
+    service_names = [entry.key for entry in expect_mapping(top_level.services).entries]
+    parsed = _parse_services(top_level.services, service_context, assembler.unresolved_services)
+    if not service_names:
+        raise compose_error_at(top_level.services, "declares no service, write at least one")
 
     # Only the services that the active profiles enable are deployed.
-    left_out = {name: service for name, service in parsed.items() if service.keys.reading.is_left_out}
-    enabled = {name: service for name, service in parsed.items() if name not in left_out}
-    active, builds = _use_built_images(enabled, reading)
+    inactive = {name: service for name, service in parsed.items() if service.fields.parse_context.is_inactive}
+    enabled = {name: service for name, service in parsed.items() if name not in inactive}
+    active, builds = _use_built_images(enabled, context)
     # Keep the names of services that failed to parse, because other services may refer to them.
-    names = [name for name in names if name in active or name not in parsed]
-    if reading.deploying and not names and not reading.findings.errors():
-        raise compose_error_at(file.services, _empty_stack_message(left_out))
+    service_names = [name for name in service_names if name in active or name not in parsed]
+    if context.deploying and not service_names and not context.diagnostics.errors():
+        raise compose_error_at(top_level.services, _empty_stack_message(inactive))
 
     # Resolve and check everything that involves several services.
-    active = resolve_shared_networks(active, names, reading)
+    active = resolve_shared_networks(active, service_names, context)
     published = {name: service.ports for name, service in active.items() if service.spec.template.published_ports}
-    check_port_conflicts(published, reading)
-    check_fixed_addresses(active, reading)
-    active = resolve_allowed_callers(active, [*names, *parsed], reading)
-    active = add_ingress_routes(active, parsed, assembly.documents, reading)
-    depends_on = resolve_dependencies(active, names, left_out, reading)
+    check_port_conflicts(published, context)
+    check_fixed_addresses(active, context)
+    active = resolve_allowed_callers(active, [*service_names, *parsed], context)
+    active = add_ingress_routes(active, parsed, assembler.documents, context)
+    depends_on = resolve_dependencies(active, service_names, inactive, context)
 
     awaited_services = set()
     for conditions in depends_on.values():
@@ -253,61 +258,71 @@ def _parse_stack_services(
     for name, service in active.items():
         specs[name] = service.spec_with_dependencies(depends_on[name], is_awaited=name in awaited_services)
 
-    check_host_names(active, reading)
-    check_pods(active, specs.values(), reading)
-    if not reading.findings.errors():  # the limit of a single key gives better advice
+    check_host_names(active, context)
+    check_pods(active, specs.values(), context)
+    # Check the total size last, since an error about a single oversized key gives more specific advice.
+    if not context.diagnostics.errors():
         _check_sizes(active, specs)
     return parsed, specs, builds
 
 
 def _check_sizes(parsed: Services, specs: Mapping[str, ServiceSpec]) -> None:
-    """Reject a service or stack that is too large. Agents do not parse in their own process, so none sees it."""
+    """Reject a service or stack whose spec is too large.
+
+    This runs in the parser's child process, so an oversized spec never reaches the agent's own process.
+    """
     total_bytes = 0
     for name, spec in specs.items():
         size_bytes = measure_spec(spec)
         total_bytes += size_bytes
         if size_bytes > SERVICE_BYTES_MAX:
             sizes = f"{format_size(size_bytes)} of settings, and {format_size(SERVICE_BYTES_MAX)} are allowed"
-            raise compose_error_at(parsed[name].keys.node, f"has {sizes}: move long values or lists to a config")
+            raise compose_error_at(parsed[name].fields.node, f"has {sizes}: move long values or lists to a config")
         if total_bytes > STACK_BYTES_MAX:
             problem = f"takes the stack over {format_size(STACK_BYTES_MAX)} of settings"
-            raise compose_error_at(parsed[name].keys.node, f"{problem}: split the stack")
+            raise compose_error_at(parsed[name].fields.node, f"{problem}: split the stack")
 
 
-def _parse_services(node: Node, reading: ParseContext, broken: Collection[str]) -> dict[str, ParsedService]:
+def _parse_services(
+    node: Node, context: ParseContext, unresolved_services: Collection[str]
+) -> dict[str, ParsedService]:
     """Parse the services by name, skipping those that fail to parse."""
 
-    def service(entry: MappingEntry) -> ServiceFields | None:
-        if entry.key in broken:
+    def read_service(entry: MappingEntry) -> ServiceFields | None:
+        if entry.key in unresolved_services:
             return None
         remedy = "write up to 63 letters, digits and _ . - (a letter, digit or _ first)"
         if not re.fullmatch(SERVICE_NAME_PATTERN, entry.key):
             raise compose_error_at(entry, f"{quote_for_message(entry.key)} is not a valid service name, {remedy}")
-        is_enabled = is_service_enabled(entry.value, reading.given.profiles)
-        return ServiceFields(entry.value, replace(reading, is_left_out=not is_enabled))
+        is_enabled = is_service_enabled(entry.value, context.inputs.profiles)
+        return ServiceFields(entry.value, replace(context, is_inactive=not is_enabled))
 
-    declared = {name: keys for name, keys in read_named_entries(node, service, reading).items() if keys}
-    mounts = chain.from_iterable(keys.mounts_by_target().values() for keys in declared.values())
-    paths = RelativePaths(mounts, reading)
+    # Read the keys of all services first, because the treatment of a relative path depends on all its mounts.
+    fields_by_service = {
+        name: fields for name, fields in read_named_entries(node, read_service, context).items() if fields
+    }
+    mounts = chain.from_iterable(fields.mounts_by_target().values() for fields in fields_by_service.values())
+    relative_paths = RelativePaths(mounts, context)
 
     parsed: dict[str, ParsedService] = {}
-    for name, keys in declared.items():
-        with reading.collect_errors():
-            result = keys.to_parsed_service(name, None if keys.reading.is_left_out else paths)
+    for name, fields in fields_by_service.items():
+        with context.collect_errors():
+            result = fields.to_parsed_service(name, None if fields.parse_context.is_inactive else relative_paths)
             check_conflicting_keys(result)
             parsed[name] = result
     return parsed
 
 
 def _find_used_contents(root: Node, profiles: frozenset[str]) -> frozenset[tuple[str, str]]:
-    """Return the configs and secrets that enabled services may refer to, by section and name, before parsing them."""
+    """Return (section, name) for each config and secret that an enabled service may use, from the unparsed tree."""
     services = getattr(get_mapping_value(root, "services"), "entries", ())
     used_contents = set()
     for service in services:
         if not is_service_enabled(service.value, profiles):
             continue
         for section in ("configs", "secrets"):
-            # Any text below these keys counts as a name. Ingress routes in `x-swarmlet` refer to contents too.
+            # Over-approximate by treating any text below these keys as a name. `x-swarmlet` is included, because
+            # ingress routes refer to secrets and configs for their certificates.
             for key in (section, "x-swarmlet"):
                 references = get_mapping_value(service.value, key)
                 if references is None:
@@ -317,11 +332,11 @@ def _find_used_contents(root: Node, profiles: frozenset[str]) -> frozenset[tuple
     return frozenset(used_contents)
 
 
-def _empty_stack_message(left_out: Services) -> str:
+def _empty_stack_message(inactive: Services) -> str:
     """Explain why no service is left to deploy. An empty stack is rejected because it would stop everything."""
     distinct_profiles: set[str] = set()
-    for service in left_out.values():
-        distinct_profiles.update(service.keys.profiles)
+    for service in inactive.values():
+        distinct_profiles.update(service.fields.profiles)
     profiles = sorted(distinct_profiles)
     option = f"'--profile {profiles[0]}'"
     others = f" ({', '.join(profiles)} or '*' for all)" if len(profiles) > 1 else ""
@@ -329,23 +344,29 @@ def _empty_stack_message(left_out: Services) -> str:
 
 
 def _list_builds(services: Services) -> dict[str, BuildSpec]:
+    """Return the build of each service that has a `build` section, by service name."""
     builds = {}
     for name, service in services.items():
-        keys = service.keys
-        if keys.build:
-            builds[name] = keys.build.to_build_spec(name, keys.platform, service.spec.template.image)
+        fields = service.fields
+        if fields.build:
+            builds[name] = fields.build.to_build_spec(name, fields.platform, service.spec.template.image)
     return builds
 
 
-def _use_built_images(services: Services, reading: ParseContext) -> tuple[Services, dict[str, BuildSpec]]:
-    """Give the services with `build`, and those that name their images, the images in the cluster's registry."""
+def _use_built_images(services: Services, context: ParseContext) -> tuple[Services, dict[str, BuildSpec]]:
+    """Point services at their built images in the cluster's registry, and return the services and the builds.
+
+    This applies to each service with `build`, and to each service whose `image` names the image of such a service.
+    """
     builds = _list_builds(services)
-    builders = {builds[name].image: name for name in reversed(builds)}
+    builder_by_image = {builds[name].image: name for name in reversed(builds)}  # the first service with an image wins
     result = dict(services)
     for name, service in services.items():
-        if builder := name if name in builds else builders.get(qualify_as_docker(service.spec.template.image)):
-            digest = reading.given.built.get(builder)
+        builder = name if name in builds else builder_by_image.get(qualify_as_docker(service.spec.template.image))
+        if builder:
+            digest = context.inputs.built.get(builder)
             image = f"{builds[builder].repository}:{BUILT_TAG}" + (f"@{digest}" if digest else "")
-            # Compose files say `never` or `build` to avoid a registry, but a node has no other source for this image.
+            # Override `pull_policy`. Compose files set `never` or `build` to use a locally built image, but a node can
+            # get this image only by pulling it from the cluster's registry.
             result[name] = service.with_template(image=image, pull_policy=PullPolicy.MISSING)
     return result, builds

@@ -82,11 +82,11 @@ class ExternalNameFields(ComposeMapping):
     """The older syntax for `external: true` with `name`."""
 
 
-def _read_external(node: Node, reading: ParseContext) -> str | None:
+def _read_external(node: Node, context: ParseContext) -> str | None:
     """Parse `external`: None if not external, otherwise the name from the legacy form or ""."""
     if isinstance(node, Mapping):
-        return ExternalNameFields(node, reading).name
-    return "" if boolean(node, reading) else None
+        return ExternalNameFields(node, context).name
+    return "" if boolean(node, context) else None
 
 
 class ExternalResourceFields(ComposeMapping):
@@ -99,13 +99,13 @@ class ExternalResourceFields(ComposeMapping):
             is_empty = is_null(entry.value) or (isinstance(entry.value, Mapping) and not entry.value.entries)
             if entry.key in self.keys.keys() - {"external", "name"} and not is_empty:
                 message = "configures an external resource, which already exists, remove this or 'external'"
-                self.reading.report_error(entry, message)
+                self.parse_context.report_error(entry, message)
 
 
-def _driver_options(node: Node, reading: ParseContext) -> dict[str, str]:
+def _read_driver_options(node: Node, context: ParseContext) -> dict[str, str]:
     """Parse the options of the local volume driver, which are passed to mount(8)."""
     options: dict[str, str] = {}
-    device = node
+    device_node = node
     for pair in name_value_pairs(node):
         if pair.name not in _DRIVER_OPTIONS:
             raise compose_error_at(
@@ -114,13 +114,13 @@ def _driver_options(node: Node, reading: ParseContext) -> dict[str, str]:
             )
         if pair.value:
             options[pair.name] = pair.value
-            device = pair.node if pair.name == "device" else device
+            device_node = pair.node if pair.name == "device" else device_node
     if options and "device" not in options:
         raise compose_error_at(
             node, "has no 'device', write what is mounted there, like ':/export/data' of an NFS server"
         )
     if not _BIND_OPTIONS.isdisjoint(options.get("o", "").split(",")):
-        options["device"] = resolve_host_path(device, options["device"], reading)
+        options["device"] = resolve_host_path(device_node, options["device"], context)
     return dict(sorted(options.items()))
 
 
@@ -152,7 +152,7 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
     """How often a btrfs volume gets a point in time. Default: 1m."""
     keep_snapshots_s = key(duration, _DEFAULT_VOLUME_OPTIONS.keep_snapshots_s, name="keep_snapshots")
     """For how long a thinned series of them is kept. Default: 24h. `0s` takes none."""
-    declared_backup = key(read_backup, None, name="backup", below=BackupFields)
+    declared_backup = key(read_backup, None, name="backup", nested_fields=BackupFields)
     """[Back up the volume](../guides/backups.md) on a schedule, together with the other volumes of its services. `{}`
     uses the defaults. `false` leaves it out of the backups of those other volumes.
     """
@@ -170,9 +170,10 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
         if self.replicas == 1:
             for name in ("sync_interval", "max_lag"):
                 self.warn(name, "has no effect on a volume with one copy, write 'replicas: 2'")
+        # A failover first waits for the old writer's lease to expire, and that wait counts towards `max_lag`.
         elif self.max_lag_s <= (needed_s := self.sync_interval_s + self.lease_s * LEADER_WAIT_FACTOR):
             cause = f"'max_lag' does not exceed 'sync_interval' plus the wait for the 'lease' ({needed_s:.0f}s)"
-            self.reading.warn(self.node, f"{cause}, so a failover will wait for 'swarmlet volume promote'")
+            self.parse_context.warn(self.node, f"{cause}, so a failover will wait for 'swarmlet volume promote'")
 
 
 def _check_volume_name(node: Node, name: str) -> str:
@@ -187,14 +188,14 @@ class VolumeFields(ExternalResourceFields):
 
     name = key(lambda node: _check_volume_name(node, string(node)), "")
     """The volume's name in the cluster. Default: STACK_KEY. With `{{.Task.Slot}}`, each replica has its own volume."""
-    external = key(_read_external, None, below=ExternalNameFields)
+    external = key(_read_external, None, nested_fields=ExternalNameFields)
     """`true` uses the name as written, without the stack prefix.
 
     The volume must exist: make it with `swarmlet volume create` or `swarmlet volume import`.
     """
     driver = key(one_of("local"), "local")
     """`local` only."""
-    driver_opts = key(_driver_options, EMPTY, moved=rebase_mount_source, suffix=".*")
+    driver_opts = key(_read_driver_options, EMPTY, rebase_path=rebase_mount_source, path_suffix=".*")
     """The `type`, `device` and `o` options of mount(8) that each node uses for the volume, such as `nfs`,
     `:/export/data` and `addr=10.0.0.5,nfsvers=4`. A network file system gives every node the same data. With `bind` in
     `o`, the device is a [host path](#host-paths), which may be relative. The values in `o`, such as an SMB password,
@@ -217,26 +218,26 @@ class VolumeFields(ExternalResourceFields):
             self.report_error("x-swarmlet", "a volume with 'driver_opts' cannot be backed up, remove one of the two")
 
 
-def read_volumes(node: Node, reading: ParseContext) -> MappingOf[str, DeclaredVolume]:
+def read_volumes(node: Node, context: ParseContext) -> MappingOf[str, DeclaredVolume]:
     """Parse the top-level `volumes` section into declared volumes by key."""
 
-    def volume(entry: MappingEntry) -> DeclaredVolume:
-        own = f"{reading.stack}_{entry.key}"
+    def read_volume(entry: MappingEntry) -> DeclaredVolume:
+        stack_scoped_name = f"{context.stack}_{entry.key}"
         if not re.fullmatch(VOLUME_NAME_PATTERN, entry.key):
             message = "not a valid volume name, write letters, digits and _ . - (a letter or digit first)"
             raise compose_error_at(entry, message)
         if is_null(entry.value):
-            return DeclaredVolume(own)
-        fields = VolumeFields(entry.value, reading)
+            return DeclaredVolume(stack_scoped_name)
+        fields = VolumeFields(entry.value, context)
         if fields.external is None:
-            return DeclaredVolume(fields.name or own, fields.driver_opts, options=fields.options)
+            return DeclaredVolume(fields.name or stack_scoped_name, fields.driver_opts, options=fields.options)
         name = fields.name or _check_volume_name(entry.value, fields.external or entry.key)
         return DeclaredVolume(name, is_external=True)
 
-    volumes = read_named_entries(node, volume, reading)
+    volumes = read_named_entries(node, read_volume, context)
     # Include invalid declarations, so that the services using them do not get follow-up errors.
     return {
-        entry.key: volumes.get(entry.key, DeclaredVolume(f"{reading.stack}_{entry.key}"))
+        entry.key: volumes.get(entry.key, DeclaredVolume(f"{context.stack}_{entry.key}"))
         for entry in expect_mapping(node).entries
     }
 
@@ -250,7 +251,7 @@ class NetworkFields(ExternalResourceFields):
     driver_opts = ignored_key("have no effect, networks span all nodes")
     ipam = nested_key(Ipam, nullable=True)
     """The network's address settings."""
-    external = key(_read_external, None, below=ExternalNameFields)
+    external = key(_read_external, None, nested_fields=ExternalNameFields)
     """Use the name without the stack prefix. The network does not need to be created first."""
     internal = key(boolean, False)
     """A service whose networks are all internal cannot connect to external hosts or resolve external names.
@@ -263,41 +264,42 @@ class NetworkFields(ExternalResourceFields):
     labels = ignored_key("have no effect, no network is created")
 
 
-def read_networks(node: Node, reading: ParseContext) -> MappingOf[str, str]:
+def read_networks(node: Node, context: ParseContext) -> MappingOf[str, str]:
     """Parse the top-level `networks` section into full network names by key.
 
     An external network need not be created: all stacks that use its name share it.
     """
 
-    def full_name(entry: MappingEntry) -> str:
-        own = f"{reading.stack}_{entry.key}"
+    def read_network(entry: MappingEntry) -> str:
+        stack_scoped_name = f"{context.stack}_{entry.key}"
         if is_null(entry.value):
-            return own
-        fields = NetworkFields(entry.value, reading)
-        default_name = own if fields.external is None else fields.external or entry.key
+            return stack_scoped_name
+        fields = NetworkFields(entry.value, context)
+        default_name = stack_scoped_name if fields.external is None else fields.external or entry.key
         name = fields.name or default_name
         if not name.isprintable():
             raise compose_error_at(entry, "the network's name has a control character, remove it")
-        reading.subnets[name] = fields.ipam.subnets
+        context.subnets[name] = fields.ipam.subnets
         if fields.internal:
-            reading.internal_networks.add(name)
+            context.internal_networks.add(name)
         return name
 
-    full_names = read_named_entries(node, full_name, reading)
+    full_names = read_named_entries(node, read_network, context)
     # Include invalid declarations, so that the services using them do not get follow-up errors.
     networks = {entry.key: full_names.get(entry.key, entry.key) for entry in expect_mapping(node).entries}
-    return {DEFAULT_NETWORK: default_network_name(reading.stack), **networks}
+    return {DEFAULT_NETWORK: default_network_name(context.stack), **networks}
 
 
-def _base64(text: str) -> str:
+def _encode_base64(text: str) -> str:
     return base64.b64encode(text.encode(errors="surrogateescape")).decode()
 
 
-def _read_file_content(node: Node, reading: ParseContext) -> str | None:
+def _read_file_content(node: Node, context: ParseContext) -> str | None:
+    """Return the base64 content of a config's or secret's `file`, or None if it is missing during a validation."""
     path = string(node)
-    content = reading.given.contents.get(path) if reading.placeholder_content is None else reading.placeholder_content
+    content = context.inputs.contents.get(path) if context.placeholder_content is None else context.placeholder_content
     if content is None:
-        _refuse_missing(node, f"the file {path} is missing, create it before you deploy", reading)
+        _report_missing_content(node, f"the file {path} is missing, create it before you deploy", context)
         return None
     try:
         base64.b64decode(content, validate=True)
@@ -308,21 +310,25 @@ def _read_file_content(node: Node, reading: ParseContext) -> str | None:
     return content
 
 
-def _read_variable_content(node: Node, reading: ParseContext) -> str | None:
+def _read_variable_content(node: Node, context: ParseContext) -> str | None:
+    """Return the base64 value of the variable that `environment` names, or None if it is unset in a validation."""
     name = string(node)
-    if reading.placeholder_content is not None:
-        return reading.placeholder_content
-    value = reading.given.variables.get(name)
+    if context.placeholder_content is not None:
+        return context.placeholder_content
+    value = context.inputs.variables.get(name)
     if value is None:
-        _refuse_missing(node, f"the variable {quote_for_message(name)} is not set, set it before you deploy", reading)
+        _report_missing_content(
+            node, f"the variable {quote_for_message(name)} is not set, set it before you deploy", context
+        )
         return None
-    return _base64(value)
+    return _encode_base64(value)
 
 
-def _refuse_missing(node: Node, message: str, reading: ParseContext) -> None:
-    if reading.deploying:
+def _report_missing_content(node: Node, message: str, context: ParseContext) -> None:
+    """Raise `ComposeError` during a deploy, but only warn during a validation."""
+    if context.deploying:
         raise compose_error_at(node, message)
-    reading.warn(node, message)
+    context.warn(node, message)
 
 
 class ConfigOrSecretFields(ExternalResourceFields):
@@ -332,11 +338,11 @@ class ConfigOrSecretFields(ExternalResourceFields):
     choices = "'file: PATH' or 'environment: NAME'"
     name = key(string, "")
     """The name of an external config or secret in the cluster. Default: its key."""
-    file = key(_read_file_content, None, moved=resolve_relative_path)
+    file = key(_read_file_content, None, rebase_path=resolve_relative_path)
     """The file with the content, relative to the Compose file. It is read on the machine that deploys."""
     environment = key(_read_variable_content, None)
     """The variable in the deploying shell that holds the content."""
-    external = key(_read_external, None, below=ExternalNameFields)
+    external = key(_read_external, None, nested_fields=ExternalNameFields)
     """Use a value that `swarmlet config create` or `swarmlet secret create` has stored for this stack."""
     labels = ignored_key("have no effect, it is identified by its stack and name")
     template_driver = unsupported_key("remove it and write the final content")
@@ -360,14 +366,14 @@ class ConfigOrSecretFields(ExternalResourceFields):
                 )
             return DeclaredFile(name)
         if (node := self.node_for_key("name")) is not None:
-            self.reading.warn(node, f"has no effect without 'external', the {self.kind} belongs to its stack")
+            self.parse_context.warn(node, f"has no effect without 'external', the {self.kind} belongs to its stack")
         content = self.read_content()
         if content is not None and (self.has_key("file") or self.has_key("environment")):
-            self.reading.encryptable_contents[secret_id(self.kind, stack_scoped_name)] = content
+            self.parse_context.encryptable_contents[secret_id(self.kind, stack_scoped_name)] = content
         if content is None:
             return None
         file = self.node_for_key("file")
-        is_executable = file is not None and self.reading.given.executables.get(string(file), False)
+        is_executable = file is not None and self.parse_context.inputs.executables.get(string(file), False)
         return DeclaredFile(stack_scoped_name, content, is_executable)
 
     def read_content(self) -> str | None:
@@ -393,7 +399,9 @@ class ConfigFields(ConfigOrSecretFields):
 
     choices = "'file: PATH' or 'environment: NAME' or 'content: …'"
     kind = SecretKind.CONFIG
-    written = key(lambda node: _base64(parse_possibly_empty_string(node)), None, name="content", means_empty=True)
+    inline_content = key(
+        lambda node: _encode_base64(parse_possibly_empty_string(node)), None, name="content", keep_empty_string=True
+    )
     """The content, inline. Variables are interpolated."""
 
 
@@ -405,35 +413,42 @@ class SecretFields(ConfigOrSecretFields):
 
 
 def config_or_secret_reader(
-    kind: type[ConfigOrSecretFields],
+    fields_class: type[ConfigOrSecretFields],
 ) -> Callable[[Node, ParseContext], MappingOf[str, DeclaredFile | None]]:
     """Return a reader for the top-level `configs` or `secrets` section.
 
     The reader maps invalid declarations to None, so that the services using them do not get follow-up errors.
     """
 
-    def reader(node: Node, reading: ParseContext) -> MappingOf[str, DeclaredFile | None]:
-        def content(entry: MappingEntry) -> DeclaredFile | None:
+    def reader(node: Node, context: ParseContext) -> MappingOf[str, DeclaredFile | None]:
+        def read_declaration(entry: MappingEntry) -> DeclaredFile | None:
             if not re.fullmatch(VOLUME_NAME_PATTERN, entry.key):
                 message = "is not a valid name, write letters, digits and _ . - (a letter or digit first)"
                 raise compose_error_at(entry, message)
-            own = reading.stack + OWNER_SEPARATOR + entry.key
-            size = reading.given.encrypted_sizes.get(secret_id(kind.kind, own))
-            stand_in = None if size is None else _base64("\0" * size)
-            is_used = (f"{kind.kind}s", entry.key) in reading.used_contents
-            fields = kind(entry.value, replace(reading, placeholder_content=stand_in if is_used else ""))
-            declared = fields.to_declared_file(entry.key, own)
+            stack_scoped_name = context.stack + OWNER_SEPARATOR + entry.key
+            # The parser cannot see content that the client sends encrypted, so it checks as many zero bytes instead. An
+            # unused declaration gets empty content, so that its file or variable need not exist.
+            encrypted_size = context.inputs.encrypted_sizes.get(secret_id(fields_class.kind, stack_scoped_name))
+            placeholder = None if encrypted_size is None else _encode_base64("\0" * encrypted_size)
+            is_used = (f"{fields_class.kind}s", entry.key) in context.used_contents
+            fields = fields_class(entry.value, replace(context, placeholder_content=placeholder if is_used else ""))
+            declared = fields.to_declared_file(entry.key, stack_scoped_name)
+
+            # Record where the client finds the content. Builds need that even for a secret that no service mounts.
             if fields.external is None:
-                source = SecretSource(*(scalar_text(fields.node_for_key(name)) for name in ("file", "environment")))
-                reading.content_sources[secret_id(kind.kind, own)] = source
-                if kind is SecretFields:
-                    reading.secret_sources[entry.key] = source
+                source = SecretSource(
+                    file=scalar_text(fields.node_for_key("file")),
+                    variable=scalar_text(fields.node_for_key("environment")),
+                )
+                context.content_sources[secret_id(fields_class.kind, stack_scoped_name)] = source
+                if fields_class is SecretFields:
+                    context.secret_sources[entry.key] = source
             if not is_used and fields.external is None:
-                reading.encryptable_contents.pop(secret_id(kind.kind, own), None)
+                context.encryptable_contents.pop(secret_id(fields_class.kind, stack_scoped_name), None)
                 return None
             return declared
 
-        files = read_named_entries(node, content, reading)
+        files = read_named_entries(node, read_declaration, context)
         return {entry.key: files.get(entry.key) for entry in expect_mapping(node).entries}
 
     return reader
@@ -442,11 +457,11 @@ def config_or_secret_reader(
 class IncludeFields(ComposeMapping):
     """An item of `include`. Includes are resolved before the other keys are parsed (see `files.assembly`)."""
 
-    path = required_key(parse_string_or_list, "other.yaml", moved=resolve_relative_path)
+    path = required_key(parse_string_or_list, "other.yaml", rebase_path=resolve_relative_path)
     """The file, or several files to merge. Required."""
-    env_file = key(parse_string_or_list, None, moved=resolve_relative_path)
+    env_file = key(parse_string_or_list, None, rebase_path=resolve_relative_path)
     """Default variables for these files. Default: `.env` in their directory."""
-    project_directory = key(string, "", moved=resolve_relative_path)
+    project_directory = key(string, "", rebase_path=resolve_relative_path)
     """The base directory for relative paths in these files."""
 
 
@@ -456,20 +471,24 @@ class TopLevelFields(ComposeMapping):
     version = ignored_key("obsolete, remove it: the format has no versions any more")
     name = key(string, "")
     """The stack's name, unless `swarmlet deploy` is given one or `COMPOSE_PROJECT_NAME` is set."""
-    include = unparsed_key(below=IncludeFields, suffix="[]", moved=resolve_relative_path)
+    include = unparsed_key(nested_fields=IncludeFields, path_suffix="[]", rebase_path=resolve_relative_path)
     """Other Compose files to add to the stack, as a list of paths or mappings.
 
     Paths inside them are relative to their own directory.
     """
-    services = unparsed_key(below=ServiceFields, suffix=".*")
+    services = unparsed_key(nested_fields=ServiceFields, path_suffix=".*")
     """The stack's services, by name."""
-    volumes = key(read_volumes, None, nullable=True, below=VolumeFields, suffix=".*")
+    volumes = key(read_volumes, None, nullable=True, nested_fields=VolumeFields, path_suffix=".*")
     """Named [volumes](../concepts/data.md). Each is stored on one node, where its services then run."""
-    configs = key(config_or_secret_reader(ConfigFields), EMPTY, nullable=True, below=ConfigFields, suffix=".*")
+    configs = key(
+        config_or_secret_reader(ConfigFields), EMPTY, nullable=True, nested_fields=ConfigFields, path_suffix=".*"
+    )
     """Files that services mount, by name. Their contents are uploaded with the deploy."""
-    secrets = key(config_or_secret_reader(SecretFields), EMPTY, nullable=True, below=SecretFields, suffix=".*")
+    secrets = key(
+        config_or_secret_reader(SecretFields), EMPTY, nullable=True, nested_fields=SecretFields, path_suffix=".*"
+    )
     """Like `configs`, but mounted in /run/secrets. Both are [stored encrypted](#configs-and-secrets)."""
-    networks = key(read_networks, None, nullable=True, below=NetworkFields, suffix=".*")
+    networks = key(read_networks, None, nullable=True, nested_fields=NetworkFields, path_suffix=".*")
     """[Networks](../guides/service-discovery.md#isolate-services-with-networks) that services join.
 
     Each spans all nodes.
@@ -480,14 +499,16 @@ class TopLevelFields(ComposeMapping):
 
 
 def _walk_keys(fields: type[ComposeMapping], parent: str) -> Iterator[tuple[str, ComposeKey[Any]]]:
+    """Yield the path pattern and the declaration of each key of a section, including all nested keys."""
     for name, declared in fields.keys.items():
         path = f"{parent}.{name}" if parent else name
         yield path, declared
-        if "below" in declared.options:
-            yield from _walk_keys(declared.options["below"], path + declared.options.get("suffix", ""))
+        if "nested_fields" in declared.options:
+            yield from _walk_keys(declared.options["nested_fields"], path + declared.options.get("path_suffix", ""))
 
 
 KEYS = dict(_walk_keys(TopLevelFields, ""))
+"""Every Compose key by its path pattern, in which `*` is a user-chosen name and `[]` a list item."""
 _DEFAULT_OPTIONS = KeyOptions()
 
 
@@ -499,6 +520,7 @@ def merge_options_for(pattern: str) -> KeyOptions:
 def key_has_effect(pattern: str) -> bool:
     """Return whether swarmlet implements the Compose key at a path pattern, and all keys that enclose it."""
     for path, declared in KEYS.items():
+        # Only ignored and rejected keys have an explanation in `why`.
         if declared.why and (pattern == path or pattern.startswith((f"{path}.", f"{path}["))):
             return False
     return True
@@ -513,6 +535,6 @@ def child_key_pattern(pattern: str, key: str) -> str:
     """Return the path pattern of a child node. For a list item, `key` is `[]`."""
     if key == "[]":
         return f"{pattern}[]"
-    if merge_options_for(pattern).get("suffix") == ".*":
+    if merge_options_for(pattern).get("path_suffix") == ".*":
         return f"{pattern}.*"
     return f"{pattern}.{key}" if pattern else key

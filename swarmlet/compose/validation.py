@@ -9,6 +9,7 @@ These are checked at parse time because the container engine or kernel would oth
 """
 
 import re
+import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
@@ -42,63 +43,70 @@ CYCLE_SHOWN_MAX = 9
 
 def check_conflicting_keys(service: ParsedService) -> None:
     """Record an error for each combination of conflicting keys in a service."""
-    keys = service.keys
+    fields = service.fields
     spec = service.spec
-    _check_options(keys, spec.template.options)
-    _check_lengths(keys, spec.template)
-    _check_auto_userns(keys, spec.template)
-    _warn_about_differences_from_docker(keys, spec.template)
+    _check_options(fields, spec.template.options)
+    _check_lengths(fields, spec.template)
+    _check_auto_userns(fields, spec.template)
+    _warn_about_differences_from_docker(fields, spec.template)
     if spec.mode is ServiceMode.GLOBAL:
         message = "a global service has one task on every node, remove this or write 'mode: replicated'"
-        keys.deploy.report_error("replicas", message)
-        keys.report_error("scale", message)
+        fields.deploy.report_error("replicas", message)
+        fields.report_error("scale", message)
     if spec.autoscale:
         for message in _autoscale_conflicts(service):
-            keys.ours.report_error("autoscale", message)
+            fields.extension.report_error("autoscale", message)
     if spec.idle_s and (conflict := _scale_to_zero_conflict(spec)):
-        keys.ours.report_error("scale_to_zero", f"cannot be combined with {conflict} (yet), remove one of the two")
+        fields.extension.report_error(
+            "scale_to_zero", f"cannot be combined with {conflict} (yet), remove one of the two"
+        )
     if spec.template.proxy_protocol and (conflict := _proxy_protocol_conflict(spec)):
-        keys.ours.report_error("proxy_protocol", f"cannot be combined with {conflict}, remove one of the two")
+        fields.extension.report_error("proxy_protocol", f"cannot be combined with {conflict}, remove one of the two")
     if spec.template.exclusive and (message := _exclusive_conflict(service)):
-        keys.ours.report_error("exclusive", message)
+        fields.extension.report_error("exclusive", message)
     if spec.job is not None:
         _check_job(service)
-    service_id = f"{keys.reading.stack}.{spec.name}"
+    service_id = f"{fields.parse_context.stack}.{spec.name}"
     if any(not affinity.anti and affinity.service == service_id for affinity in spec.placement.affinities):
         message = "a service cannot have an affinity to itself: remove this, or write 'strategy: binpack'"
-        keys.report_error("x-swarmlet", message)
+        fields.report_error("x-swarmlet", message)
 
 
-def _check_options(keys: ServiceFields, options: ContainerOptions) -> None:
-    shared = options.host_namespaces
-    for key, other, clash in (
-        ("hostname", "uts", Namespace.UTS in shared),
-        ("domainname", "uts", Namespace.UTS in shared),
-        ("shm_size", "ipc", Namespace.IPC in shared),
+def _check_options(fields: ServiceFields, options: ContainerOptions) -> None:
+    """Reject keys that conflict with a shared host namespace or with the network mode."""
+    host_namespaces = options.host_namespaces
+    for key, conflicting_key, is_conflict in (
+        ("hostname", "uts", Namespace.UTS in host_namespaces),
+        ("domainname", "uts", Namespace.UTS in host_namespaces),
+        ("shm_size", "ipc", Namespace.IPC in host_namespaces),
         ("networks", "network_mode", options.network is not NetworkMode.BRIDGE),
         ("ports", "network_mode", options.network is NetworkMode.NONE),
     ):
-        if clash:
-            keys.report_error(key, f"cannot be combined with this service's {other!r}, remove one of the two")
+        if is_conflict:
+            fields.report_error(
+                key, f"cannot be combined with this service's {conflicting_key!r}, remove one of the two"
+            )
     if options.network is NetworkMode.HOST and any(name.startswith("net.") for name in options.sysctls):
-        keys.report_error(
+        fields.report_error(
             "sysctls", "net.* would change the node's settings with 'network_mode: host', remove one of the two"
         )
 
 
-def _warn_about_differences_from_docker(keys: ServiceFields, template: TaskTemplate) -> None:
+def _warn_about_differences_from_docker(fields: ServiceFields, template: TaskTemplate) -> None:
+    """Warn about settings that Podman or swarmlet applies differently from Docker."""
     options = template.options
-    if set(template.cap_add) - {"NET_BIND_SERVICE"} and template.user.partition(":")[0] not in ("", "0", "root"):
-        keys.warn("cap_add", "Podman gives these to the service's 'user' too, and Docker only to root")
+    has_non_root_user = template.user.partition(":")[0] not in ("", "0", "root")
+    if has_non_root_user and set(template.cap_add) - {"NET_BIND_SERVICE"}:
+        fields.warn("cap_add", "Podman gives these to the service's 'user' too, and Docker only to root")
     if options.domainname and "." not in options.hostname:
-        keys.warn("domainname", "is not part of 'hostname -f' under Podman: write the full name in 'hostname'")
+        fields.warn("domainname", "is not part of 'hostname -f' under Podman: write the full name in 'hostname'")
     has_chosen_name = options.hostname or Namespace.UTS in options.host_namespaces
     if options.network is NetworkMode.HOST and template.writes_data and not has_chosen_name:
         message = "the task keeps its own host name, as its data may move: write 'uts: host' to use the node's"
-        keys.warn("network_mode", message)
+        fields.warn("network_mode", message)
 
 
-def _check_auto_userns(keys: ServiceFields, template: TaskTemplate) -> None:
+def _check_auto_userns(fields: ServiceFields, template: TaskTemplate) -> None:
     """Reject options that conflict with `userns_mode: auto`, which gives each task different host UIDs."""
     options = template.options
     if not options.security.private_userns:
@@ -112,14 +120,15 @@ def _check_auto_userns(keys: ServiceFields, template: TaskTemplate) -> None:
         conflict = "'pod'"
     elif any(mount.kind is MountKind.VOLUME and mount.source and not mount.read_only for mount in template.mounts):
         conflict = "a named volume that it writes to, whose files the next task would not own"
-    elif any(not file.mode & 0o004 for file in template.files):
+    elif any(not file.mode & stat.S_IROTH for file in template.files):
         conflict = "a config or secret whose 'mode' denies access to other users"
     else:
         return
-    keys.report_error("userns_mode", f"cannot be combined with {conflict}: remove one of the two")
+    fields.report_error("userns_mode", f"cannot be combined with {conflict}: remove one of the two")
 
 
-def _check_lengths(keys: ServiceFields, template: TaskTemplate) -> None:
+def _check_lengths(fields: ServiceFields, template: TaskTemplate) -> None:
+    """Reject an argument or environment variable that is too long for the kernel to pass to a program."""
     check = template.health_check
     for key, arguments in (
         ("entrypoint", template.entrypoint or ()),
@@ -137,10 +146,11 @@ def _check_lengths(keys: ServiceFields, template: TaskTemplate) -> None:
                 f"{quote_for_message(excerpt)} has {size:,} bytes, but an argument or variable is limited to "
                 f"{ARGUMENT_BYTES_MAX:,}: write a file, and mount it with 'configs'"
             )
-            keys.report_error(key if keys.has_key(key) else "env_file", message)
+            fields.report_error(key if fields.has_key(key) else "env_file", message)
 
 
 def _autoscale_conflicts(service: ParsedService) -> Iterator[str]:
+    """Yield an error message for each setting that conflicts with `autoscale`."""
     spec = service.spec
     replicas = service.replicas
     scaling = spec.autoscale
@@ -169,7 +179,7 @@ def _autoscale_conflicts(service: ParsedService) -> Iterator[str]:
 
 
 def _allow_from_conflict(template: TaskTemplate) -> str:
-    """Return the option that lets clients bypass `allow_from` in the proxies, or ""."""
+    """Return the setting that would let clients bypass `allow_from`, which the nodes' proxies enforce, or ""."""
     if template.options.network is NetworkMode.HOST:
         return "'network_mode: host', which exposes it to its node's whole network"
     return "'pod', whose services share one address" if template.pod else ""
@@ -201,7 +211,7 @@ def _proxy_protocol_conflict(spec: ServiceSpec) -> str:
 def _exclusive_conflict(service: ParsedService) -> str:
     """Return the first conflict with `exclusive` (at most one task at any time), or ""."""
     spec = service.spec
-    update = service.keys.deploy.update_config
+    update = service.fields.deploy.update_config
     replicas = service.replicas
     if spec.job is not None:
         return "is not supported for a job (yet), whose concurrency policy prevents overlapping runs: remove this"
@@ -223,21 +233,22 @@ def _exclusive_conflict(service: ParsedService) -> str:
 
 
 def _check_job(service: ParsedService) -> None:
-    keys = service.keys
-    node = keys.node_for_key("restart")
-    restart = keys.restart
+    """Reject the settings that a job cannot have, and warn about `restart: always`."""
+    fields = service.fields
+    node = fields.node_for_key("restart")
+    restart = fields.restart
     if service.spec.template.pod:
-        keys.report_error("x-swarmlet", "a job's tasks cannot be in a pod (yet), remove 'pod'")
+        fields.report_error("x-swarmlet", "a job's tasks cannot be in a pod (yet), remove 'pod'")
     if service.replicas == 0:
         message = "a job without completions does nothing, write replicas: 1 or more"
-        keys.report_error("scale" if keys.has_key("scale") else "deploy", message)
+        fields.report_error("scale" if fields.has_key("scale") else "deploy", message)
     if node is not None and restart is not None and restart.condition is RestartCondition.ALWAYS:
         message = "has no effect on a job, which completes when it succeeds: write on-failure, or remove this"
-        keys.reading.warn(node, message)
+        fields.parse_context.warn(node, message)
 
 
 def resolve_dependencies(
-    services: Services, names: Collection[str], left_out: Services, reading: ParseContext
+    services: Services, names: Collection[str], inactive: Services, context: ParseContext
 ) -> dict[str, dict[str, DependencyCondition]]:
     """Return each service's `depends_on` conditions, recording errors for missing services and cycles.
 
@@ -245,24 +256,24 @@ def resolve_dependencies(
     """
     dependencies: dict[str, dict[str, DependencyCondition]] = {name: {} for name in names}
     for name, service in services.items():
-        for awaited, dependency in service.keys.depends_on.items():
-            if awaited in services:
-                _check_condition(dependency, services[awaited], reading)
-            if awaited in names:
-                dependencies[name][awaited] = dependency.condition
+        for dependency_name, dependency in service.fields.depends_on.items():
+            if dependency_name in services:
+                _check_condition(dependency, services[dependency_name], context)
+            if dependency_name in names:
+                dependencies[name][dependency_name] = dependency.condition
             elif dependency.required:
-                reading.report_error(
-                    dependency.node, _missing_dependency_message(awaited, left_out.get(awaited), names)
+                context.report_error(
+                    dependency.node, _missing_dependency_message(dependency_name, inactive.get(dependency_name), names)
                 )
     if cycle := find_dependency_cycle(dependencies):
         # Elide the middle, because a cycle can be as long as the file.
         path = cycle if len(cycle) <= CYCLE_SHOWN_MAX else (*cycle[: CYCLE_SHOWN_MAX - 2], "…", cycle[-1])
         message = f"a cycle of services that wait for each other ({' → '.join(path)}), remove one of these dependencies"
-        reading.report_error(services[cycle[0]].keys.depends_on[cycle[1]].node, message)
+        context.report_error(services[cycle[0]].fields.depends_on[cycle[1]].node, message)
     return dependencies
 
 
-def resolve_allowed_callers(services: Services, names: Collection[str], reading: ParseContext) -> Services:
+def resolve_allowed_callers(services: Services, names: Collection[str], context: ParseContext) -> Services:
     """Resolve the service names in `allow_from`, rejecting unknown ones that would silently match nothing.
 
     `names` lists all services in the file.
@@ -271,23 +282,26 @@ def resolve_allowed_callers(services: Services, names: Collection[str], reading:
     for service_name, service in services.items():
         callers = []
         if service.spec.allow_from is not None and (conflict := _allow_from_conflict(service.spec.template)):
-            service.keys.ours.report_error("allow_from", f"cannot be combined with {conflict}, remove one of the two")
+            service.fields.extension.report_error(
+                "allow_from", f"cannot be combined with {conflict}, remove one of the two"
+            )
         for caller in service.spec.allow_from or ():
-            if caller.service in names:  # a service of this stack whose name contains a dot
-                callers.append(caller.model_copy(update={"service": f"{reading.stack}.{caller.service}"}))
+            # A name with a dot was parsed as `STACK.SERVICE`, but here it is the name of one of this stack's services.
+            if caller.service in names:
+                callers.append(caller.model_copy(update={"service": f"{context.stack}.{caller.service}"}))
                 continue
             stack, _, name = caller.service.partition(".")
-            if stack == reading.stack and name not in names:
+            if stack == context.stack and name not in names:
                 remedy = suggest_closest(name, names, "the name of one, or STACK.NAME")
                 message = f"no service of this stack is called {quote_for_message(name)}, {remedy}"
-                service.keys.ours.report_error("allow_from", message)
-            # probably written in DNS order, with the stack last
-            elif name == reading.stack != stack and stack in names:
+                service.fields.extension.report_error("allow_from", message)
+            # The author probably wrote `SERVICE.STACK`, as in DNS, instead of `STACK.SERVICE`.
+            elif name == context.stack and stack != context.stack and stack in names:
                 message = (
                     f"{quote_for_message(caller.service)} is a service of the stack {stack}; "
                     f"for this stack's write '{stack}'"
                 )
-                service.keys.ours.warn("allow_from", message)
+                service.fields.extension.warn("allow_from", message)
             callers.append(caller)
         if callers:
             spec = service.spec.model_copy(update={"allow_from": tuple(callers)})
@@ -295,52 +309,53 @@ def resolve_allowed_callers(services: Services, names: Collection[str], reading:
     return updated
 
 
-def _check_condition(dependency: DependsOnFields, service: ParsedService, reading: ParseContext) -> None:
+def _check_condition(dependency: DependsOnFields, service: ParsedService, context: ParseContext) -> None:
+    """Check that `service`, on which another service depends, can meet the condition of that dependency."""
     name = service.spec.name
     template = service.spec.template
     if dependency.condition is DependencyCondition.HEALTHY and template.health_check is None:
-        unless = "unless its image has a health check, " if template.image_health_check.enabled else ""
-        message = f"{unless}{name} is healthy as soon as it runs: write a health check there"
-        reading.warn(dependency.node, message)
-    is_endless = template.restart.condition is RestartCondition.ALWAYS
-    if dependency.condition is DependencyCondition.COMPLETED and is_endless:
+        caveat = "unless its image has a health check, " if template.image_health_check.enabled else ""
+        message = f"{caveat}{name} is healthy as soon as it runs: write a health check there"
+        context.warn(dependency.node, message)
+    always_restarts = template.restart.condition is RestartCondition.ALWAYS
+    if dependency.condition is DependencyCondition.COMPLETED and always_restarts:
         message = (
             f"{name} is restarted whenever it exits, so it never completes: write 'restart: on-failure' or "
             "'restart: \"no\"' there"
         )
-        reading.report_error(dependency.node, message)
+        context.report_error(dependency.node, message)
 
 
-def _missing_dependency_message(name: str, left_out: ParsedService | None, names: Collection[str]) -> str:
-    if left_out is not None:
+def _missing_dependency_message(name: str, inactive: ParsedService | None, names: Collection[str]) -> str:
+    if inactive is not None:
         return (
             f"{name} is skipped, since none of its profiles is active: deploy with '--profile "
-            f"{min(left_out.keys.profiles)}', or write 'required: false'"
+            f"{min(inactive.fields.profiles)}', or write 'required: false'"
         )
     remedy = suggest_closest(name, names, "the name of one, or remove it")
     return f"no service of this stack is called {quote_for_message(name)}, {remedy}"
 
 
-def resolve_shared_networks(services: Services, names: Collection[str], reading: ParseContext) -> Services:
+def resolve_shared_networks(services: Services, names: Collection[str], context: ParseContext) -> Services:
     """Group services that share a network namespace into pods, and isolate internal-only services."""
     updated = dict(services)
     for name, service in services.items():
-        node = service.keys.node_for_key("network_mode")
-        owner = _network_owner(service, services)
+        node = service.fields.node_for_key("network_mode")
+        owner = _find_namespace_owner(service, services)
         if node is None or owner is None:
             continue
-        with reading.collect_errors():
+        with context.collect_errors():
             if owner not in names or owner == name:
                 raise compose_error_at(
                     node, f"{quote_for_message(owner)} is not another service of this stack, write the name of one"
                 )
-            pod = _pod_name(owner, services, len(services))
+            pod = _find_pod_name(owner, services, hops_left=len(services))
             for member in {name, owner} & updated.keys():
                 updated[member] = _assign_to_pod(updated[member], pod, node)
             if owner in services:
                 updated[name] = _share_host_name(updated[name], services[owner].spec.template.options)
-    joined = _unify_pod_networks(updated, reading.stack)
-    return {name: _isolate_if_internal(service, reading) for name, service in joined.items()}
+    joined = _unify_pod_networks(updated, context.stack)
+    return {name: _isolate_if_internal(service, context) for name, service in joined.items()}
 
 
 def _share_host_name(service: ParsedService, owner: ContainerOptions) -> ParsedService:
@@ -356,8 +371,8 @@ def _unify_pod_networks(services: Services, stack: str) -> Services:
     default_networks = {default_network_name(stack): ()}
     networks_by_pod: dict[str, dict[str, tuple[str, ...]]] = {}
     for service in services.values():
-        # A service in another's network namespace does not join the default network by itself.
-        implicit_networks = {} if _network_owner(service, services) else default_networks
+        # A service with `network_mode: service:…` has no default network of its own; it uses the other service's.
+        implicit_networks = {} if _find_namespace_owner(service, services) else default_networks
         pod_networks = networks_by_pod.setdefault(service.spec.template.pod, {})
         for network in service.spec.networks or implicit_networks:
             pod_networks[network] = ()
@@ -371,76 +386,78 @@ def _unify_pod_networks(services: Services, stack: str) -> Services:
     return updated
 
 
-def _isolate_if_internal(service: ParsedService, reading: ParseContext) -> ParsedService:
+def _isolate_if_internal(service: ParsedService, context: ParseContext) -> ParsedService:
     """Mark a service as isolated if all its networks are internal."""
-    joined = service.spec.networks or {default_network_name(reading.stack): ()}
-    if not reading.internal_networks.issuperset(joined):
+    joined = service.spec.networks or {default_network_name(context.stack): ()}
+    if not context.internal_networks.issuperset(joined):
         return service
     if service.spec.allow_to_nodes:
         message = "a service with only internal networks cannot reach nodes: remove this, or join another network"
-        service.keys.ours.report_error("allow_to_nodes", message)
+        service.fields.extension.report_error("allow_to_nodes", message)
     return replace(service, spec=service.spec.model_copy(update={"isolated": True}))
 
 
-def check_fixed_addresses(services: Services, reading: ParseContext) -> None:
+def check_fixed_addresses(services: Services, context: ParseContext) -> None:
     """Record an error for each `ipv4_address` that is a duplicate or outside its network's subnets."""
     holders: dict[tuple[str, str], str] = {}
     for name, service in services.items():
-        for network, attachment in service.keys.networks.items():
+        for network, attachment in service.fields.networks.items():
             if attachment is None or not attachment.ipv4_address:
                 continue
             if (holder := holders.setdefault((network, attachment.ipv4_address), name)) != name:
                 attachment.report_error(
                     "ipv4_address", f"services.{holder} has {attachment.ipv4_address} already, write another address"
                 )
-            elif message := subnet_mismatch_message(attachment.ipv4_address, reading.subnets.get(network, ())):
+            elif message := subnet_mismatch_message(attachment.ipv4_address, context.subnets.get(network, ())):
                 attachment.report_error("ipv4_address", message)
 
 
-def check_host_names(services: Services, reading: ParseContext) -> None:
-    """Warn about a service that is named like another service's replica, which would resolve that name to itself."""
+def check_host_names(services: Services, context: ParseContext) -> None:
+    """Warn about a service named like another service's replica, such as `db-1` next to `db`.
+
+    That replica would resolve the name to itself instead of to the service.
+    """
     for name, service in services.items():
         owner, _, slot = name.rpartition("-")
         if owner in services and slot.isdecimal():
             spec = services[owner].spec
             if 0 < int(slot) <= spec.replicas and not spec.template.options.hostname:
                 message = f"this is also the host name of a replica of '{owner}' if that has data: set 'hostname' there"
-                reading.warn(service.keys.node, message)
+                context.warn(service.fields.node, message)
 
 
-def check_pods(services: Services, specs: Iterable[ServiceSpec], reading: ParseContext) -> None:
+def check_pods(services: Services, specs: Iterable[ServiceSpec], context: ParseContext) -> None:
     """Record an error for each service that conflicts with the other members of its pod."""
     for problem in find_pod_problems(specs):
         node = services[problem.service].pod_node
         assert node is not None, "else it would be in no pod"
-        reading.report_error(node, str(problem))
+        context.report_error(node, str(problem))
 
 
-def _network_owner(service: ParsedService, services: Services) -> str | None:
+def _find_namespace_owner(service: ParsedService, services: Services) -> str | None:
     """Return the service whose network namespace this service shares, or None."""
-    kind, name = service.keys.network_namespace_owner
+    kind, name = service.fields.network_namespace_owner
     if kind == "container":
         for other_name, other in services.items():
-            if other.keys.container_name == name:
+            if other.fields.container_name == name:
                 return other_name
     return name or None
 
 
-def _pod_name(owner: str, services: Services, hops_left: int) -> str:
+def _find_pod_name(owner: str, services: Services, hops_left: int) -> str:
     """Return the pod name at the end of a chain of shared network namespaces. `hops_left` bounds cycles."""
     service = services.get(owner)
-    next_owner = _network_owner(service, services) if service else None
+    next_owner = _find_namespace_owner(service, services) if service else None
     if next_owner is not None and next_owner in services and hops_left:
-        return _pod_name(next_owner, services, hops_left - 1)
+        return _find_pod_name(next_owner, services, hops_left - 1)
     declared_pod = service.spec.template.pod if service else ""
     return declared_pod or re.sub(r"[^a-z0-9_-]", "-", owner.lower()).strip("-_") or "pod"
 
 
 def _assign_to_pod(service: ParsedService, pod: str, node: Node) -> ParsedService:
-    before = service.spec.template.pod
-    if before not in ("", pod):
-        raise compose_error_at(
-            node,
-            f"{quote_for_message(service.spec.name)} is in the pod {quote_for_message(before)}, remove one of the two",
-        )
+    """Return the service as a member of `pod`. Raises `ComposeError` if it is already in another pod."""
+    current_pod = service.spec.template.pod
+    if current_pod not in ("", pod):
+        problem = f"{quote_for_message(service.spec.name)} is in the pod {quote_for_message(current_pod)}"
+        raise compose_error_at(node, f"{problem}, remove one of the two")
     return replace(service.with_template(pod=pod), pod_node=service.pod_node or node)

@@ -174,7 +174,7 @@ def is_null(node: Node) -> bool:
 
 
 def join_key_path(path: str, key: str) -> str:
-    """Append a key to a dotted key path. A long path is cut, because every node below the key holds a copy."""
+    """Append a key to a dotted key path, truncating a long path to bound memory: every descendant copies it."""
     if len(path) + len(key) > KEY_PATH_CHARS_MAX:
         path = path[:KEY_PATH_CHARS_MAX]
         if len(key) > SHORTENED_KEY_CHARS:

@@ -61,6 +61,7 @@ class _Project(Struct, frozen=True):
 
     variables: MappingOf[str, str]
     base: str
+    """The project's directory, relative to the stack's directory. Empty for the top-level project."""
     chain: tuple[str, ...]
     """Paths of the files whose includes led to this project."""
 
@@ -68,18 +69,19 @@ class _Project(Struct, frozen=True):
 class StackAssembler:
     """Loads all Compose files of a stack and merges them into one YAML tree."""
 
-    def __init__(self, reading: ParseContext) -> None:
-        self.broken: set[str] = set()
+    def __init__(self, context: ParseContext) -> None:
+        self.unresolved_services: set[str] = set()
+        """The names of the services whose `extends` could not be resolved. Their errors are already recorded."""
         self.documents: list[Node] = []
         """Each file after interpolation, including the keys that later files remove."""
         self.substituted: set[tuple[str, str]] = set()
         """The names and values of the variables that were interpolated, including those of included projects."""
-        self._reading = reading
-        self._expansion = YamlAliasExpander(reading.findings)
+        self._context = context
+        self._alias_expander = YamlAliasExpander(context.diagnostics)
         self._text_budget = ParseBudget(
             TEXT_LENGTH_MAX, "more than {limit} characters from variables, write shorter values"
         )
-        self._count = ParseBudget(
+        self._file_budget = ParseBudget(
             FILES_MAX, "more than {limit} files in one stack, include fewer or write fewer 'extends'"
         )
 
@@ -89,56 +91,69 @@ class StackAssembler:
         Raises:
             ComposeError: If an error prevents any further parsing.
         """
-        given = self._reading.given
-        chain = tuple(map(_path_of, given.sources))
-        return self._load_project(given.sources, _Project(given.variables, "", chain))
+        inputs = self._context.inputs
+        chain = tuple(map(_reference_path_of, inputs.sources))
+        return self._load_project(inputs.sources, _Project(inputs.variables, base="", chain=chain))
 
     def _load_project(self, sources: tuple[ComposeSource, ...], project: _Project) -> Node:
+        """Load a project's files, resolve `include` and `extends` in each, and merge the files in order."""
         merged: Node | None = None
         for source in sources:
-            file = self._read(source, project)
+            file = self._read_file(source, project)
             root = file.root
             includes = get_mapping_value(root, "include")
             if includes is not None:
                 root = replace(root, entries=tuple(entry for entry in root.entries if entry.key != "include"))
-                with self._reading.collect_errors():
-                    load = list_reader(functools.partial(self._load_include, project))
-                    for included in load(includes, self._reading):
+                with self._context.collect_errors():
+                    load_includes = list_reader(functools.partial(self._load_include, project))
+                    for included in load_includes(includes, self._context):
                         root = self._add_included(root, included)
-            opening = functools.partial(self._open, project, {file.path: file})
-            resolver = ExtendsResolver(opening, self._expansion, self._reading, self.broken)
-            own = apply_merge_tags(resolver.resolve_file(replace(file, root=root)))
-            merged = own if merged is None else merge(remove_tagged_keys(merged, root, "", self._reading), own, "")
+
+            # Resolve `extends`, then merge this file over the earlier ones.
+            open_file = functools.partial(self._open_extended_file, project, {file.path: file})
+            resolver = ExtendsResolver(open_file, self._alias_expander, self._context, self.unresolved_services)
+            resolved_root = apply_merge_tags(resolver.resolve_file(replace(file, root=root)))
+            if merged is None:
+                merged = resolved_root
+            else:
+                # `root` still has its `!reset` and `!override` tags, which remove keys of the earlier files.
+                merged = remove_tagged_keys(merged, root, pattern="", context=self._context)
+                merged = merge(merged, resolved_root, pattern="")
         assert isinstance(merged, Mapping), "there is at least one file, and a mapping merged stays one"
         return merged
 
-    def _read(self, source: ComposeSource, project: _Project) -> ComposeFile:
-        tree = self._expansion.expand(parse_yaml_tree(source.text, source.filename))
+    def _read_file(self, source: ComposeSource, project: _Project) -> ComposeFile:
+        """Parse one file, interpolate its variables, and make its paths relative to the stack's directory."""
+        tree = self._alias_expander.expand(parse_yaml_tree(source.text, source.filename))
         variables = CachingLookup(project.variables.get)
-        filled = interpolate(tree, variables, self._reading.findings, self._text_budget)
+        interpolated = interpolate(tree, variables, self._context.diagnostics, self._text_budget)
         self.substituted.update(variables.items())
-        self.documents.append(filled)
-        filled = remove_repeated_items(filled, self._reading)
-        path = source.filename if project.base else _path_of(source)
-        return ComposeFile(path, expect_mapping(rebase_relative_paths(filled, project.base)))
+        self.documents.append(interpolated)
+        interpolated = remove_repeated_items(interpolated, self._context)
+        path = source.filename if project.base else _reference_path_of(source)
+        return ComposeFile(path, expect_mapping(rebase_relative_paths(interpolated, project.base)))
 
-    def _open(self, project: _Project, opened: dict[str, ComposeFile], path: str, node: Node) -> ComposeFile:
+    def _open_extended_file(
+        self, project: _Project, opened: dict[str, ComposeFile], path: str, node: Node
+    ) -> ComposeFile:
         """Load a file named by `extends`. It shares the project's variables but has its own base directory."""
         if path not in opened:
-            opened[path] = self._read(self._load_source(path, node), replace(project, base=dirname(path)))
+            opened[path] = self._read_file(self._load_source(path, node), replace(project, base=dirname(path)))
         return opened[path]
 
     def _load_source(self, path: str, node: Node) -> ComposeSource:
+        """Return the text of a file that `node` refers to, counting it against the stack's limit on files."""
         if any(mark in path for mark in _REMOTE_MARKERS):
             raise compose_error_at(node, f"{quote_for_message(path)} is not a local file, write the path of one")
-        self._count.consume(1, node.place, node.path)
-        text = self._reading.given.files.get(path)
+        self._file_budget.consume(1, node.place, node.path)
+        text = self._context.inputs.files.get(path)
         if text is None:
             raise compose_error_at(node, f"the file {path} is missing, create it or write the path of an existing file")
         return ComposeSource(path, text)
 
     def _load_include(self, project: _Project, item: Node) -> Mapping:
-        include = IncludeFields(expand_short_syntax("path", item), self._reading)
+        """Load the project that one item of `include` names, and return its merged tree."""
+        include = IncludeFields(expand_short_syntax("path", item), self._context)
         paths = include.path
         env_files = include.env_file
         project_directory = include.project_directory
@@ -156,15 +171,20 @@ class StackAssembler:
             raise compose_error_at(item, f"files are included deeper than {DEPTH_MAX} levels, include them further up")
 
         base = project_directory or dirname(paths[0])
-        variables = self._include_variables(env_files, base, item, project)
+        variables = self._load_include_variables(env_files, base, item, project)
         sources = tuple(self._load_source(path, item) for path in paths)
-        # The chain holds paths. An included source's filename is its path.
+        # Load the included project, then apply the defaults that depend on its own variables and directory.
         root = self._load_project(sources, _Project(variables, base, (*project.chain, *paths)))
         root = map_at_path(root, "services.*.environment", functools.partial(self._fill_bare_names, variables))
-        return expect_mapping(map_at_path(root, "services.*.build", functools.partial(_with_context, base or ".")))
+        return expect_mapping(
+            map_at_path(root, "services.*.build", functools.partial(_add_default_build_context, base or "."))
+        )
 
     def _fill_bare_names(self, variables: MappingOf[str, str], environment: Node) -> Node:
-        """Give names without a value the included project's variables. Compose does so only for a list."""
+        """Fill in the `environment` entries that have only a name, using the included project's variables.
+
+        Like Docker Compose, this does so only if `environment` is a list, or has become one through merging.
+        """
         mapping = assignments_to_mapping(environment)
         if not isinstance(mapping, Mapping) or (mapping is environment and not mapping.is_list_in_compose):
             return environment
@@ -176,16 +196,16 @@ class StackAssembler:
 
         return map_children(replace(mapping, is_list_in_compose=True), fill)
 
-    def _include_variables(
+    def _load_include_variables(
         self, env_files: tuple[str, ...] | None, base: str, node: Node, project: _Project
     ) -> MappingOf[str, str]:
-        """Return the variables of an included project. Its env files only supply defaults."""
+        """Return an included project's variables: the including project's, with defaults from `env_files` or `.env`."""
         values: dict[str, str] = {}
         for path in (resolve_relative_path(base, ".env"),) if env_files is None else env_files:
-            text = self._reading.given.files.get(path)
+            text = self._context.inputs.files.get(path)
             if text is not None:
                 values |= parse_env_file(
-                    text, path, project.variables, self._reading.findings.warn_unset_variable, values
+                    text, path, project.variables, self._context.diagnostics.warn_unset_variable, values
                 )
             elif env_files is not None:
                 raise compose_error_at(node, f"the file {path} is missing, create it or remove it from 'env_file'")
@@ -207,30 +227,31 @@ class StackAssembler:
                     f"{quote_for_message(section.key)} is {existing.value.kind} in "
                     f"one file and {section.value.kind} in another"
                 )
-                self._reading.report_error(section.value, f"{message}, write a mapping in both")
+                self._context.report_error(section.value, f"{message}, write a mapping in both")
         return replace(root, entries=tuple(sections.values()))
 
     def _merge_sections(self, existing: Mapping, included: Mapping) -> Mapping:
+        """Merge two versions of a section such as `services`. A name in both must have identical content."""
         declared = {entry.key: entry for entry in existing.entries}
         for entry in included.entries:
-            before = declared.setdefault(entry.key, entry)
-            if not trees_equal(before.value, entry.value):
+            first_declaration = declared.setdefault(entry.key, entry)
+            if not trees_equal(first_declaration.value, entry.value):
                 remedy = "write changes into a second file ('-f'), or rename one of the two"
                 message = (
                     f"{quote_for_message(entry.key)} is declared in an included file too ({entry.place}), {remedy}"
                 )
-                self._reading.report_error(before, message)
+                self._context.report_error(first_declaration, message)
         return replace(existing, entries=tuple(declared.values()))
 
 
-def _with_context(base: str, node: Node) -> Node:
+def _add_default_build_context(base: str, node: Node) -> Node:
     """Give a build of an included project its default context, which is that project's directory."""
     if not isinstance(node, Mapping) or get_mapping_value(node, "context") is not None:
         return node
-    context = MappingEntry("context", node.place, Scalar(node.place, f"{node.path}.context", base, plain=False))
-    return replace(node, entries=(*node.entries, context))
+    context_entry = MappingEntry("context", node.place, Scalar(node.place, f"{node.path}.context", base, plain=False))
+    return replace(node, entries=(*node.entries, context_entry))
 
 
-def _path_of(source: ComposeSource) -> str:
-    """Return the path by which other files refer to a given file. Its name in messages may be longer."""
+def _reference_path_of(source: ComposeSource) -> str:
+    """Return the path by which `include` and `extends` refer to a top-level file, usually just its base name."""
     return source.filename if source.filename.startswith("..") else basename(source.filename)

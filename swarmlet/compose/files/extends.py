@@ -27,7 +27,7 @@ from swarmlet.errors import quote_for_message
 
 CHAIN_MAX = 16
 """Maximum length of an `extends` chain."""
-_KEY = "extends"
+_EXTENDS_KEY = "extends"
 
 
 class ComposeFile(Struct, frozen=True):
@@ -45,11 +45,11 @@ class ComposeFile(Struct, frozen=True):
 class ExtendsResolver(Struct, frozen=True):
     """Resolves the `extends` keys of a Compose file's services."""
 
-    open: Callable[[str, Node], ComposeFile]
+    open_file: Callable[[str, Node], ComposeFile]
     """Loads the file at a path. Raises `ComposeError` at the given node if the file is missing."""
-    expansion: YamlAliasExpander
-    reading: ParseContext
-    broken: set[str]
+    alias_expander: YamlAliasExpander
+    parse_context: ParseContext
+    unresolved_services: set[str]
     """Names of services that could not be resolved. Their errors are already recorded."""
     _resolved: dict[tuple[str, str], tuple[Node, int]] = field(default_factory=dict)
     """Each resolved service and the length of its `extends` chain, by (file path, name)."""
@@ -59,67 +59,79 @@ class ExtendsResolver(Struct, frozen=True):
     def resolve_file(self, file: ComposeFile) -> Mapping:
         """Return the file's root with every service merged with the services it extends."""
         services = file.services()
-        if not any(get_mapping_value(entry.value, _KEY) for entry in services.values()):
+        if not any(get_mapping_value(entry.value, _EXTENDS_KEY) for entry in services.values()):
             return file.root
 
-        def extended(value: Node, name: str) -> Node:
+        def resolve_or_keep(value: Node, name: str) -> Node:
+            """Return the resolved service, or record the error and return the service unchanged."""
             try:
-                return self._resolve_service(file, name, ())[0]
+                resolved_service, _chain_length = self._resolve_service(file, name, chain=())
+                return resolved_service
             except ComposeError as error:
-                if (file.path, name) not in self._in_cycles or not self.broken:
-                    self.reading.findings.report_error(error)
-                self.broken.add(name)
+                # Every member of a cycle fails with the same error, so report a cycle only if it is the first failure.
+                if (file.path, name) not in self._in_cycles or not self.unresolved_services:
+                    self.parse_context.diagnostics.report_error(error)
+                self.unresolved_services.add(name)
                 return value
 
         return expect_mapping(
-            map_children(file.root, lambda value, key: map_children(value, extended) if key == "services" else value)
+            map_children(
+                file.root, lambda value, key: map_children(value, resolve_or_keep) if key == "services" else value
+            )
         )
 
     def _resolve_service(self, file: ComposeFile, name: str, chain: tuple[tuple[str, str], ...]) -> tuple[Node, int]:
+        """Return a service merged with its base services, and the length of its `extends` chain. Results are cached.
+
+        `chain` holds the (file path, name) of the services that are being resolved, to detect cycles.
+        """
         service_key = (file.path, name)
         if service_key not in self._resolved:
             node = file.services()[name].value
-            extension = get_mapping_value(node, _KEY)
+            extends_node = get_mapping_value(node, _EXTENDS_KEY)
             self._resolved[service_key] = (
-                self._merge_with_base(file, node, extension, (*chain, service_key)) if extension else (node, 0)
+                self._merge_with_base(file, node, extends_node, (*chain, service_key)) if extends_node else (node, 0)
             )
         return self._resolved[service_key]
 
     def _merge_with_base(
-        self, file: ComposeFile, own: Node, extension: Node, chain: tuple[tuple[str, str], ...]
+        self, file: ComposeFile, service_node: Node, extends_node: Node, chain: tuple[tuple[str, str], ...]
     ) -> tuple[Node, int]:
-        assert isinstance(own, Mapping)
-        extends = ExtendsFields(expand_short_syntax("service", extension), self.reading)
+        """Resolve the base service that `extends_node` names, and return the merged service and its chain length."""
+        assert isinstance(service_node, Mapping)
+        extends = ExtendsFields(expand_short_syntax("service", extends_node), self.parse_context)
         name = extends.service
         path = extends.file
-        source = self.open(path, extension) if path else file
+        source = self.open_file(path, extends_node) if path else file
         services = source.services()
         if name not in services:
             remedy = suggest_closest(name, services, "the name of one")
             raise compose_error_at(
-                extension, f"no service in {source.path} is called {quote_for_message(name)}, {remedy}"
+                extends_node, f"no service in {source.path} is called {quote_for_message(name)}, {remedy}"
             )
         if (source.path, name) in chain:
             self._in_cycles.update(chain)
             cycle = " → ".join([*(service for _, service in chain), name])
             raise compose_error_at(
-                extension, f"a cycle of services that extend each other ({cycle}), remove one 'extends'"
+                extends_node, f"a cycle of services that extend each other ({cycle}), remove one 'extends'"
             )
 
+        # Stop recursing once the chain is too long; the check below then raises the error.
         if len(chain) <= CHAIN_MAX:
             base, depth = self._resolve_service(source, name, chain)
         else:
-            base = own
+            base = service_node
             depth = CHAIN_MAX
         if depth >= CHAIN_MAX:
             raise compose_error_at(
-                extension, f"more than {CHAIN_MAX} services extend one another in a row, write fewer"
+                extends_node, f"more than {CHAIN_MAX} services extend one another in a row, write fewer"
             )
         base_node_count = sum(1 for _ in walk_tree(base))
-        self.expansion.charge_node_budget(base_node_count, extension)
+        self.alias_expander.charge_node_budget(base_node_count, extends_node)
 
-        own_entries = tuple(entry for entry in own.entries if entry.key != _KEY)
-        override = replace(own, entries=own_entries)
-        base = remove_tagged_keys(apply_merge_tags(base), override, "services.*", self.reading, is_extended=True)
+        # Remove the base's keys that this service tags with `!reset` or `!override`, then merge its own keys on top.
+        own_entries = tuple(entry for entry in service_node.entries if entry.key != _EXTENDS_KEY)
+        override = replace(service_node, entries=own_entries)
+        base = remove_tagged_keys(apply_merge_tags(base), override, "services.*", self.parse_context, is_extended=True)
         merged = merge(base, apply_merge_tags(override), "services.*")
-        return replace(merged, place=own.place, path=own.path, tag=own.tag), depth + 1
+        return replace(merged, place=service_node.place, path=service_node.path, tag=service_node.tag), depth + 1

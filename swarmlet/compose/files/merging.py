@@ -1,8 +1,8 @@
-"""Merge two YAML trees by Compose's rules, for override files and for `extends`.
+"""Merge YAML trees by Compose's rules. A `pattern` is a key's path with wildcards, such as `services.*.ports`.
 
 Source: https://github.com/compose-spec/compose-spec/blob/main/13-merge.md. Mappings merge key by key, lists are
 concatenated and scalars are replaced. Exceptions are declared with each key (`KeyOptions`). Keys with a short and a
-long syntax are first normalized by `form`. Lists with a `unique` identity (a volume's target, a variable's name) keep
+long syntax first pass through `normalize`. Lists with an `item_identity` (a volume's target, a variable's name) keep
 the later item at the earlier item's position. A list under `x-swarmlet` is ordered (steps, rules), so the later list
 replaces the earlier. A null keeps the earlier value, except as the value of a variable or label.
 
@@ -36,36 +36,41 @@ _EXTENSION_SEGMENT = ".x-swarmlet."
 def merge(base: Node, override: Node, pattern: str) -> Node:
     """Merge `override`, from the later file, into `base`. `pattern` is the path pattern of their key."""
     rules = merge_options_for(pattern)
-    if "replaces" in rules and rules["replaces"](base, override):
+    if "replace_if" in rules and rules["replace_if"](base, override):
         return override
-    if "form" in rules:
-        normalize = rules["form"]
+    if "normalize" in rules:
+        normalize = rules["normalize"]
         base = normalize(base)
         override = normalize(override)
 
     merged = _merge_by_kind(base, override, pattern)
-    if "unique" in rules and isinstance(merged, Sequence):
-        return _deduplicate(merged, rules["unique"])
+    if "item_identity" in rules and isinstance(merged, Sequence):
+        return _deduplicate(merged, rules["item_identity"])
     return merged
 
 
 def holds_assignments(pattern: str) -> bool:
     """Return whether the key at a path pattern holds variables or labels, as a mapping or a list of `NAME=value`."""
-    return merge_options_for(pattern).get("form") is assignments_to_mapping
+    return merge_options_for(pattern).get("normalize") is assignments_to_mapping
 
 
-def remove_tagged_keys(base: Node, later: Node, pattern: str, reading: ParseContext, is_extended: bool = False) -> Node:
+def remove_tagged_keys(base: Node, later: Node, pattern: str, context: ParseContext, is_extended: bool = False) -> Node:
     """Remove the keys from `base` that `later` tags with `!reset` or `!override`.
 
-    `is_extended` means that `base` is an extended service, whose lists of names Compose has not made mappings yet.
+    `is_extended` means that `base` is the base service of an `extends`. Docker Compose still holds that service's lists
+    of names (such as `networks`) as lists.
     """
     if not isinstance(later, Mapping) or not any(node.tag for node in walk_tree(later)):
         return base
-    form = merge_options_for(pattern).get("form")
-    mapping = form(base) if form and not isinstance(base, Mapping) else base
+    normalize = merge_options_for(pattern).get("normalize")
+    mapping = normalize(base) if normalize and not isinstance(base, Mapping) else base
     if not isinstance(mapping, Mapping):
         return base
-    is_list = mapping.is_list_in_compose or (isinstance(base, Sequence) and (is_extended or holds_assignments(pattern)))
+
+    # Docker Compose cannot `!reset` one name in a value that it holds as a list, so such a tag gets a warning below.
+    is_list_for_compose = mapping.is_list_in_compose or (
+        isinstance(base, Sequence) and (is_extended or holds_assignments(pattern))
+    )
 
     base_entries = {entry.key: entry for entry in mapping.entries}
     for entry in later.entries:
@@ -75,30 +80,30 @@ def remove_tagged_keys(base: Node, later: Node, pattern: str, reading: ParseCont
             # The key itself stays, but keys below it may be tagged.
             base_entry = base_entries[entry.key]
             child_pattern = child_key_pattern(pattern, entry.key)
-            value = remove_tagged_keys(base_entry.value, entry.value, child_pattern, reading, is_extended)
+            value = remove_tagged_keys(base_entry.value, entry.value, child_pattern, context, is_extended)
             base_entries[entry.key] = replace(base_entry, value=value)
             continue
         del base_entries[entry.key]
-        if is_list and entry.value.tag is MergeTag.RESET:
-            reading.warn(entry, "is removed, but Docker Compose would keep it: write !override before all the names")
-    return replace(mapping, entries=tuple(base_entries.values()), is_list_in_compose=is_list)
+        if is_list_for_compose and entry.value.tag is MergeTag.RESET:
+            context.warn(entry, "is removed, but Docker Compose would keep it: write !override before all the names")
+    return replace(mapping, entries=tuple(base_entries.values()), is_list_in_compose=is_list_for_compose)
 
 
-def remove_repeated_items(node: Node, reading: ParseContext, pattern: str = "") -> Node:
-    """Apply the `unique` rules to the lists of a single file, warning about items that replace a different one."""
+def remove_repeated_items(node: Node, context: ParseContext, pattern: str = "") -> Node:
+    """Deduplicate the lists of a single file by `item_identity`, warning about items that replace a different one."""
     if not is_declared(pattern):
         return node
-    identify = merge_options_for(pattern).get("unique")
+    identify = merge_options_for(pattern).get("item_identity")
     if identify is None or not isinstance(node, Sequence):
         return map_children(
-            node, lambda value, key: remove_repeated_items(value, reading, child_key_pattern(pattern, key))
+            node, lambda value, key: remove_repeated_items(value, context, child_key_pattern(pattern, key))
         )
-    earlier: dict[str, Node] = {}
+    items_by_identity: dict[str, Node] = {}
     for item in filter(identify, node.items):
-        before = earlier.get(identify(item), item)
-        if not trees_equal(before, item):
-            reading.warn(item, f"overrides the item in line {before.place.line}, remove one of the two")
-        earlier[identify(item)] = item
+        earlier_item = items_by_identity.get(identify(item), item)
+        if not trees_equal(earlier_item, item):
+            context.warn(item, f"overrides the item in line {earlier_item.place.line}, remove one of the two")
+        items_by_identity[identify(item)] = item
     return _deduplicate(node, identify)
 
 
@@ -114,15 +119,17 @@ def rebase_relative_paths(node: Node, folder: str, pattern: str = "") -> Node:
     """Rewrite the relative paths of an included or extended file to start at the stack's directory."""
     if not folder:
         return node
-    moved = merge_options_for(pattern.removesuffix("[]").removesuffix(".*")).get("moved")
-    if moved and isinstance(node, Sequence) and (form := merge_options_for(pattern).get("form")):
-        node = form(node)  # in `NAME=path`, only the value is a path
-    if moved and isinstance(node, Scalar) and node.text and not is_null(node):
-        return replace(node, text=moved(folder, node.text))
+    # A list item or named entry uses the `rebase_path` function of the key that contains it.
+    rebase_path = merge_options_for(pattern.removesuffix("[]").removesuffix(".*")).get("rebase_path")
+    if rebase_path and isinstance(node, Sequence) and (normalize := merge_options_for(pattern).get("normalize")):
+        node = normalize(node)  # in `NAME=path`, only the value is a path
+    if rebase_path and isinstance(node, Scalar) and node.text and not is_null(node):
+        return replace(node, text=rebase_path(folder, node.text))
     return map_children(node, lambda value, key: rebase_relative_paths(value, folder, child_key_pattern(pattern, key)))
 
 
 def _merge_by_kind(base: Node, override: Node, pattern: str) -> Node:
+    """Merge two values according to their YAML types. Raises `ComposeError` if the types are incompatible."""
     if is_null(override):
         return base
     if isinstance(base, Scalar):
@@ -130,6 +137,7 @@ def _merge_by_kind(base: Node, override: Node, pattern: str) -> Node:
     if isinstance(base, Mapping) and isinstance(override, Mapping):
         return _merge_mappings(base, override, pattern)
     if isinstance(base, Sequence) and isinstance(override, Sequence):
+        # Lists under `x-swarmlet` are ordered steps or rules, so they are replaced. Other lists are concatenated.
         return override if _EXTENSION_SEGMENT in pattern else replace(base, items=(*base.items, *override.items))
     if not key_has_effect(pattern):
         return override
@@ -140,21 +148,23 @@ def _merge_by_kind(base: Node, override: Node, pattern: str) -> Node:
 
 
 def _merge_mappings(base: Mapping, override: Mapping, pattern: str) -> Mapping:
+    """Merge two mappings key by key. Variables and labels are replaced whole, so that a null value takes effect."""
     merged = {entry.key: entry for entry in base.entries}
     is_assignments = holds_assignments(pattern)
     for entry in override.entries:
-        before = merged.get(entry.key)
-        if before is None or is_assignments:
+        base_entry = merged.get(entry.key)
+        if base_entry is None or is_assignments:
             merged[entry.key] = entry
         else:
-            value = merge(before.value, entry.value, child_key_pattern(pattern, entry.key))
+            value = merge(base_entry.value, entry.value, child_key_pattern(pattern, entry.key))
             merged[entry.key] = MappingEntry(entry.key, entry.place, value)
     return replace(base, entries=tuple(merged.values()), is_list_in_compose=is_assignments)
 
 
-def _deduplicate(node: Sequence, key: Callable[[Node], str]) -> Node:
-    """Deduplicate a list by `key`, keeping the last item at the position of the first."""
-    kept: dict[str, Node] = {}
+def _deduplicate(node: Sequence, identify: Callable[[Node], str]) -> Node:
+    """Deduplicate a list by `identify`, keeping the last of equal items at the position of the first."""
+    items_by_identity: dict[str, Node] = {}
     for index, item in enumerate(node.items):
-        kept[key(item) or f"\0{index}"] = item
-    return node if len(kept) == len(node.items) else replace(node, items=tuple(kept.values()))
+        # An item without an identity gets a unique key, so that it is never dropped.
+        items_by_identity[identify(item) or f"\0{index}"] = item
+    return node if len(items_by_identity) == len(node.items) else replace(node, items=tuple(items_by_identity.values()))

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from swarmlet.compose.scalars import PORT_DIGITS_MAX, PORT_MAX
 from swarmlet.compose.service.ingress import (
     AUTH_URL,
     HEADERS_MAX,
@@ -60,18 +61,24 @@ class HostAndPath(NamedTuple):
         return f"{self.host or 'any host'}{self.path}"
 
     def covers_host(self, host: str) -> bool:
-        """Return whether this matches all of `host`. A `SOME_HOSTS` pattern covers each host that it overlaps."""
+        """Return whether this entry's host matches every host name that `host` stands for.
+
+        A `SOME_HOSTS` pattern is treated as covering any host that it might match.
+        """
         if self.host.startswith(SOME_HOSTS):
             return not host or host.endswith(self.host.removeprefix(SOME_HOSTS))
-        return self.host in ("", host, f"*.{host.partition('.')[2]}")
+        parent_domain = host.partition(".")[2]
+        return self.host in ("", host, f"*.{parent_domain}")
 
     def covers_path(self, other: "HostAndPath") -> bool:
         """Return whether this matches every path that `other` matches."""
-        return other.is_exact and other.path == self.path if self.is_exact else other.path.startswith(self.path)
+        if self.is_exact:
+            return other.is_exact and other.path == self.path
+        return other.path.startswith(self.path)
 
 
 class Exposure(Enum):
-    """The clients that can reach a proxy's listener."""
+    """How clients reach a Traefik entry point: by public HTTPS, by public plain HTTP, or in an unknown way."""
 
     HTTPS = auto()
     HTTP = auto()
@@ -96,7 +103,8 @@ class LabelledRoute(Struct, frozen=True, kw_only=True):
     source: str
     """The router, worded for messages."""
     node: Node
-    place: HostAndPath = HostAndPath()
+    url_scope: HostAndPath = HostAndPath()
+    """The host and path that the route matches."""
     listener: Listener = Listener("", Exposure.UNKNOWN)
     rank: tuple[float, ...] = ()
     """Among the routes of a listener that match a request, the highest wins."""
@@ -106,24 +114,25 @@ class LabelledRoute(Struct, frozen=True, kw_only=True):
     """The container port, or None if no label specifies one."""
     readiness: HealthCheck | None = None
     problem: str = ""
-    """If set, why the policy cannot be translated."""
-    doubt: str = ""
-    """If set, why the route matches only an unknown part of `place`."""
+    """If set, why the router's settings cannot be translated. The route then denies all requests."""
+    uncertainty: str = ""
+    """If set, why only an unknown subset of the requests in `url_scope` matches the router's rule."""
     notes: tuple[str, ...] = ()
     """Warnings to print if the route is used."""
 
 
-def merge_policy_changes(before: PolicyChanges, changes: PolicyChanges) -> PolicyChanges:
+def merge_policy_changes(earlier: PolicyChanges, changes: PolicyChanges) -> PolicyChanges:
     """Merge two sets of policy changes. Raises `UnsupportedLabelError` if one policy cannot hold both."""
-    merged = {**before, **changes}
-    for name in before.keys() & changes.keys():
+    merged = {**earlier, **changes}
+    for name in earlier.keys() & changes.keys():
+        # A policy holds only one restriction of these kinds, whereas Traefik would apply both.
         if name in ("users", "allow_from", "rate", "body_bytes_max"):
-            if before[name] != changes[name]:
+            if earlier[name] != changes[name]:
                 raise UnsupportedLabelError("it has two restrictions of one kind, write one that combines both")
         elif isinstance(changes[name], dict):
-            merged[name] = before[name] | changes[name]
+            merged[name] = earlier[name] | changes[name]
         elif isinstance(changes[name], tuple):
-            merged[name] = before[name] + changes[name]
+            merged[name] = earlier[name] + changes[name]
             if len(merged[name]) > STEPS_MAX:
                 raise UnsupportedLabelError(f"it has more than {STEPS_MAX} steps of one kind")
     return merged
@@ -166,7 +175,10 @@ def build_forward_auth(
 
 
 def approximate_host(text: str) -> str:
-    """Normalize a host name. An invalid one becomes a `SOME_HOSTS` pattern for the wildcard that would serve it."""
+    """Normalize a host name.
+
+    An invalid name becomes a `SOME_HOSTS` pattern, which affects the wildcard route of its parent domain.
+    """
     host = text.strip().lower().removesuffix(".")
     return host if HOST.fullmatch(host) else f"{SOME_HOSTS}*.{host.partition('.')[2]}"
 
@@ -179,7 +191,7 @@ def plain_path_prefix(path: str) -> str:
 
 def parse_port(value: str) -> int:
     """Parse a port number. Raises `UnsupportedLabelError` if it is invalid."""
-    number = int(value) if value.isascii() and value.isdecimal() and len(value) < 6 else 0
-    if not 0 < number < 1 << 16:
+    number = int(value) if value.isascii() and value.isdecimal() and len(value) <= PORT_DIGITS_MAX else 0
+    if not 1 <= number <= PORT_MAX:
         raise UnsupportedLabelError(f"{quote_for_message(value)} is not a valid port, write one like 8080")
     return number

@@ -25,7 +25,7 @@ from swarmlet.model.service.ingress import PathRewrite, PlainHttpMode, RegexRedi
 IGNORED_MIDDLEWARES = frozenset({"circuitbreaker", "contenttype", "errors", "inflightreq", "retry"})
 """Types that do not decide which clients may reach a service."""
 STRIPPED_PREFIXES = "stripped_prefixes"
-"""A key in `PolicyChanges` that belongs to the `LabelledRoute`, because its translation depends on the route's path."""
+"""The key in `PolicyChanges` for `stripprefix`. It is no policy field: its translation needs the route's path."""
 TRUE = ("true", "True", "TRUE", "t", "T", "1")
 FALSE = ("false", "False", "FALSE", "f", "F", "0")
 DIGITS_MAX = 16
@@ -36,19 +36,20 @@ _REDIRECT_TO_HTTPS = {"plain": PlainHttpMode.REDIRECT}
 
 
 def apply_middleware(
-    before: PolicyChanges, name: str, labels: Labels, services: Collection[str], notes: list[str]
+    earlier_changes: PolicyChanges, name: str, labels: Labels, services: Collection[str], notes: list[str]
 ) -> PolicyChanges:
     """Add one middleware, other than a chain, to a router's policy. Raises `UnsupportedLabelError`.
 
     `services` are the stack's possible auth servers. Parts without effect are added to `notes`.
     """
-    kind, *others = {option.partition(".")[0] for option in labels}
+    # Each label is named `type.option`, such as `basicauth.users`, and a middleware must have a single type.
+    kind, *other_kinds = {option.partition(".")[0] for option in labels}
     options = {option.partition(".")[2]: label for option, label in labels.items()}
-    if others:
+    if other_kinds:
         raise UnsupportedLabelError(f"its middleware {quote_for_message(name)} has several types")
     if kind in IGNORED_MIDDLEWARES:
         notes.append(f"runs without its middleware {quote_for_message(name)}: '{kind}' is not supported")
-        return before
+        return earlier_changes
     if kind == "forwardauth":
         reject_unknown_options(kind, options, _FORWARD_AUTH_OPTIONS)
         cookies = ["Set-Cookie"] if list_option(options, "addauthcookiestoresponse") else []
@@ -56,21 +57,21 @@ def apply_middleware(
         response_headers = list_option(options, "authresponseheaders") + cookies
         changes = build_forward_auth(text_option(options, "address"), services, request_headers, response_headers)
     elif kind in _TRANSLATORS:
-        translate, known = _TRANSLATORS[kind]
-        reject_unknown_options(kind, options, known)
+        translate, known_pattern = _TRANSLATORS[kind]
+        reject_unknown_options(kind, options, known_pattern)
         changes = translate(options)
     else:
         raise UnsupportedLabelError(f"the ingress does not support {quote_for_message(kind)}")
     if any(option.startswith("accesscontrol") for option in options):
         notes.append(f"runs without the CORS options of {quote_for_message(name)}: the service must handle CORS")
-    _check_order(before, changes, name)
-    return merge_policy_changes(before, changes)
+    _check_order(earlier_changes, changes, name)
+    return merge_policy_changes(earlier_changes, changes)
 
 
-def reject_unknown_options(owner: str, options: Collection[str], known: str) -> None:
-    """Raise `UnsupportedLabelError` for an option that does not match the pattern `known`."""
+def reject_unknown_options(owner: str, options: Collection[str], known_pattern: str) -> None:
+    """Raise `UnsupportedLabelError` for an option that does not match the pattern `known_pattern`."""
     for option in options:
-        if not re.fullmatch(known, option):
+        if not re.fullmatch(known_pattern, option):
             raise UnsupportedLabelError(f"the ingress does not support {quote_for_message(f'{owner}.{option}')}")
 
 
@@ -94,67 +95,76 @@ def duration_option(options: Labels, name: str, default_s: float) -> float:
         raise UnsupportedLabelError(str(error)) from error
 
 
-def _check_order(before: PolicyChanges, changes: PolicyChanges, name: str) -> None:
-    """Reject a step that sees an edited request in Traefik, because here it would see the original."""
-    edits_path = before.keys() & {STRIPPED_PREFIXES, "rewrites"}
-    edits_headers = {header.lower() for header in before.get("request_headers", ())} - {"x-forwarded-proto"}
-    if (edits_path and changes.keys() & {STRIPPED_PREFIXES, "regex_redirects", "forward_auth"}) or (
-        edits_headers and changes.keys() & {"users", "forward_auth"}
-    ):
+def _check_order(earlier_changes: PolicyChanges, changes: PolicyChanges, name: str) -> None:
+    """Reject a middleware that reads a path or header which an earlier middleware has changed.
+
+    In Traefik it would see the changed request, but swarmlet's ingress would show it the original one.
+    """
+    edits_path = earlier_changes.keys() & {STRIPPED_PREFIXES, "rewrites"}
+    edits_headers = {header.lower() for header in earlier_changes.get("request_headers", ())} - {"x-forwarded-proto"}
+    reads_path = changes.keys() & {STRIPPED_PREFIXES, "regex_redirects", "forward_auth"}
+    reads_headers = changes.keys() & {"users", "forward_auth"}
+    if (edits_path and reads_path) or (edits_headers and reads_headers):
         raise UnsupportedLabelError(f"{quote_for_message(name)} follows a middleware that edits the request")
 
 
-def _redirect_scheme(options: Labels) -> PolicyChanges:
+def _translate_redirect_scheme(options: Labels) -> PolicyChanges:
     if text_option(options, "scheme") != "https" or text_option(options, "port") not in ("", "443"):
         raise UnsupportedLabelError("'redirectscheme' is only supported for HTTPS on port 443")
     return _REDIRECT_TO_HTTPS
 
 
-def _substitution(pattern: str, replacement: str) -> dict[str, Any]:
+def _check_substitution(pattern: str, replacement: str) -> dict[str, Any]:
+    """Validate a regex and its replacement, and return them as the fields of a redirect or rewrite."""
     if problem := regex_problem(pattern, replacement):
         raise UnsupportedLabelError(problem)
     return {"pattern": pattern, "replacement": replacement}
 
 
-def _redirect_regex(options: Labels) -> PolicyChanges:
-    substitution = _substitution(text_option(options, "regex"), text_option(options, "replacement"))
+def _translate_redirect_regex(options: Labels) -> PolicyChanges:
+    substitution = _check_substitution(text_option(options, "regex"), text_option(options, "replacement"))
     return {"regex_redirects": (RegexRedirect(**substitution, is_permanent=text_option(options, "permanent") in TRUE),)}
 
 
-def _rewrite(pattern: str, replacement: str) -> PolicyChanges:
-    return {"rewrites": (PathRewrite(**_substitution(pattern, replacement)),)}
+def _build_rewrite(pattern: str, replacement: str) -> PolicyChanges:
+    """Return the policy change that rewrites the request path. In `replacement`, a literal `$` is written `$$`."""
+    return {"rewrites": (PathRewrite(**_check_substitution(pattern, replacement)),)}
 
 
-def _replace_path_regex(options: Labels) -> PolicyChanges:
-    return _rewrite(text_option(options, "regex"), text_option(options, "replacement"))
+def _translate_replace_path_regex(options: Labels) -> PolicyChanges:
+    return _build_rewrite(text_option(options, "regex"), text_option(options, "replacement"))
 
 
-def _replace_path(options: Labels) -> PolicyChanges:
-    return _rewrite("^.*", text_option(options, "path").replace("$", "$$"))
+def _translate_replace_path(options: Labels) -> PolicyChanges:
+    return _build_rewrite("^.*", text_option(options, "path").replace("$", "$$"))
 
 
-def _add_prefix(options: Labels) -> PolicyChanges:
-    return _rewrite("^/", text_option(options, "prefix").replace("$", "$$") + "/")
+def _translate_add_prefix(options: Labels) -> PolicyChanges:
+    return _build_rewrite("^/", text_option(options, "prefix").replace("$", "$$") + "/")
 
 
-def _strip_prefix(options: Labels) -> PolicyChanges:
+def _translate_strip_prefix(options: Labels) -> PolicyChanges:
     prefixes = tuple(list_option(options, "prefixes"))
     if any(plain_path_prefix(prefix) != prefix for prefix in prefixes):
         raise UnsupportedLabelError("'stripprefix' is only supported for plain paths, write one like /api")
     return {STRIPPED_PREFIXES: prefixes}
 
 
-def _basic_auth(options: Labels) -> PolicyChanges:
-    users = dict(credentials.partition(":")[::2] for credentials in list_option(options, "users"))
+def _translate_basic_auth(options: Labels) -> PolicyChanges:
+    users = {}
+    for credentials in list_option(options, "users"):
+        user, _, password_hash = credentials.partition(":")
+        users[user] = password_hash
     if not users or "" in users or not all(map(BCRYPT.fullmatch, users.values())):
         raise UnsupportedLabelError(
             "only bcrypt password hashes are supported: write the output of 'htpasswd -nB NAME', with each $ doubled"
         )
+    # Setting a header to the empty string removes it.
     removal = {"request_headers": {"Authorization": ""}} if text_option(options, "removeheader") in TRUE else {}
     return {"users": users, **removal}
 
 
-def _allow_from(options: Labels) -> PolicyChanges:
+def _translate_ip_allow_list(options: Labels) -> PolicyChanges:
     try:
         ranges = tuple(str(ip_network(cidr, strict=False)) for cidr in list_option(options, "sourcerange"))
     except ValueError as error:
@@ -166,17 +176,18 @@ def _allow_from(options: Labels) -> PolicyChanges:
     return {"allow_from": ranges}
 
 
-def _rate(options: Labels) -> PolicyChanges:
-    average = _number_option(options, "average", 0)
-    burst = _number_option(options, "burst", 1)
-    period_s = duration_option(options, "period", 1.0)
+def _translate_rate_limit(options: Labels) -> PolicyChanges:
+    average = _number_option(options, "average", default=0)
+    burst = _number_option(options, "burst", default=1)
+    period_s = duration_option(options, "period", default_s=1.0)
     if not average:
         return {}
     return {"rate": RequestRateLimit(requests_per_s=average / period_s, burst=max(1, burst))}
 
 
-def _buffering(options: Labels) -> PolicyChanges:
-    return {"body_bytes_max": limit} if (limit := _number_option(options, "maxrequestbodybytes", 0)) else {}
+def _translate_buffering(options: Labels) -> PolicyChanges:
+    limit_bytes = _number_option(options, "maxrequestbodybytes", default=0)
+    return {"body_bytes_max": limit_bytes} if limit_bytes else {}
 
 
 _FLAG_HEADERS = {
@@ -184,6 +195,7 @@ _FLAG_HEADERS = {
     "contenttypenosniff": ("X-Content-Type-Options", "nosniff"),
     "browserxssfilter": ("X-XSS-Protection", "1; mode=block"),
 }
+"""The boolean options of the `headers` middleware, and the response header and value that each sets."""
 _VALUE_HEADERS = {
     "custombrowserxssvalue": "X-XSS-Protection",
     "customframeoptionsvalue": "X-Frame-Options",
@@ -193,6 +205,7 @@ _VALUE_HEADERS = {
     "featurepolicy": "Feature-Policy",
     "permissionspolicy": "Permissions-Policy",
 }
+"""The options of the `headers` middleware whose value becomes the value of a response header."""
 _HEADER_OPTIONS = "|".join((
     *_FLAG_HEADERS, *_VALUE_HEADERS, r"custom(request|response)headers\..+", "accesscontrol.+", "addvaryheader",
     "sts(seconds|includesubdomains|preload)", "forcestsheader", "ssl(temporary)?redirect", "hostsproxyheaders",
@@ -200,7 +213,8 @@ _HEADER_OPTIONS = "|".join((
 ))  # fmt: skip
 
 
-def _headers(options: Labels) -> PolicyChanges:
+def _translate_headers(options: Labels) -> PolicyChanges:
+    """Translate the `headers` middleware into request headers, response headers and a redirect to HTTPS."""
     request_headers: dict[str, str] = {}
     response_headers: dict[str, str] = {}
     changes: dict[str, Any] = {}
@@ -239,18 +253,18 @@ def _number_option(options: Labels, name: str, default: int) -> int:
 
 
 _TRANSLATORS: Mapping[str, tuple[Callable[[Labels], PolicyChanges], str]] = {
-    "addprefix": (_add_prefix, "prefix"),
-    "basicauth": (_basic_auth, "users|realm|removeheader"),
-    "buffering": (_buffering, "(max|mem)requestbodybytes|(max|mem)responsebodybytes|retryexpression"),
+    "addprefix": (_translate_add_prefix, "prefix"),
+    "basicauth": (_translate_basic_auth, "users|realm|removeheader"),
+    "buffering": (_translate_buffering, "(max|mem)requestbodybytes|(max|mem)responsebodybytes|retryexpression"),
     "compress": (lambda options: {"compresses": text_option(options, "") not in FALSE}, ".*"),
-    "headers": (_headers, _HEADER_OPTIONS),
-    "ipallowlist": (_allow_from, "sourcerange|rejectstatuscode"),
-    "ipwhitelist": (_allow_from, "sourcerange"),
-    "ratelimit": (_rate, "average|burst|period"),
-    "redirectregex": (_redirect_regex, "regex|replacement|permanent"),
-    "redirectscheme": (_redirect_scheme, "scheme|permanent|port"),
-    "replacepath": (_replace_path, "path"),
-    "replacepathregex": (_replace_path_regex, "regex|replacement"),
-    "stripprefix": (_strip_prefix, "prefixes|forceslash"),
+    "headers": (_translate_headers, _HEADER_OPTIONS),
+    "ipallowlist": (_translate_ip_allow_list, "sourcerange|rejectstatuscode"),
+    "ipwhitelist": (_translate_ip_allow_list, "sourcerange"),
+    "ratelimit": (_translate_rate_limit, "average|burst|period"),
+    "redirectregex": (_translate_redirect_regex, "regex|replacement|permanent"),
+    "redirectscheme": (_translate_redirect_scheme, "scheme|permanent|port"),
+    "replacepath": (_translate_replace_path, "path"),
+    "replacepathregex": (_translate_replace_path_regex, "regex|replacement"),
+    "stripprefix": (_translate_strip_prefix, "prefixes|forceslash"),
 }
 """Each type's translator, and the pattern of its known options."""

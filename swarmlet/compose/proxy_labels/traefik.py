@@ -80,6 +80,8 @@ class _EntryPointSetting(NamedTuple):
 
 
 class _Router(Struct):
+    """A Traefik router, as defined by the labels of one Compose service."""
+
     service: str
     """The Compose service that has the labels."""
     name: str
@@ -87,18 +89,20 @@ class _Router(Struct):
     backends: LabelGroups
     """The Traefik services in the same labels."""
     is_enabled: bool
+    """Whether the service has the label `traefik.enable=true`."""
 
     @property
     def entry_points(self) -> list[str]:
         return [name.lower() for name in list_option(self.options, "entrypoints")]
 
-    def start_route(self) -> LabelledRoute:
+    def build_base_route(self) -> LabelledRoute:
+        """Return a route that only identifies this router and the label at which to report warnings."""
         node = (self.options.get("rule") or next(iter(self.options.values()))).node
         return LabelledRoute(service=self.service, source=f"Traefik's router {quote_for_message(self.name)}", node=node)
 
 
 class TraefikTranslator:
-    """The Traefik settings that the routers of one stack share."""
+    """Translates a stack's Traefik routers, using the middlewares and entry point settings that they share."""
 
     def __init__(
         self, declared: Iterable[Sequence[Label]], documents: Iterable[Node], auth_servers: Collection[str]
@@ -116,16 +120,18 @@ class TraefikTranslator:
             for name, options in _group_labels(labels, "http.middlewares").items():
                 self._middlewares[name].append(options)
 
-        # Traefik's static settings are arguments or variables, so they are searched for in all the text.
+        # Traefik's static configuration may be given as command arguments or environment variables of any service, so
+        # search all text in the Compose files for it.
         scalars: list[str] = []
         for document in documents:
-            scalars.extend(_flatten(document))
+            scalars.extend(_iterate_texts(document))
         text = " ".join(scalars).lower()
         self._entry_point_settings: list[_EntryPointSetting] = []
         for entry_point, option, value in _STATIC_OPTION.findall(text):
             self._entry_point_settings.append(_EntryPointSetting(entry_point, option.replace("_", "."), value))
-        skips = [value.strip("= '\"") in TRUE or not value for value in _SKIP_VERIFY.findall(text)]
-        self._skips_verification = bool(skips) and all(skips)
+        # Skip certificate checks only if every occurrence of `insecureSkipVerify` enables it. A bare flag means true.
+        skip_verify_values = [value.strip("= '\"") in TRUE or not value for value in _SKIP_VERIFY.findall(text)]
+        self._skips_verification = bool(skip_verify_values) and all(skip_verify_values)
 
     def translate(self, labels_by_service: Mapping[str, Sequence[Label]], warn: Warn) -> list[LabelledRoute]:
         """Return the routes of all routers on all their entry points."""
@@ -141,7 +147,7 @@ class TraefikTranslator:
             http_routers += own_http_routers
             tcp_routers += own_tcp_routers
 
-        # A router without entry points is on all of them.
+        # A router that names no entry point is on all of them, so collect the names that the stack uses.
         entry_point_names = ["web", "websecure"]
         definitions = defaultdict(list)
         for router in http_routers:
@@ -151,29 +157,34 @@ class TraefikTranslator:
 
         routes: list[LabelledRoute] = []
         for router in http_routers:
-            is_ambiguous = _differ(definitions[router.name])
-            routes.extend(self._http_routes(router, all_entry_points, is_ambiguous=is_ambiguous, warn=warn))
-        http_hosts = {route.place.host for route in routes}
+            is_ambiguous = _definitions_differ(definitions[router.name])
+            routes.extend(self._translate_http_routes(router, all_entry_points, is_ambiguous=is_ambiguous, warn=warn))
+        http_hosts = {route.url_scope.host for route in routes}
         for router in tcp_routers:
-            routes.extend(self._tcp_routes(router, http_hosts, warn))
+            routes.extend(self._translate_tcp_routes(router, http_hosts, warn))
         return routes
 
-    def _http_routes(
+    def _translate_http_routes(
         self, router: _Router, all_entry_points: list[str], *, is_ambiguous: bool, warn: Warn
     ) -> Iterator[LabelledRoute]:
-        start = router.start_route()
+        """Yield a route for each combination of an HTTP router's listeners and the hosts and paths in its rule.
+
+        `is_ambiguous` means that another service defines a different router with the same name.
+        """
+        base_route = router.build_base_route()
         rule = router.options["rule"].value if "rule" in router.options else ""
         matches = parse_traefik_rule(rule) if rule else [RuleMatch(HostAndPath(f"{SOME_HOSTS}*"), "it has no rule")]
         if not matches:
-            warn(start.node, f"{start.source} has no effect: no request matches its rule")
+            warn(base_route.node, f"{base_route.source} has no effect: no request matches its rule")
 
-        # Traefik ranks a router without a priority by the length of its rule. An invalid priority wins, and denies.
+        # Traefik ranks a router without a priority by the length of its rule. A router with an invalid priority gets
+        # the highest rank and is marked with a problem below, so that its requests are denied.
         priority = text_option(router.options, "priority") or "0"
         is_number = re.fullmatch(r"-?(0|[1-9][0-9]{0,18})", priority)
         rank = (int(priority) or len(rule.encode())) if is_number else math.inf
         has_tls = text_option(router.options, "tls") in TRUE or any(name.startswith("tls.") for name in router.options)
         entry_points = router.entry_points or all_entry_points
-        is_sole = all(ENTRY_POINTS.get(name) is Exposure.HTTP for name in entry_points)
+        is_http_only = all(ENTRY_POINTS.get(name) is Exposure.HTTP for name in entry_points)
 
         for entry_point in entry_points:
             try:
@@ -183,19 +194,20 @@ class TraefikTranslator:
                     raise UnsupportedLabelError("its 'priority' or 'tls' has an invalid value")
                 route = self._translate_router(router, entry_point)
             except UnsupportedLabelError as error:
-                route = replace(start, problem=str(error))
-            for listener in _listeners(entry_point, has_tls=has_tls, is_sole=is_sole):
-                for place, doubt in matches:
-                    yield replace(route, place=place, doubt=doubt, listener=listener, rank=(rank,))
+                route = replace(base_route, problem=str(error))
+            for listener in _list_listeners(entry_point, has_tls=has_tls, is_http_only=is_http_only):
+                for url_scope, uncertainty in matches:
+                    yield replace(route, url_scope=url_scope, uncertainty=uncertainty, listener=listener, rank=(rank,))
 
     def _translate_router(self, router: _Router, entry_point: str) -> LabelledRoute:
-        """Translate all but the rule of an HTTP router. Raises `UnsupportedLabelError`."""
+        """Translate an HTTP router's middlewares and backend, but not its rule. Raises `UnsupportedLabelError`."""
         option_names = list(router.options)
         if "tls.options" in router.options and router.options["tls.options"].value == "default":
             option_names.remove("tls.options")
         reject_unknown_options(router.name, option_names, _ROUTER_OPTIONS)
 
-        # A router without entry points is on all of them, and any might be the only public one.
+        # A router that names no entry point gets the middlewares of all entry points, because any of them might be the
+        # only public one.
         names = self._entry_point_middlewares(entry_point if router.entry_points else None)
         backend = _find_backend(router)
         notes: list[str] = []
@@ -211,7 +223,7 @@ class TraefikTranslator:
         plain_http_port = None if changes["is_https"] or changes["is_http2"] else port
         readiness = _translate_health_check(backend, plain_http_port, notes)
         return replace(
-            router.start_route(),
+            router.build_base_route(),
             policy=policy,
             stripped_prefixes=changes.get(STRIPPED_PREFIXES, ()),
             port=port,
@@ -220,7 +232,10 @@ class TraefikTranslator:
         )
 
     def _entry_point_middlewares(self, entry_point: str | None) -> list[str]:
-        """Return the middlewares of one entry point or of all. Raises `UnsupportedLabelError` for other limits."""
+        """Return the names of the middlewares of one entry point, or of all entry points if it is None.
+
+        Raises `UnsupportedLabelError` if an entry point restricts access by TLS options or its listen address.
+        """
         names: list[str] = []
         for name, option, value in self._entry_point_settings:
             if entry_point not in (None, name):
@@ -232,14 +247,17 @@ class TraefikTranslator:
         return list(dict.fromkeys(names))
 
     def _expand_chains(self, names: Sequence[str]) -> Iterator[tuple[str, Labels | None]]:
-        """Yield each middleware's name and labels (None if it is defined elsewhere). Raises `UnsupportedLabelError`."""
+        """Yield the name and labels of each middleware in order, replacing chains with their members.
+
+        The labels are None if this stack's labels do not define the middleware. Raises `UnsupportedLabelError`.
+        """
         pending = list(reversed(names))
         for _ in range(CHAIN_MAX):
             if not pending:
                 return
             name, _at, provider = pending.pop().lower().partition("@")
             definitions = self._middlewares.get(name, []) if provider in ("", "docker", "swarm") else []
-            if _differ(definitions):
+            if _definitions_differ(definitions):
                 raise UnsupportedLabelError(f"two services define its middleware {quote_for_message(name)} differently")
             if definitions and definitions[0].keys() == {"chain.middlewares"}:
                 pending += reversed(list_option(definitions[0], "chain.middlewares"))
@@ -247,14 +265,19 @@ class TraefikTranslator:
                 yield name, definitions[0] if definitions else None
         raise UnsupportedLabelError(f"it has {CHAIN_MAX} or more middlewares")
 
-    def _tcp_routes(self, router: _Router, http_hosts: Collection[str], warn: Warn) -> Iterator[LabelledRoute]:
-        """Yield the routes of a TCP router that shares the HTTPS port. In Traefik, HTTP routers keep their hosts."""
-        route = router.start_route()
+    def _translate_tcp_routes(
+        self, router: _Router, http_hosts: Collection[str], warn: Warn
+    ) -> Iterator[LabelledRoute]:
+        """Yield the TLS passthrough routes of a TCP router on an HTTPS entry point."""
+        route = router.build_base_route()
         entry_points = [
             name for name in router.entry_points or ["websecure"] if ENTRY_POINTS.get(name) is Exposure.HTTPS
         ]
         matches = parse_traefik_rule(text_option(router.options, "rule"), "hostsni") if entry_points else []
-        matches = [match for match in matches if match.place.host[:1].isalnum() and match.place.host not in http_hosts]
+        # Keep only literal host names. A host that an HTTP router also serves is left to that router, as in Traefik.
+        matches = [
+            match for match in matches if match.url_scope.host[:1].isalnum() and match.url_scope.host not in http_hosts
+        ]
         if not matches:
             warn(route.node, f"{route.source} is for TCP and has no effect, publish the port by 'ports'")
         for entry_point in entry_points:
@@ -262,24 +285,26 @@ class TraefikTranslator:
                 reject_unknown_options(router.name, router.options, r"rule|entrypoints|service|tls|tls\.passthrough")
                 if text_option(router.options, "tls.passthrough") not in TRUE:
                     raise UnsupportedLabelError("TCP is only supported with 'tls.passthrough'")
-                self._entry_point_middlewares(entry_point)
+                self._entry_point_middlewares(entry_point)  # raises if the entry point restricts access
                 backend = _find_backend(router)
                 reject_unknown_options("service", backend, r"loadbalancer\.server\.port")
                 route = replace(route, policy=build_policy({"is_passthrough": True}), port=_backend_port(backend))
             except UnsupportedLabelError as error:
                 route = replace(route, problem=str(error))
-            for listener in _listeners(entry_point, has_tls=True, is_sole=True):
-                for place, doubt in matches:
-                    yield replace(route, place=place, doubt=doubt, listener=listener, rank=(math.inf,))
+            for listener in _list_listeners(entry_point, has_tls=True, is_http_only=True):
+                for url_scope, uncertainty in matches:
+                    yield replace(
+                        route, url_scope=url_scope, uncertainty=uncertainty, listener=listener, rank=(math.inf,)
+                    )
 
 
 def _group_labels(labels: Iterable[Label], kind: str) -> LabelGroups:
     """Group the labels of one kind, such as `http.routers`, by object name."""
     groups: dict[str, dict[str, Label]] = defaultdict(dict)
-    start = f"traefik.{kind}."
+    prefix = f"traefik.{kind}."
     for label in labels:
-        if label.name.lower().startswith(start):
-            name, _, option = label.name[len(start) :].partition(".")
+        if label.name.lower().startswith(prefix):
+            name, _, option = label.name[len(prefix) :].partition(".")
             groups[name.lower()][option.lower()] = label._replace(name=option)
     return groups
 
@@ -291,7 +316,7 @@ def _read_routers(service: str, labels: Sequence[Label], protocol: str, *, is_en
     return [_Router(service, name, options, backends, is_enabled) for name, options in options_by_router.items()]
 
 
-def _differ(definitions: Sequence[Labels]) -> bool:
+def _definitions_differ(definitions: Sequence[Labels]) -> bool:
     """Return whether the definitions of one router or middleware disagree."""
     distinct_definitions = set()
     for labels in definitions:
@@ -300,27 +325,33 @@ def _differ(definitions: Sequence[Labels]) -> bool:
     return len(distinct_definitions) > 1
 
 
-def _flatten(node: Node) -> Iterator[str]:
+def _iterate_texts(node: Node) -> Iterator[str]:
+    """Yield the text of every key and scalar in a YAML tree."""
     if isinstance(node, Scalar):
         yield node.text
     elif isinstance(node, YamlMapping):
         for entry in node.entries:
             yield entry.key
-            yield from _flatten(entry.value)
+            yield from _iterate_texts(entry.value)
     else:
         for item in node.items:
-            yield from _flatten(item)
+            yield from _iterate_texts(item)
 
 
-def _listeners(entry_point: str, *, has_tls: bool, is_sole: bool) -> list[Listener]:
-    """Return the listeners on which a router competes. `is_sole` is true if all its entry points are for HTTP."""
+def _list_listeners(entry_point: str, *, has_tls: bool, is_http_only: bool) -> list[Listener]:
+    """Return the listeners (groups of competing routers) that a router joins on one entry point.
+
+    Traefik matches TLS and non-TLS routers separately, so an entry point has a listener for each. `is_http_only` is
+    true if all of the router's entry points are for plain HTTP.
+    """
     exposure = ENTRY_POINTS.get(entry_point, Exposure.UNKNOWN)
     with_tls = Listener(f"{entry_point} with TLS", Exposure.UNKNOWN if exposure is Exposure.HTTP else exposure)
     if not has_tls:
         return [Listener(entry_point, exposure)]
     if exposure is Exposure.HTTP:
-        return [with_tls] if is_sole else []
-    # Routers without `tls` compete with this one only if the entry point enables TLS for all, which labels do not show.
+        return [with_tls] if is_http_only else []
+    # If an HTTPS entry point enables TLS for all its routers, those without `tls` compete with this router too. The
+    # labels do not show whether it does, so the router joins both listeners.
     return [Listener(entry_point, exposure), with_tls] if exposure is Exposure.HTTPS else [with_tls]
 
 
@@ -373,8 +404,8 @@ def _translate_backend(backend: Labels, notes: list[str], *, skips_verification:
 
 def _translate_health_check(backend: Labels, port: int | None, notes: list[str]) -> HealthCheck | None:
     """Translate a service's health check into a readiness probe. `port` is its plain HTTP port, if that is known."""
-    start = "loadbalancer.healthcheck."
-    options = {name.removeprefix(start): label for name, label in backend.items() if name.startswith(start)}
+    prefix = "loadbalancer.healthcheck."
+    options = {name.removeprefix(prefix): label for name, label in backend.items() if name.startswith(prefix)}
     if not options:
         return None
     path = text_option(options, "path")

@@ -1,7 +1,7 @@
 """Parse Traefik router rules, such as Host(`a.example`) && (PathPrefix(`/x`) || Path(`/y`)).
 
 Source: https://doc.traefik.io/traefik/reference/routing-configuration/http/routing/rules-and-priority/. A rule expands
-to all the host and path pairs that it matches. A part that is not understood widens the result, which then has a doubt.
+to all the host and path pairs that it matches. A part that is not understood widens the result and marks it uncertain.
 """
 
 import re
@@ -32,17 +32,20 @@ _DEPTH_MAX = 20
 class RuleMatch(NamedTuple):
     """A host and path that a rule matches."""
 
-    place: HostAndPath = HostAndPath()
-    doubt: str = ""
-    """If set, why the rule matches only an unknown part of the place."""
+    url_scope: HostAndPath = HostAndPath()
+    uncertainty: str = ""
+    """If set, why only an unknown subset of the requests for this host and path matches the rule."""
 
 
 def parse_traefik_rule(rule: str, host_matcher: str = "host") -> list[RuleMatch]:
-    """Return the places that include all requests which a rule matches. TCP rules name hosts by `hostsni`."""
+    """Return hosts and paths that together include every request that a rule matches.
+
+    `host_matcher` is the name of the rule's host function: `host` for HTTP routers and `hostsni` for TCP routers.
+    """
     try:
         return list(dict.fromkeys(_RuleParser(list(_tokenize(rule)), host_matcher).parse()))
     except UnsupportedLabelError as error:
-        return [RuleMatch(doubt=str(error))]
+        return [RuleMatch(uncertainty=str(error))]
 
 
 def _tokenize(rule: str) -> Iterator[str]:
@@ -62,14 +65,14 @@ class _RuleParser:
     """A recursive-descent parser for one rule. `&&` binds tighter than `||`."""
 
     def __init__(self, tokens: list[str], host_matcher: str) -> None:
-        self._tokens = tokens[::-1]
+        self._tokens = tokens[::-1]  # reversed, so that `pop` yields the next token
         self._host_matcher = host_matcher
         self._depth = 0
 
     def parse(self) -> list[RuleMatch]:
         matches = self._parse_or()
         if self._tokens:
-            raise self._unexpected()
+            raise self._unexpected_token_error()
         return matches
 
     def _parse_or(self) -> list[RuleMatch]:
@@ -97,43 +100,46 @@ class _RuleParser:
         return matches
 
     def _parse_term(self) -> list[RuleMatch]:
+        """Parse a bracketed rule or a matcher call such as Host(`a`, `b`), either of which may be negated."""
         is_negated = False
         while self._accept("!"):
             is_negated = True
         if self._accept("("):
             matches = self._parse_or()
         else:
-            matcher = self._next()
+            matcher = self._pop_token()
             self._expect("(")
-            values = [self._next()]
+            values = [self._pop_token()]
             while self._accept(","):
-                values.append(self._next())
+                values.append(self._pop_token())
             matches = []
             for quoted_value in values:
                 matches.extend(self._parse_matcher(matcher, quoted_value[1:-1]))
         self._expect(")")
-        return [RuleMatch(doubt="negation in a rule is not supported")] if is_negated else matches
+        return [RuleMatch(uncertainty="negation in a rule is not supported")] if is_negated else matches
 
     def _parse_matcher(self, matcher: str, value: str) -> list[RuleMatch]:
+        """Return the hosts and paths that one argument of a matcher such as `Host` or `PathPrefix` selects."""
         name = matcher.lower()
         if name == self._host_matcher:
-            place = HostAndPath(approximate_host(value))
+            url_scope = HostAndPath(approximate_host(value))
             problem = f"{quote_for_message(value)} is not a valid host name (a variable that is not set?)"
-            return [RuleMatch(place, problem if place.host.startswith(SOME_HOSTS) else "")]
+            return [RuleMatch(url_scope, problem if url_scope.host.startswith(SOME_HOSTS) else "")]
         if name == "hostregexp":
             return _parse_host_pattern(value)
         if name not in ("path", "pathprefix"):
-            return [RuleMatch(doubt=f"{quote_for_message(matcher)} in a rule is not supported")]
+            return [RuleMatch(uncertainty=f"{quote_for_message(matcher)} in a rule is not supported")]
         if (prefix := plain_path_prefix(value)) != value:
             return [RuleMatch(HostAndPath(path=prefix), f"{quote_for_message(value)} is not a plain path")]
         return [RuleMatch(HostAndPath(path=value, is_exact=name == "path"))]
 
-    def _next(self) -> str:
+    def _pop_token(self) -> str:
         if not self._tokens:
-            raise self._unexpected()
+            raise self._unexpected_token_error()
         return self._tokens.pop()
 
     def _accept(self, token: str) -> bool:
+        """Consume the next token if it equals `token`, and return whether it did."""
         if not self._tokens or self._tokens[-1] != token:
             return False
         self._tokens.pop()
@@ -141,32 +147,39 @@ class _RuleParser:
 
     def _expect(self, token: str) -> None:
         if not self._accept(token):
-            raise self._unexpected()
+            raise self._unexpected_token_error()
 
-    def _unexpected(self) -> UnsupportedLabelError:
+    def _unexpected_token_error(self) -> UnsupportedLabelError:
         position = quote_for_message(self._tokens[-1]) if self._tokens else "its end"
         return UnsupportedLabelError(f"a rule can't be read at {position}, write one like Host(`shop.example.org`)")
 
 
 def _parse_host_pattern(pattern: str) -> list[RuleMatch]:
+    """Approximate a `HostRegexp` pattern. Only "any host" and "subdomains of one parent" are understood."""
     if _ANY_HOST.fullmatch(pattern):
         return [RuleMatch()]
-    doubt = f"the ingress cannot match exactly the hosts of {quote_for_message(pattern)}"
+    uncertainty = f"the ingress cannot match exactly the hosts of {quote_for_message(pattern)}"
     match = _SUBDOMAINS[0].fullmatch(pattern) or _SUBDOMAINS[1].fullmatch(pattern)
     parent = match["parent"].replace("\\", "") if match else ""
-    some = RuleMatch(HostAndPath(SOME_HOSTS + parent), doubt)
+    partial_match = RuleMatch(HostAndPath(SOME_HOSTS + parent), uncertainty)
     if match is None or approximate_host(f"*{parent}") != f"*{parent}":
-        return [some]
-    # A wildcard route matches exactly one label of any characters.
-    return [RuleMatch(HostAndPath(f"*{parent}"), "" if match["label"][:-1] in (".", "[^.]") else doubt), some]
+        return [partial_match]
+    # A wildcard route accepts any characters in its one label, so it is certain only if the pattern does too.
+    character_class = match["label"][:-1]  # without the trailing `+` or `*`
+    wildcard_uncertainty = "" if character_class in (".", "[^.]") else uncertainty
+    return [RuleMatch(HostAndPath(f"*{parent}"), wildcard_uncertainty), partial_match]
 
 
 def _intersect(left: RuleMatch, right: RuleMatch) -> RuleMatch | None:
-    """Return the requests that both match, or None if there are none."""
-    hosts = sorted((left.place.host, right.place.host), key=lambda host: (bool(host), not host.startswith(SOME_HOSTS)))
+    """Return the narrower host with the narrower path of two matches (`&&`), or None if they do not overlap."""
+    # Order the hosts from wide to narrow: any host, then an inexact pattern, then a name or wildcard. Two names are not
+    # ordered by this, so both orders are tried.
+    hosts = sorted(
+        (left.url_scope.host, right.url_scope.host), key=lambda host: (bool(host), not host.startswith(SOME_HOSTS))
+    )
     for wide, narrow in (hosts, hosts[::-1]):
         if wide.startswith(SOME_HOSTS) or HostAndPath(wide).covers_host(narrow):
-            for outer, inner in ((left.place, right.place), (right.place, left.place)):
+            for outer, inner in ((left.url_scope, right.url_scope), (right.url_scope, left.url_scope)):
                 if outer.covers_path(inner):
-                    return RuleMatch(inner._replace(host=narrow), left.doubt or right.doubt)
+                    return RuleMatch(inner._replace(host=narrow), left.uncertainty or right.uncertainty)
     return None

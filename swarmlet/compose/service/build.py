@@ -54,9 +54,9 @@ class BuildSpec:
     """Relative to the context. Empty means `Dockerfile`, or else `Containerfile`."""
     dockerfile_inline: str = field(default="", repr=False)
     args: MappingOf[str, str | None] = field(default_factory=dict, repr=False)
-    """None stands for the client's variable of that name."""
+    """The build arguments. A value of None means the value of the client's environment variable of that name."""
     secrets: MappingOf[str, SecretSource] = field(default_factory=dict)
-    """By the id that the Dockerfile uses."""
+    """The source of each build secret, by the id that the Dockerfile uses."""
     target: str = ""
     platforms: tuple[str, ...] = ()
     labels: MappingOf[str, str] = field(default_factory=dict)
@@ -68,7 +68,7 @@ class BuildSpec:
     """The service's `image` in full, by which other Dockerfiles can name this build."""
 
 
-def _context(node: Node) -> str:
+def _read_context(node: Node) -> str:
     path = string(node)
     if _REMOTE_CONTEXT.match(path):
         raise compose_error_at(node, "is not a local directory, clone the repository and write the path of the clone")
@@ -84,9 +84,12 @@ def _rebase_additional_context(folder: str, text: str) -> str:
     return text if text.startswith(SERVICE_CONTEXT) or "://" in text else resolve_relative_path(folder, text)
 
 
-def _additional_contexts(node: Node) -> dict[str, str]:
-    for pair in (pairs := name_value_pairs(node)):
-        if not pair.value or (re.match(r"[a-z+-]+://|git@", pair.value) and not pair.value.startswith(IMAGE_CONTEXT)):
+def _read_additional_contexts(node: Node) -> dict[str, str]:
+    pairs = name_value_pairs(node)
+    for pair in pairs:
+        value = pair.value or ""
+        is_remote = re.match(r"[a-z+-]+://|git@", value) and not value.startswith(IMAGE_CONTEXT)
+        if not value or is_remote:
             raise compose_error_at(
                 pair.node, "is not supported, write a directory, docker-image://IMAGE or service:NAME"
             )
@@ -98,7 +101,7 @@ def expand_build(node: Node) -> Node:
     return expand_short_syntax("context", node) if scalar_text(node) and not is_null(node) else node
 
 
-def _pairs(node: Node) -> dict[str, str | None]:
+def _read_name_value_mapping(node: Node) -> dict[str, str | None]:
     return {pair.name: pair.value for pair in name_value_pairs(node)}
 
 
@@ -115,11 +118,11 @@ class BuildSecretFields(ComposeMapping):
 
     def check(self) -> None:
         """Reject a secret that the client cannot read."""
-        declared = self.reading.contents.get("secrets", {})
+        declared = self.parse_context.contents.get("secrets", {})
         if self.source not in declared:
             remedy = suggest_closest(self.source, declared, f"'{self.source}:' below 'secrets:' at the top level")
             raise compose_error_at(self.node, f"{quote_for_message(self.source)} is not declared, {remedy}")
-        if self.source not in self.reading.secret_sources:
+        if self.source not in self.parse_context.secret_sources:
             remedy = "write 'file' or 'environment' in its declaration"
             raise compose_error_at(self.node, f"a build cannot read {quote_for_message(self.source)}, {remedy}")
 
@@ -127,25 +130,29 @@ class BuildSecretFields(ComposeMapping):
 class BuildFields(ComposeMapping):
     """The keys of a service's `build` section."""
 
-    context = key(_context, ".", moved=rebase_context)
+    context = key(_read_context, ".", rebase_path=rebase_context)
     """The directory with the sources, relative to the Compose file. Default: `.`. Its `.dockerignore` applies."""
     dockerfile = key(string, "")
     """The Dockerfile, relative to the context. Default: `Dockerfile`, or else `Containerfile`."""
     dockerfile_inline = key(string, "")
     """The Dockerfile's text, instead of a file."""
-    args = key(_pairs, EMPTY, nullable=True, form=assignments_to_mapping)
+    args = key(_read_name_value_mapping, EMPTY, nullable=True, normalize=assignments_to_mapping)
     """Values for `ARG`: a mapping or a list of NAME=value. A name alone takes the deploying shell's value, if set."""
-    secrets = list_key(BuildSecretFields, short="source", unique=short_or_long_syntax_getter("source"))
+    secrets = list_key(BuildSecretFields, short="source", item_identity=short_or_long_syntax_getter("source"))
     """[Secrets](../guides/building.md#secrets-and-arguments) for `RUN --mount=type=secret`, by name or as a mapping."""
     additional_contexts = key(
-        _additional_contexts, EMPTY, form=assignments_to_mapping, moved=_rebase_additional_context, suffix=".*"
+        _read_additional_contexts,
+        EMPTY,
+        normalize=assignments_to_mapping,
+        rebase_path=_rebase_additional_context,
+        path_suffix=".*",
     )
     """[Names](../guides/building.md#share-a-base-image) for a directory, `docker-image://IMAGE` or `service:NAME`."""
     target = key(string, "")
     """The stage to build. Default: the last."""
-    platforms = key(list_reader(platform), (), unique=scalar_text)
+    platforms = key(list_reader(platform), (), item_identity=scalar_text)
     """The platforms to build for. Default: the service's `platform`, or else those of the cluster's nodes."""
-    labels = key(_pairs, EMPTY, form=assignments_to_mapping)
+    labels = key(_read_name_value_mapping, EMPTY, normalize=assignments_to_mapping)
     """Image labels: a mapping or a list of name=value."""
     no_cache = key(boolean, False)
     """`true` builds every step again at each deploy, which then always replaces the tasks."""
@@ -172,34 +179,36 @@ class BuildFields(ComposeMapping):
 
     def to_build_spec(self, service: str, service_platform: str, image: str) -> BuildSpec:
         """Return the build of a service's image."""
-        repository = built_repository(self.reading.stack, service)
+        repository = built_repository(self.parse_context.stack, service)
         if ImageReference.parse(repository) is None:
-            self.reading.report_error(self.node, f"{repository} is not a valid image name, write another stack name")
+            self.parse_context.report_error(
+                self.node, f"{repository} is not a valid image name, write another stack name"
+            )
 
         secret_sources = {}
         for secret in self.secrets:
-            secret_sources[secret.target or secret.source] = self.reading.secret_sources[secret.source]
+            secret_sources[secret.target or secret.source] = self.parse_context.secret_sources[secret.source]
         platforms = self.platforms or (service_platform,)
         return BuildSpec(
-            repository,
-            self.context,
-            self.dockerfile,
-            self.dockerfile_inline,
-            self.args,
-            secret_sources,
-            self.target,
-            tuple(name for name in platforms if "/" in name),
-            {name: value or "" for name, value in self.labels.items()},
-            self.no_cache,
-            self.pull,
-            self.additional_contexts,
-            qualify_as_docker(image),
+            repository=repository,
+            context=self.context,
+            dockerfile=self.dockerfile,
+            dockerfile_inline=self.dockerfile_inline,
+            args=self.args,
+            secrets=secret_sources,
+            target=self.target,
+            platforms=tuple(name for name in platforms if "/" in name),  # only those that name an architecture
+            labels={name: value or "" for name, value in self.labels.items()},
+            no_cache=self.no_cache,
+            pull=self.pull,
+            contexts=self.additional_contexts,
+            image=qualify_as_docker(image),
         )
 
 
-def read_build(node: Node, reading: ParseContext) -> BuildFields:
+def read_build(node: Node, parse_context: ParseContext) -> BuildFields:
     """Parse `build` in its short or long syntax."""
-    return BuildFields(expand_short_syntax("context", node), reading)
+    return BuildFields(expand_short_syntax("context", node), parse_context)
 
 
 def built_repository(stack: str, service: str) -> str:

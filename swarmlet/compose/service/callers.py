@@ -28,24 +28,25 @@ def read_cidr(node: Node) -> str:
         raise compose_error_at(node, f"{quote_for_message(value)} is not a valid address or range, {remedy}") from None
 
 
-def _service(node: Node, reading: ParseContext) -> str:
+def _read_service_id(node: Node, context: ParseContext) -> str:
+    """Parse `NAME` or `STACK.NAME` into the latter form, defaulting to the stack being parsed."""
     name = read_service_reference(node)
-    return name if "." in name else f"{reading.stack}.{name}"
+    return name if "." in name else f"{context.stack}.{name}"
 
 
-def read_allowed_caller(node: Node, reading: ParseContext) -> AllowedSource:
+def read_allowed_caller(node: Node, context: ParseContext) -> AllowedSource:
     """Parse the short syntax of an `allow_from` item: `SERVICE`, `STACK.SERVICE`, or an IP address or range."""
     if _ADDRESSES.fullmatch(string(node)):
         return AllowedSource(addresses=read_cidr(node))
-    return AllowedSource(service=_service(node, reading))
+    return AllowedSource(service=_read_service_id(node, context))
 
 
 class CallerFields(ConvertibleMapping[AllowedSource]):
     """The long syntax of an `allow_from` item, which can also restrict ports."""
 
-    service = key(_service, "")
+    service = key(_read_service_id, "")
     """Allow the tasks of this service."""
-    network = key(lambda node, reading: full_network_name(node, string(node), reading), "")
+    network = key(lambda node, context: full_network_name(node, string(node), context), "")
     """Allow all tasks in this network."""
     addresses = key(read_cidr, "")
     """Allow clients with these addresses."""

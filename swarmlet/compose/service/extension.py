@@ -1,4 +1,4 @@
-"""Parse a service's `x-swarmlet` extension (rollouts, jobs, autoscaling and more) and `deploy.update_config`.
+"""Parse `x-swarmlet` and `deploy.update_config`; `key(parser, default)` declares a Compose key, documented for users.
 
 If `update_config` is present, Compose's defaults apply: stop-first, one task at a time, pause on failure. Without it, a
 service is updated start-first, a third at a time, and rolled back on failure.
@@ -63,20 +63,21 @@ from swarmlet.model.spec import (
 
 TARGET_MAX = 1e9
 IDLE_S_MIN = 5.0
-SLOW_START_S_MAX = DRAIN_S_MAX = 3600.0
+SLOW_START_S_MAX = 3600.0
+DRAIN_S_MAX = 3600.0
 CONNECTIONS_MAX = 1_000_000
-_STEP = read.percentage(1, 100, "a percentage of the tasks from 1% to 100%, like 10%")
-_UTILIZATION_PERCENT = read.percentage(1, 1_000, "a percentage of the reservation like 70%")
+_read_step_percent = read.percentage(1, 100, "a percentage of the tasks from 1% to 100%, like 10%")
+_read_utilization_percent = read.percentage(1, 1_000, "a percentage of the reservation like 70%")
 _METRIC = r"[a-zA-Z_:][a-zA-Z0-9_:]{0,199}"
-_METRIC_NAME = read.pattern_reader(_METRIC, "is not a valid metric name, write one like http_requests_total")
+_read_metric_name = read.pattern_reader(_METRIC, "is not a valid metric name, write one like http_requests_total")
 _LABEL_NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]{0,99}")
-_POD = read.pattern_reader(
+_read_pod_name = read.pattern_reader(
     NAME_PATTERN, "is not a valid pod name, write lower-case letters, digits, - and _, like front"
 )
 _DEFAULT_ROLLOUT = RolloutPolicy()
 _DEFAULT_ANALYSIS = CanaryAnalysis()
 _DEFAULT_JOB = JobPolicy()
-_history_length = read.integer(0, HISTORY_MAX)
+_read_history_length = read.integer(0, HISTORY_MAX)
 
 
 class UpdateConfig(ConvertibleMapping[UpdatePolicy]):
@@ -110,26 +111,23 @@ class RollbackConfig(UpdateConfig):
     """`pause` (the default) or `continue`."""
 
 
-def _steps(node: Node) -> tuple[int, ...]:
+def _read_canary_steps(node: Node) -> tuple[int, ...]:
     step_nodes = read.expect_sequence(node).items
     if not 1 <= len(step_nodes) <= CANARY_STEPS_MAX:
         raise compose_error_at(node, f"has {len(step_nodes)} steps, write 1 to {CANARY_STEPS_MAX}, like [10%, 50%]")
-    steps = tuple(map(_STEP, step_nodes))
+    steps = tuple(map(_read_step_percent, step_nodes))
     if any(step >= next_step for step, next_step in pairwise(steps)):
         raise compose_error_at(node, "must rise from step to step, write them like [10%, 50%]")
     return steps
 
 
-def _error_rate(node: Node) -> float:
+def _read_error_rate(node: Node) -> float:
     remedy = "is not a valid percentage of requests, write one from 0% to 100%, like 0.5%"
-    return float(
-        read.check_pattern(node, read.scalar_as_text(node), r"(100|[0-9]{1,2}(\.[0-9]{1,4})?) ?%", remedy).removesuffix(
-            "%"
-        )
-    )
+    percentage = read.check_pattern(node, read.scalar_as_text(node), r"(100|[0-9]{1,2}(\.[0-9]{1,4})?) ?%", remedy)
+    return float(percentage.removesuffix("%"))
 
 
-def _percentile(node: Node) -> float:
+def _read_percentile(node: Node) -> float:
     remedy = "is not a valid percentile, write one from 50 to 100, like 99.9"
     return float(read.check_pattern(node, read.scalar_as_text(node), r"100|[5-9][0-9](\.[0-9]{1,4})?", remedy))
 
@@ -138,11 +136,11 @@ class CanaryAnalysisFields(ConvertibleMapping[CanaryAnalysis]):
     """The error rate and latency thresholds under `x-swarmlet.rollout.canary.analysis`."""
 
     model = CanaryAnalysis
-    error_percent_max = key(_error_rate, _DEFAULT_ANALYSIS.error_percent_max, name="max_error_rate")
+    error_percent_max = key(_read_error_rate, _DEFAULT_ANALYSIS.error_percent_max, name="max_error_rate")
     """The percentage of requests that may fail, such as 0.5%. Default: 1%."""
     latency_s_max = key(read.positive_duration, _DEFAULT_ANALYSIS.latency_s_max, name="max_latency")
     """The maximum time until a response starts. Default: no limit."""
-    percentile = key(_percentile, _DEFAULT_ANALYSIS.percentile)
+    percentile = key(_read_percentile, _DEFAULT_ANALYSIS.percentile)
     """The percentage of requests that must meet `max_latency`. Default: 99."""
     requests_min = key(read.integer(1, REQUESTS_MAX), _DEFAULT_ANALYSIS.requests_min, name="min_requests")
     """A step with fewer requests neither passes nor fails. Default: 100."""
@@ -159,7 +157,7 @@ class CanaryFields(ConvertibleMapping[Canary]):
     """The keys of `x-swarmlet.rollout.canary`."""
 
     model = Canary
-    steps = required_key(_steps, "[10%, 50%]")
+    steps = required_key(_read_canary_steps, "[10%, 50%]")
     """Increasing percentages of the tasks, such as [10%, 50%]. Required."""
     hold_s = key(lambda node: None if read.scalar_as_text(node) == "manual" else read.duration(node), None, name="hold")
     """How long to observe each step, or `manual` (the default) to wait for `swarmlet service rollout resume`."""
@@ -200,17 +198,17 @@ class RolloutFields(ComposeMapping):
 class JobHistoryFields(ComposeMapping):
     """The numbers of succeeded and failed job runs to keep (`x-swarmlet.job.history`)."""
 
-    succeeded = key(_history_length, _DEFAULT_JOB.history_succeeded)
+    succeeded = key(_read_history_length, _DEFAULT_JOB.history_succeeded)
     """Successful runs. Default: 10."""
-    failed = key(_history_length, _DEFAULT_JOB.history_failed)
+    failed = key(_read_history_length, _DEFAULT_JOB.history_failed)
     """Failed or cancelled runs. Default: 10."""
 
 
-def _history(node: Node, reading: ParseContext) -> tuple[int, int]:
+def _read_history(node: Node, context: ParseContext) -> tuple[int, int]:
     """Parse the numbers of succeeded and failed runs to keep. A single number applies to both."""
     if not isinstance(node, Mapping):
-        return _history_length(node), _history_length(node)
-    history = JobHistoryFields(node, reading)
+        return _read_history_length(node), _read_history_length(node)
+    history = JobHistoryFields(node, context)
     return history.succeeded, history.failed
 
 
@@ -223,7 +221,7 @@ def read_schedule(node: Node) -> str:
 def read_time_zone(node: Node) -> str:
     """Read the name of a time zone that is the same on every node."""
     zone = read.string(node)
-    read.parse_or_raise_at(node, parse_schedule, "@daily", zone)
+    read.parse_or_raise_at(node, parse_schedule, "@daily", zone)  # a dummy schedule, to validate only the zone
     if zone not in time_zones():
         raise compose_error_at(
             node,
@@ -256,7 +254,9 @@ class JobFields(ComposeMapping):
     """What to do if a run is due while another is active: `forbid` (the default) skips it, `replace` cancels the active
     run, and `allow` runs both.
     """
-    history = key(_history, (_DEFAULT_JOB.history_succeeded, _DEFAULT_JOB.history_failed), below=JobHistoryFields)
+    history = key(
+        _read_history, (_DEFAULT_JOB.history_succeeded, _DEFAULT_JOB.history_failed), nested_fields=JobHistoryFields
+    )
     """How many finished runs to keep, with their logs: a number, or a mapping by outcome."""
 
     def check(self) -> None:
@@ -277,13 +277,14 @@ class JobFields(ComposeMapping):
         return self.build_model(
             JobPolicy,
             completions=self.completions or replicas or 1,
-            retries=_retries(restart) if self.retries is None else self.retries,
+            retries=_retries_from_restart_policy(restart) if self.retries is None else self.retries,
             history_succeeded=succeeded,
             history_failed=failed,
         )
 
 
-def _retries(restart: RestartPolicy | None) -> int:
+def _retries_from_restart_policy(restart: RestartPolicy | None) -> int:
+    """Return a job's number of retries as implied by its restart policy. Unlimited attempts become the default."""
     if restart is None:
         return _DEFAULT_JOB.retries
     if restart.condition is RestartCondition.NEVER:
@@ -291,14 +292,14 @@ def _retries(restart: RestartPolicy | None) -> int:
     return min(restart.attempts_max, RETRIES_MAX) or _DEFAULT_JOB.retries
 
 
-def _target_average(node: Node) -> float:
+def _read_target_average(node: Node) -> float:
     target = read.decimal(TARGET_MAX)(node)
     if not target:
         raise compose_error_at(node, "cannot be 0, write the target value per task, like 10")
     return target
 
 
-def _labels(node: Node) -> dict[str, str]:
+def _read_metric_labels(node: Node) -> dict[str, str]:
     labels: dict[str, str] = {}
     for pair in read.name_value_pairs(node):
         if not _LABEL_NAME.fullmatch(pair.name) or pair.value is None:
@@ -315,11 +316,11 @@ class PrometheusMetricFields(ConvertibleMapping[PrometheusMetric]):
     """The container port. Required."""
     path = key(http_path, "/metrics")
     """The request path. Default: `/metrics`."""
-    name = required_key(_METRIC_NAME, "http_requests_total")
+    name = required_key(_read_metric_name, "http_requests_total")
     """The metric's name. Required. Counters are converted to a rate per second."""
-    labels = key(_labels, EMPTY)
+    labels = key(_read_metric_labels, EMPTY)
     """Use only series with these labels."""
-    target_average = required_key(_target_average, "10")
+    target_average = required_key(_read_target_average, "10")
     """The target average per task. Required."""
 
 
@@ -333,7 +334,7 @@ class AutoscaleMetricFields(ConvertibleMapping[PrometheusMetric]):
     """
 
 
-def _metrics(node: Node, reading: ParseContext) -> tuple[PrometheusMetric, ...]:
+def _read_metrics(node: Node, context: ParseContext) -> tuple[PrometheusMetric, ...]:
     if len(read.expect_sequence(node).items) > autoscale.METRICS_MAX:
         remedy = "each of which is scraped from every task: write fewer"
         raise compose_error_at(node, f"has more than {autoscale.METRICS_MAX} metrics, {remedy}")
@@ -341,7 +342,7 @@ def _metrics(node: Node, reading: ParseContext) -> tuple[PrometheusMetric, ...]:
         raise compose_error_at(
             node, "is empty, write '- prometheus: {port: 9100, name: …, target_average: 10}' or remove it"
         )
-    return list_reader(AutoscaleMetricFields.read)(node, reading)
+    return list_reader(AutoscaleMetricFields.read)(node, context)
 
 
 class ScalePolicyFields(ConvertibleMapping[ScalePolicy]):
@@ -361,12 +362,12 @@ class ScalePolicyFields(ConvertibleMapping[ScalePolicy]):
         return self.build_model(ScalePolicy)
 
 
-def _policies(node: Node, reading: ParseContext) -> tuple[ScalePolicy, ...]:
+def _read_scale_policies(node: Node, context: ParseContext) -> tuple[ScalePolicy, ...]:
     count = len(read.expect_sequence(node).items)
     if not 1 <= count <= autoscale.POLICIES_MAX:
         remedy = f"write 1 to {autoscale.POLICIES_MAX}, like '- {{tasks: 4, period: 15s}}'"
         raise compose_error_at(node, f"has {count} policies, {remedy}")
-    return list_reader(ScalePolicyFields.read)(node, reading)
+    return list_reader(ScalePolicyFields.read)(node, context)
 
 
 class ScalingRulesFields(ComposeMapping):
@@ -376,7 +377,7 @@ class ScalingRulesFields(ComposeMapping):
         read.duration_at_most(read.duration, autoscale.STABILIZATION_S_MAX), None, name="stabilization"
     )
     """How long a change must be recommended before it is applied. Default: 0s up, 300s down."""
-    policies = key(_policies, None, below=ScalePolicyFields, suffix="[]")
+    policies = key(_read_scale_policies, None, nested_fields=ScalePolicyFields, path_suffix="[]")
     """The maximum change per period. Default: 100 percent in 15 s, or 4 tasks if that is more when scaling up."""
     select = key(read.one_of(*SelectPolicy), SelectPolicy.MAX)
     """Which policy applies: `max` (the largest change, the default), `min`, or `disabled` (no change)."""
@@ -394,13 +395,13 @@ class AutoscaleFields(ConvertibleMapping[Autoscale]):
     """The minimum replica count. Default: 1."""
     replicas_max = required_key(read.integer(1, REPLICAS_MAX), "10", name="max")
     """The maximum replica count. Required."""
-    cpu_percent = key(_UTILIZATION_PERCENT, 0, name="cpu")
+    cpu_percent = key(_read_utilization_percent, 0, name="cpu")
     """The target average CPU usage, such as `70%`, relative to the `cpus` reservation, or to the limit if there is no
     reservation.
     """
-    memory_percent = key(_UTILIZATION_PERCENT, 0, name="memory")
+    memory_percent = key(_read_utilization_percent, 0, name="memory")
     """The same for memory."""
-    metrics = key(_metrics, (), below=AutoscaleMetricFields, suffix="[]")
+    metrics = key(_read_metrics, (), nested_fields=AutoscaleMetricFields, path_suffix="[]")
     """Targets for custom metrics."""
     tolerance = key(read.decimal(1), 0.1)
     """The relative deviation from the target that causes no scaling. Default: `0.1`."""
@@ -421,7 +422,7 @@ class AutoscaleFields(ConvertibleMapping[Autoscale]):
         return self.build_model(Autoscale, scale_up=scale_up, scale_down=scale_down)
 
 
-def _max_unavailable(node: Node) -> MaxUnavailable:
+def _read_max_unavailable(node: Node) -> MaxUnavailable:
     if not read.scalar_as_text(node).endswith("%"):
         return MaxUnavailable(count=read.integer(0, REPLICAS_MAX)(node))
     percent = read.percentage(0, 100, "a number of tasks, or a percentage from 0% to 100%")(node)
@@ -481,7 +482,7 @@ class ConnectionFields(ComposeMapping):
 class SwarmletExtensionFields(ComposeMapping):
     """The keys of a service's `x-swarmlet` section, for features that Compose lacks."""
 
-    pod = key(_POD, "")
+    pod = key(_read_pod_name, "")
     """Services of a stack with the same [pod](../guides/pods.md) name share a network namespace.
 
     Their tasks with the same number run on one node and reach each other on localhost. They must have the same replica
@@ -494,7 +495,7 @@ class SwarmletExtensionFields(ComposeMapping):
     """
     readiness = key(ReadinessProbeFields.read, None)
     """A readiness probe. A task that fails it gets no connections but is not restarted."""
-    max_unavailable = key(_max_unavailable, MaxUnavailable())
+    max_unavailable = key(_read_max_unavailable, MaxUnavailable())
     """The disruption budget: how many tasks may be unavailable at once because of drains, moves and updates.
 
     A number, or a percentage of the replicas such as 25%, rounded up. Default: 1.
@@ -544,12 +545,12 @@ class SwarmletExtensionFields(ComposeMapping):
     """Placement rules that Compose cannot express."""
     tolerations = list_key(TolerationFields.read)
     """Node taints that the tasks tolerate. All specified fields must match."""
-    ingress = list_key(RouteFields, short="host", or_one=True)
+    ingress = list_key(RouteFields, short="host", allow_single=True)
     """HTTP and HTTPS routes to the service, served by every node: a host name, a mapping, or a list of these.
 
     See [Ingress](../guides/ingress.md).
     """
-    middlewares = key(read_shared_middlewares, EMPTY, below=SharedMiddlewareFields, suffix=".*")
+    middlewares = key(read_shared_middlewares, EMPTY, nested_fields=SharedMiddlewareFields, path_suffix=".*")
     """[Ingress middlewares](../guides/ingress.md#share-middlewares) that the routes of all stacks can use, by name."""
     scale_to_zero = key(ScaleToZeroFields, None)
     """[Stop all tasks while the service is idle](../guides/service-discovery.md#scale-to-zero).
@@ -568,7 +569,7 @@ class SwarmletExtensionFields(ComposeMapping):
     """[Limits and timeouts](../guides/service-discovery.md#set-connection-limits-and-timeouts) for connections to the
     service's name and published ports.
     """
-    allow_from = list_key(CallerFields.read, short=read_allowed_caller, means_empty=True)
+    allow_from = list_key(CallerFields.read, short=read_allowed_caller, keep_empty_string=True)
     """The [clients that may connect](../guides/service-discovery.md#restrict-callers) by name or to published ports;
     all others are refused. A list of services (`web` or `STACK.NAME`), addresses (`10.0.0.0/8`) or mappings. A task's
     own node is always allowed.

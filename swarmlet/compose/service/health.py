@@ -87,7 +87,7 @@ class ReadinessProbeFields(ProbeFields, ConvertibleMapping[HealthCheck | None]):
         return self.build_model(HealthCheck, probe=probe) if probe else None
 
 
-def _test(node: Node) -> tuple[str, ...] | None:
+def _read_test(node: Node) -> tuple[str, ...] | None:
     """Parse `healthcheck.test` into a command. `NONE` gives None and an empty test gives an empty tuple."""
     arguments = (
         read.string_list(node) if isinstance(node, Sequence) else ("CMD-SHELL", read.parse_possibly_empty_string(node))
@@ -101,27 +101,28 @@ def _test(node: Node) -> tuple[str, ...] | None:
         raise compose_error_at(node, f"begins with {quote_for_message(arguments[0])}, {remedy}") from error
 
 
-def _timing(node: Node) -> float | None:
+def _read_timing(node: Node) -> float | None:
+    """Parse a health check duration. As in Docker, 0 means unset and gives None."""
     return read.duration(node) or None
 
 
 class HealthcheckFields(ComposeMapping):
     """The keys of a service's `healthcheck`."""
 
-    test = key(_test, (), replaces=always_replace)
+    test = key(_read_test, (), replace_if=always_replace)
     """A command that exits with 0 when healthy: [CMD, …], [CMD-SHELL, …], [NONE] or a shell string.
 
     Default: the image's HEALTHCHECK, with the timings set here.
     """
-    interval_s = key(_timing, None, name="interval")
+    interval_s = key(_read_timing, None, name="interval")
     """Time between probes. Default: 30s."""
-    timeout_s = key(_timing, None, name="timeout")
+    timeout_s = key(_read_timing, None, name="timeout")
     """Time after which a probe fails. Default: 30s."""
     retries = key(lambda node: read.integer(0, RETRIES_MAX)(node) or None, None)
     """Consecutive failures that make a task unhealthy. Default: 3."""
-    start_period_s = key(_timing, None, name="start_period")
+    start_period_s = key(_read_timing, None, name="start_period")
     """Time after startup during which failures do not count. Default: 0s."""
-    start_interval_s = key(_timing, None, name="start_interval")
+    start_interval_s = key(_read_timing, None, name="start_interval")
     """Initial time between probes until the first success. It grows to 5s. Default: 500ms."""
     disable = key(read.boolean, False)
     """`true` disables health checks, including the image's HEALTHCHECK."""
@@ -131,7 +132,7 @@ class HealthcheckFields(ComposeMapping):
     ) -> tuple[HealthCheck | None, ImageHealthCheck]:
         """Return the service's own health check, if any, and the settings for the image's HEALTHCHECK.
 
-        `to_probe` and `probe_node` come from `x-swarmlet.health`. Raises `ComposeError` if `test` is set as well.
+        `probe` and `probe_node` come from `x-swarmlet.health`. Raises `ComposeError` if `test` is set as well.
         """
         if self.disable or self.test is None:
             return None, ImageHealthCheck()
@@ -139,8 +140,7 @@ class HealthcheckFields(ComposeMapping):
             raise compose_error_at(probe_node, "there is a 'healthcheck.test' too, write only one of the two")
         image_check = self.build_model(ImageHealthCheck, enabled=True)
         probe = probe or (CommandProbe(argv=self.test) if self.test else None)
-        return (
-            (image_check.apply_overrides(HealthCheck(probe=probe)), ImageHealthCheck())
-            if probe
-            else (None, image_check)
-        )
+        if not probe:
+            return None, image_check
+        # The service's own probe gets the declared timings, and the image's HEALTHCHECK is disabled.
+        return image_check.apply_overrides(HealthCheck(probe=probe)), ImageHealthCheck()

@@ -1,4 +1,4 @@
-"""Parse `x-swarmlet: ingress`, which lists the HTTP routes of a service and their policies.
+"""Parse a service's HTTP routes in `x-swarmlet.ingress`; `key(parser, default)` declares one Compose key.
 
 A host name alone is a complete route. The port defaults to the one that the service declares elsewhere
 (`choose_http_port`).
@@ -8,6 +8,7 @@ import base64
 import re
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from swarmlet._util.linear_regex import Substitution
 from swarmlet.compose import scalars as read
@@ -88,17 +89,18 @@ def parse_route_host(node: Node, value: str) -> str:
         return ""
     if HOST.fullmatch(host):
         return host
-    bare = re.sub(r"^[a-z]+://|[:/].*", "", host, flags=re.DOTALL)
-    if bare != host and HOST.fullmatch(bare):
+    # If the value is a URL, strip its scheme, port and path to suggest the host name in the error.
+    host_only = re.sub(r"^[a-z]+://|[:/].*", "", host, flags=re.DOTALL)
+    if host_only != host and HOST.fullmatch(host_only):
         raise compose_error_at(
-            node, f"{quote_for_message(value)} is more than a host, write {bare} here, and a path at 'path'"
+            node, f"{quote_for_message(value)} is more than a host, write {host_only} here, and a path at 'path'"
         )
     raise compose_error_at(
         node, f"{quote_for_message(value)} is not a valid host name, write one like shop.example.com or *.example.com"
     )
 
 
-def _hosts(node: Node) -> tuple[str, ...]:
+def _read_hosts(node: Node) -> tuple[str, ...]:
     host_nodes = node.items if isinstance(node, Sequence) else (node,)
     if not 1 <= len(host_nodes) <= ROUTES_MAX:
         raise compose_error_at(node, f"has {len(host_nodes)} hosts, write 1 to {ROUTES_MAX}, or remove it for any host")
@@ -128,12 +130,21 @@ class PathFields(ComposeMapping):
             raise self.missing_key_error("needs either 'exact' or 'starts_with', write 'exact: /api'")
 
 
-def _path(node: Node, reading: ParseContext) -> tuple[str, bool, bool]:
-    """Parse a route's path, and return it with `is_exact` and `is_string_prefix`."""
+class _PathMatch(NamedTuple):
+    """A route's path and how it matches. By default, it matches as a prefix of whole segments."""
+
+    path: str
+    is_exact: bool = False
+    is_string_prefix: bool = False
+
+
+def _read_path(node: Node, context: ParseContext) -> _PathMatch:
+    """Parse a route's `path` in its short or long syntax."""
     if isinstance(node, Mapping):
-        fields = PathFields(node, reading)
-        return fields.exact or fields.starts_with or "/", bool(fields.exact), bool(fields.starts_with)
-    return check_url_path(node, read.string(node)).rstrip("/") or "/", False, False
+        fields = PathFields(node, context)
+        path = fields.exact or fields.starts_with or "/"
+        return _PathMatch(path, is_exact=bool(fields.exact), is_string_prefix=bool(fields.starts_with))
+    return _PathMatch(check_url_path(node, read.string(node)).rstrip("/") or "/")
 
 
 def path_matches_route(request_path: str, path: str, *, is_exact: bool) -> bool:
@@ -141,7 +152,7 @@ def path_matches_route(request_path: str, path: str, *, is_exact: bool) -> bool:
     return request_path == path if is_exact else f"{request_path}/".startswith(f"{path.rstrip('/')}/")
 
 
-def _redirect(node: Node) -> str:
+def _read_redirect_url(node: Node) -> str:
     url = read.string(node)
     if not _URL.fullmatch(url):
         raise compose_error_at(
@@ -159,7 +170,7 @@ def header_problem(name: str, value: str) -> str:
     return ""
 
 
-def _headers(node: Node) -> dict[str, str]:
+def _read_headers(node: Node) -> dict[str, str]:
     headers = {pair.name: pair.value or "" for pair in read.name_value_pairs(node)}
     for name, value in headers.items():
         if problem := header_problem(name, value):
@@ -172,13 +183,14 @@ def _headers(node: Node) -> dict[str, str]:
 class RouteHeadersFields(ComposeMapping):
     """The request and response headers that a route sets."""
 
-    request = key(_headers, EMPTY)
+    request = key(_read_headers, EMPTY)
     """Request headers: a mapping or a list of name=value."""
-    response = key(_headers, EMPTY)
+    response = key(_read_headers, EMPTY)
     """Response headers."""
 
 
-def _users(node: Node) -> dict[str, str]:
+def _read_users(node: Node) -> dict[str, str]:
+    """Parse `basic_auth` into bcrypt password hashes by user name."""
     users = {pair.name: pair.value or "" for pair in read.name_value_pairs(node)}
     for name, hashed in users.items():
         if ":" in name or not BCRYPT.fullmatch(hashed):
@@ -233,14 +245,18 @@ class RouteCertificate:
     node: Node = field(compare=False)
 
 
-def _secret(node: Node, reading: ParseContext) -> bytes:
-    return _read_content(node, reading, SecretKind.SECRET, "or use `swarmlet network cert import`")
+def _read_secret_content(node: Node, context: ParseContext) -> bytes:
+    return _read_content(node, context, SecretKind.SECRET, "or use `swarmlet network cert import`")
 
 
-def _read_content(node: Node, reading: ParseContext, kind: SecretKind, alternative: str) -> bytes:
-    """Return a referenced config's or secret's content, or b"" if it is unavailable (which is reported there)."""
+def _read_content(node: Node, context: ParseContext, kind: SecretKind, alternative: str) -> bytes:
+    """Return the content of the config or secret that `node` names.
+
+    Returns b"" if the content is unavailable, which its declaration reports. `alternative` ends the error message for
+    an external config or secret.
+    """
     name = read.string(node)
-    declared = reading.contents.get(f"{kind}s", {})
+    declared = context.contents.get(f"{kind}s", {})
     if name not in declared:
         # Do not quote the value, because the user may have pasted the private key here.
         remedy = suggest_closest(name, declared, "the name of one below 'secrets:' at the top level")
@@ -251,15 +267,16 @@ def _read_content(node: Node, reading: ParseContext, kind: SecretKind, alternati
     if secret_owner_stack(content.source) is None:
         raise compose_error_at(node, f"is external, write a {kind} with 'file' {alternative}")
 
-    # The peer must read the certificate to validate it.
+    # The agent that receives the deploy must read a certificate to validate it. So the client may not send this content
+    # encrypted, nor leave it out as unchanged when the stack is edited.
     content_id = secret_id(kind, content.source)
-    reading.encryptable_contents.pop(content_id, None)
-    reading.content_sources.pop(content_id, None)  # so an edit cannot keep it unread
+    context.encryptable_contents.pop(content_id, None)
+    context.content_sources.pop(content_id, None)
     return base64.b64decode(content.content_base64)
 
 
-def _ca_certificates(node: Node, reading: ParseContext) -> str:
-    """Return the certificates in a config, a secret or the value itself. Anything else, such as a key, is left out."""
+def _read_ca_certificates(node: Node, context: ParseContext) -> str:
+    """Return the PEM certificates in a named config or secret, or in the value itself. Private keys are left out."""
     # Lazy, because loading it would slow down every command that reads a Compose file.
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import Encoding
@@ -267,10 +284,10 @@ def _ca_certificates(node: Node, reading: ParseContext) -> str:
     text = read.string(node)
     content = text.encode()
     for kind in (SecretKind.CONFIG, SecretKind.SECRET):
-        if text in (declared := reading.contents.get(f"{kind}s", {})):
+        if text in (declared := context.contents.get(f"{kind}s", {})):
             if declared[text] is None:
                 return ""
-            content = _read_content(node, reading, kind, "or the PEM text")
+            content = _read_content(node, context, kind, "or the PEM text")
             break
     try:
         certificates = x509.load_pem_x509_certificates(content)
@@ -287,7 +304,7 @@ class BackendTlsFields(ConvertibleMapping[BackendTls]):
     """The keys of a route's `backend_tls`."""
 
     model = BackendTls
-    ca_pem = key(_ca_certificates, "", name="ca")
+    ca_pem = key(_read_ca_certificates, "", name="ca")
     """The certificates to trust: the name of a config or secret, or PEM text. Default: the node's system CAs."""
     server_name = key(read.pattern_reader(SERVER_NAME, "is not a valid name, write one like web.internal"), "")
     """The name to send (SNI) and to expect in the certificate. Default: the request's host."""
@@ -303,9 +320,9 @@ class BackendTlsFields(ConvertibleMapping[BackendTls]):
 class CertificateSecrets(ComposeMapping):
     """The secrets that hold a route's certificate chain and private key."""
 
-    chain_pem = required_key(_secret, "shop-cert", name="cert")
+    chain_pem = required_key(_read_secret_content, "shop-cert", name="cert")
     """The secret with the PEM certificate and its chain. Required."""
-    key_pem = required_key(_secret, "shop-key", name="key")
+    key_pem = required_key(_read_secret_content, "shop-key", name="key")
     """The secret with the PEM private key, which is stored encrypted. Required."""
 
 
@@ -348,14 +365,15 @@ class RegexRedirectFields(SubstitutionFields, ConvertibleMapping[RegexRedirect])
     """`true` responds with status 301 instead of 302, or 308 instead of 307 for methods other than GET."""
 
 
-def _auth_url(node: Node) -> tuple[str, int, str]:
+def _read_auth_url(node: Node) -> tuple[str, int, str]:
+    """Parse a forward auth URL into (service name, port, path with query)."""
     url = AUTH_URL.fullmatch(read.string(node))
-    if url is None or (port := int(url["port"] or HTTP_PORT)) > 65535:
+    if url is None or (port := int(url["port"] or HTTP_PORT)) > read.PORT_MAX:
         raise compose_error_at(node, "is not the URL of a service, write one like http://authelia:9091/api/verify")
     return url["service"], port, url["target"] or "/"
 
 
-def _header_names(node: Node) -> tuple[str, ...]:
+def _read_header_names(node: Node) -> tuple[str, ...]:
     names = read.string_list(node)
     for name in names:
         if problem := header_problem(name, ""):
@@ -368,11 +386,11 @@ def _header_names(node: Node) -> tuple[str, ...]:
 class ForwardAuthFields(ConvertibleMapping[ForwardAuth]):
     """The keys of one item of `forward_auth`."""
 
-    url = required_key(_auth_url, "http://authelia:9091/api/authz/forward-auth")
+    url = required_key(_read_auth_url, "http://authelia:9091/api/authz/forward-auth")
     """The URL to request, whose host is a service of this stack. Required."""
-    request_headers = key(_header_names, ())
+    request_headers = key(_read_header_names, ())
     """The client's headers to send to that service. Default: all."""
-    response_headers = key(_header_names, ())
+    response_headers = key(_read_header_names, ())
     """Headers to copy from its approval to the request, such as `Remote-User`. A client cannot set them.
     `Set-Cookie` is copied to the response instead.
     """
@@ -392,7 +410,7 @@ class MiddlewareFields(ComposeMapping):
     """`true` allows only clients in the cluster's `ingress.internal_networks`, by default private addresses."""
     headers = nested_key(RouteHeadersFields)
     """Headers to set. An empty value removes the header. The values are stored encrypted."""
-    users = key(_users, EMPTY, name="basic_auth")
+    users = key(_read_users, EMPTY, name="basic_auth")
     """Users and their bcrypt password hashes, as printed by `htpasswd -nB`, with each `$` doubled."""
     allow_from = key(list_reader(read_cidr), ())
     """Allowed client address ranges, such as 192.0.2.0/24."""
@@ -400,11 +418,11 @@ class MiddlewareFields(ComposeMapping):
     """The maximum request body size, such as 10M. Default: no limit."""
     rate = key(RateLimitFields.read, None, name="rate_limit")
     """A request rate limit per client address. Clients that exceed it are told to retry later."""
-    forward_auth = list_key(ForwardAuthFields.read, short="url", or_one=True)
+    forward_auth = list_key(ForwardAuthFields.read, short="url", allow_single=True)
     """Services that must approve each request, such as Authelia: a URL, a mapping, or a list of these."""
-    regex_redirects = list_key(RegexRedirectFields.read, or_one=True, name="redirect_regex")
+    regex_redirects = list_key(RegexRedirectFields.read, allow_single=True, name="redirect_regex")
     """Redirects by a pattern in the whole URL, such as `^https://old.example.com/(.*)`."""
-    rewrites = list_key(RewriteFields.read, or_one=True, name="rewrite")
+    rewrites = list_key(RewriteFields.read, allow_single=True, name="rewrite")
     """Replacements in the path before forwarding."""
     compresses = key(read.boolean, False, name="compress")
     """`true` compresses text responses with gzip."""
@@ -426,25 +444,25 @@ class SharedMiddlewareFields(MiddlewareFields):
 _NAME_PROBLEM = "is not a valid middleware name, write up to 63 letters, digits and _ . -"
 
 
-def read_shared_middlewares(node: Node, reading: ParseContext) -> dict[str, SharedMiddleware]:
+def read_shared_middlewares(node: Node, context: ParseContext) -> dict[str, SharedMiddleware]:
     """Parse `x-swarmlet.middlewares`."""
 
     def middleware(entry: MappingEntry) -> SharedMiddleware:
         read.check_pattern(entry.value, entry.key, MIDDLEWARE_NAME, _NAME_PROBLEM)
-        fields = SharedMiddlewareFields(entry.value, reading)
+        fields = SharedMiddlewareFields(entry.value, context)
         return fields.build_model(
             SharedMiddleware, request_headers=fields.headers.request, response_headers=fields.headers.response
         )
 
-    return read_named_entries(node, middleware, reading)
+    return read_named_entries(node, middleware, context)
 
 
 class RouteFields(MiddlewareFields):
     """The keys of one item of `x-swarmlet.ingress`."""
 
-    hosts = key(_hosts, ("",), name="host")
+    hosts = key(_read_hosts, ("",), name="host")
     """One or more host names, such as `shop.example.com` or `*.example.com`. Default: any host."""
-    path = key(_path, ("/", False, False), below=PathFields)
+    path = key(_read_path, _PathMatch("/"), nested_fields=PathFields)
     """A path prefix, such as `/api`. Default: `/`."""
     port = key(read.port_number, None)
     """The container port. Default: the only port named by `ports`, `expose` or a probe, otherwise 80."""
@@ -456,7 +474,7 @@ class RouteFields(MiddlewareFields):
     """How to [verify the service's certificate](../guides/ingress.md#reach-services-that-use-tls) with `https`."""
     strips_path = key(read.boolean, False, name="strip_path")
     """`true` removes the matched path before forwarding."""
-    redirect = key(_redirect, "")
+    redirect = key(_read_redirect_url, "")
     """Redirect clients to this URL, such as `https://new.example.com`, appending the rest of their path."""
     plain = key(read.one_of(*PlainHttpMode), PlainHttpMode.AUTO, name="http")
     """How to handle plain HTTP: `redirect` to HTTPS, `serve` it, or `auto` (the default), which redirects if the
@@ -487,6 +505,7 @@ class RouteFields(MiddlewareFields):
     def check(self) -> None:
         """Reject HTTP settings on TLS passthrough, and a redirect that loops or is combined with proxy settings."""
         super().check()
+        # `report_error` does nothing if the key that it names is absent.
         if self.protocol == "tls":
             for name in self.keys.keys() - _PASSTHROUGH_KEYS:
                 self.report_error(name, "needs decrypted requests, which 'protocol: tls' lacks: remove one of the two")

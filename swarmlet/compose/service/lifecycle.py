@@ -39,7 +39,7 @@ _CONDITIONS = {
     "none": RestartCondition.NEVER,
 }
 _RESTART_TO_CONDITION = {"always": "any", "unless-stopped": "any", "no": "none"}
-"""Maps values of `restart`, which users also put in `restart_policy`, to that key's conditions."""
+"""The `restart_policy.condition` that is equivalent to each value of `restart`. Users often confuse the two."""
 _HOOK_KEYS = "[].command [].user [].privileged [].working_dir [].environment"
 
 
@@ -57,18 +57,19 @@ class DependsOnFields(ComposeMapping):
     """`true` also replaces this service's tasks when the dependency gets a new revision."""
 
 
-def _dependencies(node: Node, reading: ParseContext) -> dict[str, DependsOnFields]:
+def _read_dependencies(node: Node, context: ParseContext) -> dict[str, DependsOnFields]:
     """Parse `depends_on` into dependencies by service name."""
     if isinstance(node, Mapping):
-        return read_named_entries(node, lambda entry: DependsOnFields(entry.value, reading), reading)
-    return dict(
-        list_reader(lambda item: (read.string(item), DependsOnFields(_default_dependency_node(item), reading)))(
-            node, reading
-        )
-    )
+        return read_named_entries(node, lambda entry: DependsOnFields(entry.value, context), context)
+
+    def read_short_item(item: Node) -> tuple[str, DependsOnFields]:
+        return read.string(item), DependsOnFields(_default_dependency_node(item), context)
+
+    return dict(list_reader(read_short_item)(node, context))
 
 
 def _default_dependency_node(item: Node) -> Node:
+    """Return the long-syntax mapping that a bare service name in `depends_on` stands for."""
     defaults = {"condition": DependencyCondition.STARTED.value, "required": "true"}
     entries = []
     for name, text in defaults.items():
@@ -82,15 +83,16 @@ class ExtendsFields(ComposeMapping):
 
     service = required_key(read.string, "base")
     """The service to inherit from. Required."""
-    file = key(read.string, "", moved=resolve_relative_path)
+    file = key(read.string, "", rebase_path=resolve_relative_path)
     """The file that defines that service, if it is not this one."""
 
 
-def _condition(node: Node, reading: ParseContext) -> RestartCondition:
+def _read_restart_condition(node: Node, context: ParseContext) -> RestartCondition:
+    """Parse `restart_policy.condition`. The values of the `restart` key are accepted with a warning."""
     value = read.scalar_as_text(node)
     equivalent = _RESTART_TO_CONDITION.get(value)
     if equivalent is not None:
-        reading.warn(node, f"{quote_for_message(value)} is a value for 'restart', treated as {equivalent}")
+        context.warn(node, f"{quote_for_message(value)} is a value for 'restart', treated as {equivalent}")
     return _CONDITIONS[equivalent or read.one_of(*_CONDITIONS)(node)]
 
 
@@ -98,7 +100,7 @@ class RestartPolicyFields(ConvertibleMapping[RestartPolicy]):
     """The keys of `deploy.restart_policy`, with Compose's defaults."""
 
     model = RestartPolicy
-    condition = key(_condition, RestartCondition.ALWAYS)
+    condition = key(_read_restart_condition, RestartCondition.ALWAYS)
     """`any` (the default), `on-failure` or `none`."""
     attempts_max = key(read.integer(0, ATTEMPTS_MAX), 0, name="max_attempts")
     """Consecutive starts before giving up. Default: unlimited."""
@@ -110,7 +112,8 @@ class RestartPolicyFields(ConvertibleMapping[RestartPolicy]):
     )
 
 
-def _restart(node: Node) -> RestartPolicy:
+def _read_restart(node: Node) -> RestartPolicy:
+    """Parse `restart`, such as `always` or `on-failure:5`."""
     value = read.scalar_as_text(node)
     condition, colon, attempts = value.partition(":")
     if condition not in (*_RESTART_TO_CONDITION, "on-failure") or (colon and condition != "on-failure"):
@@ -126,7 +129,7 @@ def _restart(node: Node) -> RestartPolicy:
     )
 
 
-def _signal(node: Node) -> int:
+def _read_signal(node: Node) -> int:
     if (number := signal_number(read.scalar_as_text(node))) is None:
         raise compose_error_at(
             node,
@@ -148,7 +151,7 @@ def is_service_enabled(service: Node, active: frozenset[str]) -> bool:
 class LifecycleFields(ComposeMapping):
     """The service keys that control when tasks start, stop and restart."""
 
-    extends = unparsed_key(replaces=replace_unless_both_mappings, below=ExtendsFields)
+    extends = unparsed_key(replace_if=replace_unless_both_mappings, nested_fields=ExtendsFields)
     """Inherit another service's keys, given its name or a mapping. This service's own keys are merged on top."""
     profiles = key(
         list_reader(
@@ -157,18 +160,22 @@ class LifecycleFields(ComposeMapping):
             )
         ),
         (),
-        unique=scalar_text,
+        item_identity=scalar_text,
     )
     """Deploy the service only if one of these [profiles](#profiles) is enabled."""
     depends_on = key(
-        _dependencies, EMPTY, form=names_to_mapping(_default_dependency_node), below=DependsOnFields, suffix=".*"
+        _read_dependencies,
+        EMPTY,
+        normalize=names_to_mapping(_default_dependency_node),
+        nested_fields=DependsOnFields,
+        path_suffix=".*",
     )
     """Services that must start first: a list of names, or a mapping with conditions."""
-    restart = key(_restart, None)
+    restart = key(_read_restart, None)
     """`always`, `unless-stopped` (the same), `on-failure[:times]` (the default in swarmlet) or `no`."""
     stop_grace_period_s = key(read.duration, 10.0, name="stop_grace_period")
     """How long a task has to exit before it is killed. Default: 10s."""
-    stop_signal = key(_signal, 0)
+    stop_signal = key(_read_signal, 0)
     """The signal that stops a task, such as SIGINT. Default: the image's stop signal, or SIGTERM."""
     pre_start = unsupported_key(
         "write the step as a separate service, and 'depends_on' it: service_completed_successfully", _HOOK_KEYS

@@ -55,7 +55,7 @@ from swarmlet.model.volumes import VolumeOptions
 HOME_VARIABLE = "HOME"
 PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
 """The mount propagation types of mount_namespaces(7)."""
-_WITHOUT_EFFECT = {
+_IGNORED_OPTION_REASONS = {
     **dict.fromkeys(("z", "Z"), "the path keeps its label"),
     **dict.fromkeys(("cached", "delegated", "consistent"), "it is for other systems than Linux"),
 }
@@ -91,30 +91,32 @@ class ParsedMount(Struct, frozen=True):
 
 
 def _build_mount(
-    node: Node, kind: MountKind, source: DeclaredVolume, is_declared_writable: bool = False, **others: Any
+    node: Node, kind: MountKind, source: DeclaredVolume, is_declared_writable: bool = False, **mount_fields: Any
 ) -> ParsedMount:
+    """Build a parsed mount from its source. `mount_fields` are passed on to `Mount`."""
     options = dict(source.driver_options)
-    mount = Mount(kind=kind, source=source.name, driver_options=options, is_external=source.is_external, **others)
+    mount = Mount(kind=kind, source=source.name, driver_options=options, is_external=source.is_external, **mount_fields)
     return ParsedMount(mount, node, source.is_relative, source.options, is_declared_writable)
 
 
-def _read_short_mount(node: Node, reading: ParseContext) -> ParsedMount:
+def _read_short_mount(node: Node, context: ParseContext) -> ParsedMount:
+    """Parse `TARGET` (an anonymous volume), `SOURCE:TARGET` or `SOURCE:TARGET:OPTIONS`."""
     parts = string(node).split(":")
     if len(parts) == 1:
-        return _build_mount(node, MountKind.VOLUME, DeclaredVolume(""), target=_target(node, parts[0]))
+        return _build_mount(node, MountKind.VOLUME, DeclaredVolume(""), target=_check_target(node, parts[0]))
     if len(parts) > 3:
         raise compose_error_at(node, "too many colons, write SOURCE:TARGET or SOURCE:TARGET:ro")
     source = parts[0]
-    options = _parse_short_options(node, parts[2] if len(parts) == 3 else "", reading)
+    options = _parse_short_options(node, parts[2] if len(parts) == 3 else "", context)
     if not source:
         raise compose_error_at(node, "has no source (a variable that is not set?), write NAME:TARGET or /PATH:TARGET")
 
     if source.startswith((".", "~")) or "/" in source:
         kind = MountKind.BIND
-        volume = _path(node, source, reading)
+        volume = _resolve_bind_source(node, source, context)
     else:
         kind = MountKind.VOLUME
-        volume = _volume(node, source, reading)
+        volume = _look_up_volume(node, source, context)
     if options.propagation and kind is not MountKind.BIND:
         raise compose_error_at(node, f"the option {options.propagation} has no meaning for a {kind}, remove it")
 
@@ -124,7 +126,7 @@ def _read_short_mount(node: Node, reading: ParseContext) -> ParsedMount:
         kind,
         volume,
         is_declared_writable,
-        target=_target(node, parts[1]),
+        target=_check_target(node, parts[1]),
         read_only=bool(options.read_only),
         propagation=options.propagation,
         no_copy=options.no_copy,
@@ -138,7 +140,7 @@ class _ShortOptions(NamedTuple):
     no_copy: bool
 
 
-def _parse_short_options(node: Node, options_text: str, reading: ParseContext) -> _ShortOptions:
+def _parse_short_options(node: Node, options_text: str, context: ParseContext) -> _ShortOptions:
     """Parse the comma-separated options in `SOURCE:TARGET:OPTIONS`."""
     read_only = None
     propagation = ""
@@ -150,8 +152,8 @@ def _parse_short_options(node: Node, options_text: str, reading: ParseContext) -
             propagation = option
         elif option == "nocopy":
             no_copy = True
-        elif option in _WITHOUT_EFFECT:
-            reading.warn(node, f"the option {option} has no effect, {_WITHOUT_EFFECT[option]}")
+        elif option in _IGNORED_OPTION_REASONS:
+            context.warn(node, f"the option {option} has no effect, {_IGNORED_OPTION_REASONS[option]}")
         else:
             raise compose_error_at(
                 node, f"the option {quote_for_message(option)} is not supported by swarmlet (yet), write ro or rw"
@@ -159,47 +161,49 @@ def _parse_short_options(node: Node, options_text: str, reading: ParseContext) -
     return _ShortOptions(read_only, propagation, no_copy)
 
 
-def _path(node: Node, source: str, reading: ParseContext) -> DeclaredVolume:
+def _resolve_bind_source(node: Node, source: str, context: ParseContext) -> DeclaredVolume:
+    """Resolve the source of a bind mount to an absolute host path, or to a normalized relative path such as `./a`."""
     if source.startswith(("/", "~")):
-        return DeclaredVolume(resolve_host_path(node, source, reading))
+        return DeclaredVolume(resolve_host_path(node, source, context))
     if SLOT_PLACEHOLDER.search(source):
         raise compose_error_at(node, "a relative path cannot name a replica, write 'volume_mode: per-replica' instead")
-    folder = reading.given.folder
+    folder = context.inputs.folder
     path = relpath(join(folder, source), folder) if folder.startswith("/") else normpath(source)
     return DeclaredVolume(path if path.partition("/")[0] in (".", "..") else f"./{path}", is_relative=True)
 
 
-def resolve_host_path(node: Node, source: str, reading: ParseContext) -> str:
+def resolve_host_path(node: Node, source: str, context: ParseContext) -> str:
     """Resolve a host path that may start at the client's home or project directory, warning if it does."""
     if source.startswith("/"):
         return source
-    at_home = source == "~" or source.startswith("~/")
-    base = reading.given.variables.get(HOME_VARIABLE, "") if at_home else reading.given.folder
-    if not base or (source.startswith("~") and not at_home):
+    is_in_home = source == "~" or source.startswith("~/")
+    base = context.inputs.variables.get(HOME_VARIABLE, "") if is_in_home else context.inputs.folder
+    if not base or (source.startswith("~") and not is_in_home):
         message = (
             f"{quote_for_message(source)} is relative to this machine, write an absolute path that exists on every node"
         )
         raise compose_error_at(node, message)
     message = f"is relative and resolved against {base} on the node that runs the task, copy the files there"
-    reading.warn(node, message)
-    return normpath(join(base, source.removeprefix("~").lstrip("/") if at_home else source))
+    context.warn(node, message)
+    return normpath(join(base, source.removeprefix("~").lstrip("/") if is_in_home else source))
 
 
-def _target(node: Node, target: str) -> str:
+def _check_target(node: Node, target: str) -> str:
     return normpath(
         check_pattern(node, target, "/.*", "is not a valid container path, write an absolute one like /data")
     )
 
 
-def _volume(node: Node, name: str, reading: ParseContext) -> DeclaredVolume:
+def _look_up_volume(node: Node, name: str, context: ParseContext) -> DeclaredVolume:
+    """Return the top-level declaration of a named volume. Raises `ComposeError` if there is none."""
     check_pattern(
         node,
         name,
         VOLUME_NAME_PATTERN,
         "is neither a volume name nor an absolute path, write NAME:TARGET or /PATH:TARGET",
     )
-    declared = reading.volumes
-    if declared is None:
+    declared = context.volumes
+    if declared is None:  # the `volumes` section is invalid, which has been reported already
         return DeclaredVolume(name)
     if name not in declared:
         remedy = suggest_closest(name, declared, f"'{name}:' below 'volumes:' at the top level")
@@ -213,7 +217,9 @@ def rebase_mount_source(folder: str, text: str) -> str:
         return text
     source, colon, rest = text.partition(":")
     path = resolve_relative_path(folder, source)
-    return f"{path if path.startswith(('.', '/')) else f'./{path}'}{colon}{rest}"
+    if not path.startswith((".", "/")):
+        path = f"./{path}"
+    return f"{path}{colon}{rest}"
 
 
 class BindOptions(ComposeMapping):
@@ -250,9 +256,9 @@ class LongMountFields(ConvertibleMapping[ParsedMount]):
 
     kind = required_key(one_of(*MountKind), "volume", name="type")
     """`bind`, `volume` or `tmpfs`. Required."""
-    source = key(string, "", moved=rebase_mount_source)
+    source = key(string, "", rebase_path=rebase_mount_source)
     """A declared volume, a relative path or a host path."""
-    target = required_key(lambda node: _target(node, string(node)), "/path/in/the/container")
+    target = required_key(lambda node: _check_target(node, string(node)), "/path/in/the/container")
     """An absolute path in the container. Required."""
     read_only = key(boolean, False)
     """Mount read-only."""
@@ -273,10 +279,10 @@ class LongMountFields(ConvertibleMapping[ParsedMount]):
         if kind is MountKind.BIND:
             if node is None:
                 raise self.missing_key_error("has no 'source', write 'source: /path/on/the/node'")
-            source = _path(node, string(node), self.reading)
+            source = _resolve_bind_source(node, string(node), self.parse_context)
         elif kind is MountKind.VOLUME and node is not None and self.source:
-            with self.reading.collect_errors():
-                source = _volume(node, self.source, self.reading)
+            with self.parse_context.collect_errors():
+                source = _look_up_volume(node, self.source, self.parse_context)
 
         # Each type has its options below a key of the same name.
         inapplicable_keys: list[str] = [other_kind for other_kind in MountKind if other_kind != kind]
@@ -298,7 +304,8 @@ class LongMountFields(ConvertibleMapping[ParsedMount]):
         )
 
 
-def _tmpfs(node: Node, reading: ParseContext) -> ParsedMount:
+def _read_tmpfs(node: Node, context: ParseContext) -> ParsedMount:
+    """Parse one item of `tmpfs`, such as `/run:size=64m,noexec`."""
     target, _, options_text = string(node).partition(":")
     fields: dict[str, Any] = {}
     options: list[str] = []
@@ -314,14 +321,14 @@ def _tmpfs(node: Node, reading: ParseContext) -> ParsedMount:
         elif option in _TMPFS_FLAGS or re.fullmatch(r"[ug]id=[0-9]{1,9}", option):
             options.append(option)
         elif name in _TMPFS_WITHOUT_EFFECT:
-            reading.warn(node, f"the option {name} has no effect, engines mount without it")
+            context.warn(node, f"the option {name} has no effect, engines mount without it")
         else:
             remedy = "write some of size=…, mode=…, uid=…, gid=…, ro, noexec, nosuid, nodev"
             raise compose_error_at(node, f"{quote_for_message(option)} is not a valid tmpfs option, {remedy}")
     if any(option.startswith(("uid=", "gid=")) for option in options):
-        reading.warn(node, "Podman cannot set the owner: root owns it, and all users get the owner's permissions")
+        context.warn(node, "Podman cannot set the owner: root owns it, and all users get the owner's permissions")
     return _build_mount(
-        node, MountKind.TMPFS, DeclaredVolume(""), target=_target(node, target), options=tuple(options), **fields
+        node, MountKind.TMPFS, DeclaredVolume(""), target=_check_target(node, target), options=tuple(options), **fields
     )
 
 
@@ -350,7 +357,7 @@ class FileMountFields(ComposeMapping):
 
         `kind` is `configs` or `secrets`. Raises `ComposeError` if the source is undeclared.
         """
-        declared = self.reading.contents.get(kind, {})
+        declared = self.parse_context.contents.get(kind, {})
         if self.source not in declared:
             remedy = suggest_closest(self.source, declared, f"'{self.source}:' below '{kind}:' at the top level")
             raise compose_error_at(self.node, f"{quote_for_message(self.source)} is not declared, {remedy}")
@@ -370,7 +377,8 @@ class FileMountFields(ComposeMapping):
         return file
 
 
-def _name_in_folder(node: Node) -> str:
+def _file_mount_target(node: Node) -> str:
+    """Return the target of an unparsed config or secret mount, which defaults to the name of its source."""
     return scalar_text(node) or scalar_text_at_key(node, "target") or scalar_text_at_key(node, "source")
 
 
@@ -378,20 +386,26 @@ class MountFields(ComposeMapping):
     """The service keys that mount volumes, tmpfs, configs and secrets."""
 
     configs = list_key(
-        FileMountFields, short="source", unique=lambda node: join(DEFAULT_TARGET_DIRS["configs"], _name_in_folder(node))
+        FileMountFields,
+        short="source",
+        item_identity=lambda node: join(DEFAULT_TARGET_DIRS["configs"], _file_mount_target(node)),
     )
     """Files from `configs`, by name or as a mapping. They are mounted read-only."""
     secrets = list_key(
-        FileMountFields, short="source", unique=lambda node: join(DEFAULT_TARGET_DIRS["secrets"], _name_in_folder(node))
+        FileMountFields,
+        short="source",
+        item_identity=lambda node: join(DEFAULT_TARGET_DIRS["secrets"], _file_mount_target(node)),
     )
     """Files from `secrets`, by name or as a mapping. They are mounted in /run/secrets by default."""
-    volumes = list_key(LongMountFields.read, short=_read_short_mount, unique=_mount_identity, moved=rebase_mount_source)
+    volumes = list_key(
+        LongMountFields.read, short=_read_short_mount, item_identity=_mount_identity, rebase_path=rebase_mount_source
+    )
     r"""`[SOURCE:]TARGET[:ro\|rw]` or a mapping.
 
     SOURCE is a declared volume, a [relative path](#relative-paths) or a [host path](#host-paths). Without SOURCE, the
     volume is anonymous and belongs to one replica.
     """
-    tmpfs = key(list_or_single_reader(_tmpfs), (), form=wrap_in_list, unique=assignment_name)
+    tmpfs = key(list_or_single_reader(_read_tmpfs), (), normalize=wrap_in_list, item_identity=assignment_name)
     """One or more in-memory mounts: `/run` or `/run:size=64m,mode=1777,noexec`.
 
     Podman cannot set the owner, so `uid` or `gid` gives the owner's permissions to all users in the container.
@@ -404,44 +418,44 @@ class MountFields(ComposeMapping):
         mounts: dict[str, ParsedMount] = {}
         for item in (*self.volumes, *self.tmpfs):
             if item.mount.kind is MountKind.BIND and basename(item.mount.source) in _ENGINE_SOCKETS:
-                self.reading.warn(item.node, _ENGINE_SOCKET_WARNING)
+                self.parse_context.warn(item.node, _ENGINE_SOCKET_WARNING)
             earlier = mounts.get(item.mount.target)
             if earlier is not None and earlier.mount != item.mount:
                 message = f"overrides the mount in line {earlier.node.place.line}, remove one of the two"
-                self.reading.warn(item.node, message)
+                self.parse_context.warn(item.node, message)
             mounts[item.mount.target] = item
         return mounts
 
-    def file_mounts(self, lines: dict[str, int]) -> tuple[FileMount, ...]:
+    def file_mounts(self, line_by_target: dict[str, int]) -> tuple[FileMount, ...]:
         """Return the config and secret mounts, recording an error for each duplicate target.
 
-        `lines` maps the targets of the other mounts to their line numbers.
+        `line_by_target` maps the targets of the other mounts to their line numbers.
         """
         file_mounts: list[FileMount] = []
-        size = 0
+        total_bytes = 0
         references = [
             *(("configs", reference) for reference in self.configs),
             *(("secrets", reference) for reference in self.secrets),
         ]
         for kind, reference in references:
             file = None
-            with self.reading.collect_errors():
+            with self.parse_context.collect_errors():
                 file = reference.to_file_mount(kind)
             if file is None:
                 continue
             file_mounts.append(file)
-            if file.target in lines:
-                line = lines[file.target]
+            if file.target in line_by_target:
+                line = line_by_target[file.target]
                 message = (
                     f"line {line} mounts something at {quote_for_message(file.target)} too, write another 'target'"
                 )
-                self.reading.report_error(reference.node, message)
-            lines.setdefault(file.target, reference.node.place.line)
-            size += len(file.content)
-            if size > SERVICE_FILES_BYTES_MAX:
+                self.parse_context.report_error(reference.node, message)
+            line_by_target.setdefault(file.target, reference.node.place.line)
+            total_bytes += len(file.content)
+            if total_bytes > SERVICE_FILES_BYTES_MAX:
                 message = (
                     f"more than {SERVICE_FILES_BYTES_MAX:,} bytes of configs and secrets in one service, write a volume"
                 )
-                self.reading.report_error(reference.node, message)
+                self.parse_context.report_error(reference.node, message)
                 break
         return tuple(file_mounts)

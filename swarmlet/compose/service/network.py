@@ -38,6 +38,7 @@ from swarmlet.compose.normalization import (
 )
 from swarmlet.compose.parse_context import ParseContext, compose_error_at, suggest_closest
 from swarmlet.compose.scalars import (
+    PORT_DIGITS_MAX,
     PORT_MAX,
     check_pattern,
     expect_sequence,
@@ -62,7 +63,7 @@ EXPOSED_MAX = 64
 """Maximum number of `expose` ports kept per service. A rootless container needs a host port for each."""
 KERNEL_NAME_MAX = 64
 """Maximum name length for sethostname(2) and setdomainname(2)."""
-_RESOLVER_OPTION = pattern_reader(
+_read_resolver_option = pattern_reader(
     r"[a-z0-9-]+(:[0-9]+)?", "is not a valid resolv.conf(5) option, write one like ndots:2"
 )
 
@@ -88,9 +89,9 @@ class ParsedPort(Struct, frozen=True):
 
 def _read_short_port(node: Node) -> ParsedPortRange:
     host, published, target, protocol = _split_port_spec(scalar_as_text(node))
-    targets = _range(node, target)
-    numbers = _range(node, published) if published else range(0)
-    return ParsedPortRange(targets, numbers, _address(node, host), _protocol(node, protocol), node)
+    targets = _parse_port_range(node, target)
+    numbers = _parse_port_range(node, published) if published else range(0)
+    return ParsedPortRange(targets, numbers, _parse_host_address(node, host), _parse_protocol(node, protocol), node)
 
 
 def _split_port_spec(spec: str) -> tuple[str, str, str, str]:
@@ -101,17 +102,17 @@ def _split_port_spec(spec: str) -> tuple[str, str, str, str]:
     return host, published, target, protocol if slash else "tcp"
 
 
-def _range(node: Node, spec: str) -> range:
+def _parse_port_range(node: Node, spec: str) -> range:
     first_text, dash, last_text = spec.partition("-")
-    first = _number(node, first_text)
-    last = _number(node, last_text) if dash else first
+    first = _parse_port_number(node, first_text)
+    last = _parse_port_number(node, last_text) if dash else first
     if last < first:
         raise compose_error_at(node, f"the range {quote_for_message(spec)} ends before it begins, write {last}-{first}")
     return range(first, last + 1)
 
 
-def _number(node: Node, digits: str) -> int:
-    number = int(digits) if digits.isascii() and digits.isdigit() and len(digits) <= 5 else 0
+def _parse_port_number(node: Node, digits: str) -> int:
+    number = int(digits) if digits.isascii() and digits.isdigit() and len(digits) <= PORT_DIGITS_MAX else 0
     if not 1 <= number <= PORT_MAX:
         message = (
             f'{quote_for_message(digits)} is not a valid port number, write 1 to {PORT_MAX}, like "80" or "8080:80"'
@@ -120,17 +121,17 @@ def _number(node: Node, digits: str) -> int:
     return number
 
 
-def _address(node: Node, value: str) -> str:
+def _parse_host_address(node: Node, value: str) -> str:
     return parse_ip_address(node, value, "127.0.0.1 or [::1]") if value else ""
 
 
-def _protocol(node: Node, value: str) -> str:
+def _parse_protocol(node: Node, value: str) -> str:
     return check_pattern(node, value, "(?i)tcp|udp|sctp", "is not a valid protocol, write tcp or udp").lower()
 
 
-def _check_mode(node: Node, reading: ParseContext) -> None:
+def _check_mode(node: Node, context: ParseContext) -> None:
     if one_of("ingress", "host")(node) == "host":
-        reading.warn(
+        context.warn(
             node, "host has no effect, the port is published on every node and load-balanced across the service's tasks"
         )
 
@@ -142,9 +143,9 @@ class LongPortFields(ConvertibleMapping[ParsedPortRange]):
     """The container port. Required."""
     published = key(scalar_as_text, "0")
     """The port on every node, or a range to pick a free port from. Default: any free port."""
-    host_ip = key(lambda node: _address(node, scalar_as_text(node)), "")
+    host_ip = key(lambda node: _parse_host_address(node, scalar_as_text(node)), "")
     """The local address to listen on. Default: the node's proxy address."""
-    protocol = key(lambda node: _protocol(node, scalar_as_text(node)), "tcp")
+    protocol = key(lambda node: _parse_protocol(node, scalar_as_text(node)), "tcp")
     """`tcp` or `udp`. An `sctp` port is skipped, with a warning."""
     mode = key(_check_mode, None)
     """`ingress`. `host` is treated as `ingress`, with a warning."""
@@ -154,7 +155,7 @@ class LongPortFields(ConvertibleMapping[ParsedPortRange]):
 
     def to_value(self) -> ParsedPortRange:
         """Build the port mapping. A published port of 0 means any free port."""
-        published = range(0) if self.published == "0" else _range(self.node, self.published)
+        published = range(0) if self.published == "0" else _parse_port_range(self.node, self.published)
         targets = range(self.target, self.target + 1)
         return ParsedPortRange(targets, published, self.host_ip, self.protocol, self.node, self.name)
 
@@ -170,57 +171,59 @@ def _port_identity(node: Node) -> str:
     return "\0".join((address, published, target, protocol))
 
 
-def _expand_port_range(port_range: ParsedPortRange, reading: ParseContext) -> list[PublishedPort]:
+def _expand_port_range(port_range: ParsedPortRange, context: ParseContext) -> list[PublishedPort]:
+    """Convert one item of `ports` to a published port for each container port."""
     if port_range.protocol == "sctp":
-        reading.warn(port_range.node, "sctp is not supported by swarmlet's proxies (yet): this port is ignored")
+        context.warn(port_range.node, "sctp is not supported by swarmlet's proxies (yet): this port is ignored")
         return []
     targets = port_range.targets
-    port = partial(
+    build_port = partial(
         PublishedPort, host_address=port_range.host, protocol="udp" if port_range.protocol == "udp" else "tcp"
     )
-    numbers = port_range.published or [None] * len(targets)
-    if len(numbers) > 1 and len(targets) == 1:
+    # None lets the cluster pick any free port. A range for a single container port lets it pick from that range.
+    published_numbers = port_range.published or [None] * len(targets)
+    if len(published_numbers) > 1 and len(targets) == 1:
         choice = (port_range.published[0], port_range.published[-1])
-        return [port(target=targets[0], published=None, choice=choice)]
-    if len(numbers) != len(targets):
-        message = f"{len(numbers)} ports are published for {len(targets)}, write ranges of equal length"
+        return [build_port(target=targets[0], published=None, choice=choice)]
+    if len(published_numbers) != len(targets):
+        message = f"{len(published_numbers)} ports are published for {len(targets)}, write ranges of equal length"
         raise compose_error_at(port_range.node, message)
-    pairs = zip(numbers, targets, strict=True)
-    return [port(target=target, published=number) for number, target in pairs]
+    pairs = zip(published_numbers, targets, strict=True)
+    return [build_port(target=target, published=number) for number, target in pairs]
 
 
-def check_port_conflicts(services: MappingOf[str, tuple[ParsedPort, ...]], reading: ParseContext) -> None:
+def check_port_conflicts(services: MappingOf[str, tuple[ParsedPort, ...]], context: ParseContext) -> None:
     """Record an error for each published port that conflicts with an earlier one in the stack."""
-    taken: dict[int | None, list[tuple[str, PublishedPort]]] = {}
+    claims_by_number: dict[int | None, list[tuple[str, PublishedPort]]] = {}
     for service, ports in services.items():
         for parsed in ports:
-            others = taken.setdefault(parsed.port.published, [])
-            owner = next((owner for owner, port in others if parsed.port.clashes_with(port)), None)
+            earlier_claims = claims_by_number.setdefault(parsed.port.published, [])
+            owner = next((owner for owner, port in earlier_claims if parsed.port.clashes_with(port)), None)
             if owner is not None:
                 number = parsed.port.published
                 message = f"port {number} is already published by services.{owner}, write another number"
-                reading.report_error(parsed.node, message)
+                context.report_error(parsed.node, message)
                 break
-            others.append((service, parsed.port))
+            earlier_claims.append((service, parsed.port))
 
 
-def _network_mode(node: Node, reading: ParseContext) -> NetworkMode:
+def _read_network_mode(node: Node, context: ParseContext) -> NetworkMode:
     """Parse `network_mode`. Sharing another service's network is resolved later, into a pod."""
     mode = string(node)
     if mode in list(NetworkMode):
         return NetworkMode(mode)
-    near = get_close_matches(mode, NetworkMode, n=1)
-    if near:
-        raise compose_error_at(node, f"cannot be {quote_for_message(mode)}, write {near[0]}")
+    close_matches = get_close_matches(mode, NetworkMode, n=1)
+    if close_matches:
+        raise compose_error_at(node, f"cannot be {quote_for_message(mode)}, write {close_matches[0]}")
     if not mode.startswith(("service:", "container:")) and mode != "default":
-        reading.warn(node, "refers to a network that does not exist here, the service uses the host network")
+        context.warn(node, "refers to a network that does not exist here, the service uses the host network")
     return NetworkMode.BRIDGE
 
 
 class NetworkAttachmentFields(ComposeMapping):
     """A service's settings for one network that it joins."""
 
-    aliases = key(list_reader(lambda item: _host_name(item, string(item))), (), unique=scalar_text)
+    aliases = key(list_reader(lambda item: _check_host_name(item, string(item))), (), item_identity=scalar_text)
     """Additional DNS names for the service in that network."""
     ipv4_address = key(read_static_address, "")
     """A [static virtual IP](../guides/service-discovery.md#static-ips) at which that network's tasks reach the service
@@ -235,7 +238,7 @@ class NetworkAttachmentFields(ComposeMapping):
     gw_priority = ignored_key("has no effect, a container has one interface for all of its networks")
 
 
-def _networks(node: Node, reading: ParseContext) -> dict[str, NetworkAttachmentFields | None]:
+def _read_networks(node: Node, context: ParseContext) -> dict[str, NetworkAttachmentFields | None]:
     """Parse a service's `networks` into its per-network settings, by full network name."""
     if isinstance(node, Mapping):
         named = [(entry.key, entry.value) for entry in node.entries]
@@ -243,48 +246,50 @@ def _networks(node: Node, reading: ParseContext) -> dict[str, NetworkAttachmentF
         named = [(string(item), null_node_at(item)) for item in expect_sequence(node).items]
     attachments: dict[str, NetworkAttachmentFields | None] = {}
     for name, settings in named:
-        with reading.collect_errors():
-            full_name = full_network_name(settings, name, reading)
-            attachments[full_name] = None if is_null(settings) else NetworkAttachmentFields(settings, reading)
+        with context.collect_errors():
+            full_name = full_network_name(settings, name, context)
+            attachments[full_name] = None if is_null(settings) else NetworkAttachmentFields(settings, context)
     return attachments
 
 
-def full_network_name(node: Node, name: str, reading: ParseContext) -> str:
+def full_network_name(node: Node, name: str, context: ParseContext) -> str:
     """Return the cluster-wide name for a network's key in the file. Raises `ComposeError` if undeclared."""
-    declared = reading.networks
+    declared = context.networks
     if declared is not None and name not in declared:
         remedy = suggest_closest(name, declared, f"'{name}:' below 'networks:' at the top level")
         raise compose_error_at(node, f"the network {quote_for_message(name)} is not declared, {remedy}")
     return name if declared is None else declared[name]
 
 
-def _links(node: Node) -> dict[str, str]:
+def _read_links(node: Node) -> dict[str, str]:
     """Parse `SERVICE[:ALIAS]` items into services by alias. Items without an alias add nothing and are dropped."""
     links: dict[str, str] = {}
     for item in expect_sequence(node).items:
         service, _, alias = string(item).partition(":")
         if alias:
-            links[_host_name(item, alias)] = service
+            links[_check_host_name(item, alias)] = service
     return links
 
 
-def _host_name(node: Node, name: str) -> str:
+def _check_host_name(node: Node, name: str) -> str:
     return check_pattern(
         node, name, _HOST_NAME, "is not a valid host name, write letters, digits, - and dots, like db.example.org"
     )
 
 
-def _hostname_template(node: Node) -> str:
+def _read_hostname_template(node: Node) -> str:
+    """Parse `hostname`, validating it with a sample value in place of templates such as `{{.Task.Slot}}`."""
     _check_kernel_name(node, expand_placeholders(string(node), dict.fromkeys(VARIABLES.values(), "1")))
     return string(node)
 
 
-def _kernel_name(node: Node) -> str:
+def _read_domain_name(node: Node) -> str:
     return _check_kernel_name(node, string(node))
 
 
 def _check_kernel_name(node: Node, name: str) -> str:
-    _host_name(node, name)
+    """Validate a host or domain name that the kernel stores, which limits its length."""
+    _check_host_name(node, name)
     if len(name) > KERNEL_NAME_MAX:
         raise compose_error_at(
             node, f"{quote_for_message(name)} has more than {KERNEL_NAME_MAX} characters, write a shorter name"
@@ -292,37 +297,37 @@ def _check_kernel_name(node: Node, name: str) -> str:
     return name
 
 
-def _items(node: Node) -> tuple[Node, ...]:
+def _as_items(node: Node) -> tuple[Node, ...]:
     return node.items if isinstance(node, Sequence) else (node,)
 
 
-def _name_servers(node: Node) -> tuple[str, ...]:
+def _read_name_servers(node: Node) -> tuple[str, ...]:
     addresses = []
-    for item in _items(node):
+    for item in _as_items(node):
         text = scalar_as_text(item)
         if text:
             addresses.append(parse_ip_address(item, text, _EXAMPLE))
     return tuple(addresses)
 
 
-def _search_domains(node: Node) -> tuple[str, ...]:
+def _read_search_domains(node: Node) -> tuple[str, ...]:
     domains = []
-    for item in _items(node):
+    for item in _as_items(node):
         name = string(item)
         # To resolvers, a single dot means no search domains.
-        domains.append(name if name == "." else _host_name(item, name))
+        domains.append(name if name == "." else _check_host_name(item, name))
     return tuple(domains)
 
 
-def _extra_hosts(node: Node) -> tuple[str, ...]:
+def _read_extra_hosts(node: Node) -> tuple[str, ...]:
     """Parse `extra_hosts` into `NAME:ADDRESS` strings, in order."""
     hosts: dict[str, None] = {}
-    for item in expect_sequence(_as_hosts(node)).items:
+    for item in expect_sequence(_normalize_extra_hosts(node)).items:
         value = string(item)
         name, separator, address = value.partition("=" if "=" in value else ":")
         if not separator:
             raise compose_error_at(item, f"{quote_for_message(value)} has no address, write NAME=ADDRESS")
-        host = _host_name(item, name.strip())
+        host = _check_host_name(item, name.strip())
         address = address.strip()
         if address != HOST_GATEWAY:
             address = parse_ip_address(item, address, _EXAMPLE)
@@ -330,24 +335,24 @@ def _extra_hosts(node: Node) -> tuple[str, ...]:
     return tuple(hosts)
 
 
-def _as_hosts(node: Node) -> Node:
+def _normalize_extra_hosts(node: Node) -> Node:
     """Normalize `extra_hosts` to a list of `NAME=ADDRESS` strings."""
     if not isinstance(node, Mapping):
         return node
     hosts: list[Node] = []
     for entry in node.entries:
-        for item in _items(entry.value):
+        for item in _as_items(entry.value):
             if isinstance(item, Scalar) and not is_null(item):
                 hosts.append(replace(item, text=f"{entry.key}={item.text}", plain=False))
             else:
-                hosts.append(item)  # `_extra_hosts` rejects it
+                hosts.append(item)  # `_read_extra_hosts` rejects it
     return Sequence(node.place, node.path, tuple(hosts))
 
 
 class NetworkingFields(ComposeMapping):
     """The service keys for ports, networks, host names and DNS."""
 
-    ports = list_key(LongPortFields.read, short=_read_short_port, unique=_port_identity)
+    ports = list_key(LongPortFields.read, short=_read_short_port, item_identity=_port_identity)
     """`[[ADDRESS:]PUBLISHED:]TARGET[/udp]` or a mapping.
 
     Every node listens on PUBLISHED and forwards to healthy tasks on any node. Without PUBLISHED, the cluster picks a
@@ -357,43 +362,51 @@ class NetworkingFields(ComposeMapping):
     """
     expose = key(list_reader(scalar_as_text), ())
     """Ports that other services use. All container ports are reachable without it, except under rootless Podman."""
-    network = key(_network_mode, NetworkMode.BRIDGE, name="network_mode")
+    network = key(_read_network_mode, NetworkMode.BRIDGE, name="network_mode")
     """`bridge` (the default), `host`, `none` or `service:NAME`.
 
     With `host`, tasks that use the same port never share a node. With `service:NAME`, the two services form a
     [pod](../guides/pods.md), and `NAME` publishes the ports of both.
     """
-    networks = key(_networks, EMPTY, form=names_to_mapping(null_node_at), below=NetworkAttachmentFields, suffix=".*")
+    networks = key(
+        _read_networks,
+        EMPTY,
+        normalize=names_to_mapping(null_node_at),
+        nested_fields=NetworkAttachmentFields,
+        path_suffix=".*",
+    )
     """Names of declared networks, or a mapping with options for each.
 
     Services that share a network [resolve each other by name](../guides/service-discovery.md). Default: the stack's own
     network.
     """
-    links = key(_links, EMPTY)
+    links = key(_read_links, EMPTY)
     """`SERVICE:ALIAS`: a DNS alias for another service, visible only to this one."""
     external_links = ignored_key("have no effect, share an external network with the other stack")
     mac_address = ignored_key("has no effect, the engine assigns one to each container")
-    hostname = key(_hostname_template, "")
+    hostname = key(_read_hostname_template, "")
     """The container's host name, which other tasks in its networks resolve.
 
     Default: `SERVICE-SLOT` for a [replica with data](../concepts/data.md#host-names), and otherwise the task's ID.
     Templates such as `{{.Task.Slot}}` are expanded, as in `environment`.
     """
-    domainname = key(_kernel_name, "")
+    domainname = key(_read_domain_name, "")
     """The container's NIS domain."""
-    extra_hosts = key(_extra_hosts, (), form=_as_hosts, unique=scalar_text)
+    extra_hosts = key(_read_extra_hosts, (), normalize=_normalize_extra_hosts, item_identity=scalar_text)
     """Entries for /etc/hosts: `NAME=ADDRESS`, `NAME:ADDRESS` or a mapping.
 
     `host-gateway` means the task's own node. Naming a node [opens its
     ports](../guides/service-discovery.md#allow-access-to-nodes) to the task, except the agent's.
     """
-    dns = key(_name_servers, (), form=wrap_in_list, unique=assignment_name)
+    dns = key(_read_name_servers, (), normalize=wrap_in_list, item_identity=assignment_name)
     """One or more [DNS server addresses](../guides/service-discovery.md#use-custom-dns-servers), used for names that
     are not services.
     """
-    dns_search = key(_search_domains, (), form=wrap_in_list, unique=assignment_name)
+    dns_search = key(_read_search_domains, (), normalize=wrap_in_list, item_identity=assignment_name)
     """One or more DNS search domains."""
-    dns_options = key(list_reader(_RESOLVER_OPTION), (), name="dns_opt", form=wrap_in_list, unique=assignment_name)
+    dns_options = key(
+        list_reader(_read_resolver_option), (), name="dns_opt", normalize=wrap_in_list, item_identity=assignment_name
+    )
     """Resolver options, such as ndots:2."""
 
     @property
@@ -420,10 +433,11 @@ class NetworkingFields(ComposeMapping):
         """Return the TCP and UDP ports in `expose`. Other items are skipped, as containers do not need them."""
         ports: dict[ExposedPort, None] = {}
         for item in self.expose[:EXPOSED_MAX]:
-            if parts := re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp))?", item.lower()):
-                targets = range(max(int(parts[1]), 1), min(int(parts[2] or parts[1]), PORT_MAX) + 1)
+            if match := re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp))?", item.lower()):
+                first, last, protocol = match.groups()
+                targets = range(max(int(first), 1), min(int(last or first), PORT_MAX) + 1)
                 for target in targets[: EXPOSED_MAX - len(ports)]:
-                    ports[ExposedPort(target=target, protocol="udp" if parts[3] == "udp" else "tcp")] = None
+                    ports[ExposedPort(target=target, protocol="udp" if protocol == "udp" else "tcp")] = None
         return tuple(ports)
 
     def port_names(self) -> dict[str, int]:
@@ -436,21 +450,23 @@ class NetworkingFields(ComposeMapping):
         node = self.node_for_key("ports")
         if on_host and node is not None and self.ports:
             message = "nothing is published with 'network_mode: host': the program binds the node's ports directly"
-            self.reading.warn(node, message)
+            self.parse_context.warn(node, message)
         parsed_ports: list[ParsedPort] = []
         for item in self.ports:
-            with self.reading.collect_errors():
+            with self.parse_context.collect_errors():
                 # Charge the budget before expanding, because a range may cover all ports.
-                self.reading.ports.consume(len(item.targets), item.node.place, item.node.path)
+                self.parse_context.ports.consume(len(item.targets), item.node.place, item.node.path)
                 if not on_host:
-                    ports = _expand_port_range(item, self.reading)
+                    ports = _expand_port_range(item, self.parse_context)
                 else:
+                    # On the host's network, the ports are only recorded, to keep tasks with equal ports on separate
+                    # nodes.
                     targets = item.targets if item.protocol == "tcp" else ()
                     ports = [PublishedPort(target=target, published=target) for target in targets]
                 for port in ports:
                     parsed_ports.append(ParsedPort(port, item.node))
 
-        # As in Compose, the last of identical ports wins, and no address counts as 0.0.0.0.
+        # Remove duplicates. As in Compose, the last one wins, and a missing host address equals 0.0.0.0.
         distinct_ports: dict[PublishedPort, ParsedPort] = {}
         for parsed in parsed_ports:
             host_address = parsed.port.host_address or _ANY_ADDRESS

@@ -20,7 +20,7 @@ from swarmlet.model.service import placement as model
 from swarmlet.model.spec import REPLICAS_MAX
 
 _CONSTRAINT = r"\s*(\S+?)\s*(==|!=)\s*(\S(?:.*\S)?)\s*"
-_LABEL = r"(node|engine)\.labels\.([A-Za-z0-9][A-Za-z0-9_./-]*)"
+_LABEL = r"(node|engine)\.labels\.(?P<name>[A-Za-z0-9][A-Za-z0-9_./-]*)"
 platform = pattern_reader(
     r"[a-z0-9]+(/[a-z0-9_]+(/[a-z0-9]+)?)?", "is not a valid platform, write one like linux/arm64"
 )
@@ -28,11 +28,11 @@ _ATTRIBUTES = (model.NODE_ID, model.HOSTNAME, model.ROLE, model.OS, model.ARCHIT
 _ROLES = ("manager", "worker")
 
 
-def _constraint(node: Node) -> model.Constraint:
+def _read_constraint(node: Node) -> model.Constraint:
     problem = "is not a valid constraint, write one like node.labels.disk==ssd (or !=)"
     attribute, operator, value = match_pattern(node, string(node), _CONSTRAINT, problem).groups()
     if label := re.fullmatch(_LABEL, attribute):
-        attribute = model.LABEL_PREFIX + label[2]
+        attribute = model.LABEL_PREFIX + label["name"]
     elif attribute not in _ATTRIBUTES:
         hint = f"write {model.LABEL_PREFIX}NAME or one of {', '.join(_ATTRIBUTES)}"
         raise compose_error_at(node, f"{quote_for_message(attribute)} is not a node attribute, {hint}")
@@ -43,22 +43,22 @@ def _constraint(node: Node) -> model.Constraint:
     return model.Constraint(attribute=attribute, value=value, equal=operator == "==")
 
 
-def _label(node: Node) -> str:
+def _read_node_label(node: Node) -> str:
     match = match_pattern(node, string(node), _LABEL, "is not a valid node label, write one like node.labels.zone")
-    return model.LABEL_PREFIX + match[2]
+    return model.LABEL_PREFIX + match["name"]
 
 
 class SpreadPreferenceFields(ConvertibleMapping[str]):
     """An item of `deploy.placement.preferences`, which spreads tasks over the values of a node label."""
 
-    spread = required_key(_label, "node.labels.zone")
+    spread = required_key(_read_node_label, "node.labels.zone")
     """The label, such as `node.labels.zone`."""
 
 
 class DeployPlacementFields(ComposeMapping):
     """The keys of `deploy.placement`."""
 
-    constraints = key(list_reader(_constraint), ())
+    constraints = key(list_reader(_read_constraint), ())
     """`ATTRIBUTE==VALUE` or `!=`, for `node.labels.NAME`, `node.id`, `node.hostname`, `node.role` (a manager is a Raft
     voter), `node.platform.os` or `node.platform.arch`. A node must meet all constraints.
     """
@@ -87,12 +87,12 @@ class AffinityFields(ConvertibleMapping[model.ServiceAffinity | model.NodePrefer
     anti = False
     service = key(read_service_reference, "")
     """The other service: NAME in this stack, or STACK.NAME. A NAME that contains a dot needs the second form."""
-    liked = key(_constraint, None, name="node")
+    node_constraint = key(_read_constraint, None, name="node")
     """In place of a service: a constraint that selects nodes to prefer (`affinity`) or avoid (`anti_affinity`).
 
     Never a hard requirement.
     """
-    per = key(lambda node: model.NODE_ID if string(node) == "node" else _label(node), model.NODE_ID)
+    per = key(lambda node: model.NODE_ID if string(node) == "node" else _read_node_label(node), model.NODE_ID)
     """The topology domain: `node` (the default), or a label such as `node.labels.zone`."""
     required = key(boolean, None)
     """`true` (the default for services) keeps a task pending until the rule can be met.
@@ -105,17 +105,22 @@ class AffinityFields(ConvertibleMapping[model.ServiceAffinity | model.NodePrefer
     def to_value(self) -> model.ServiceAffinity | model.NodePreference:
         """Build a service affinity (required by default) or a node preference (never required)."""
         if self.has_key("service") == self.has_key("node"):
+            # Either both keys are set, which is reported at `node`, or neither is.
             message = "must name one thing, write 'service: NAME' or 'node: node.labels.disk==ssd'"
-            both = self.node_for_key("node")
-            raise compose_error_at(both, message) if both is not None else self.missing_key_error(message)
-        if self.liked is None:
+            node_key_value = self.node_for_key("node")
+            raise (
+                compose_error_at(node_key_value, message)
+                if node_key_value is not None
+                else self.missing_key_error(message)
+            )
+        if self.node_constraint is None:
             required = self.required if self.required is not None else self.service != ""
-            service = self.service if "." in self.service else f"{self.reading.stack}.{self.service}"
+            service = self.service if "." in self.service else f"{self.parse_context.stack}.{self.service}"
             return self.build_model(model.ServiceAffinity, service=service, anti=self.anti, required=required)
         if self.required:
             message = "a required node affinity is a constraint, write it in deploy.placement.constraints"
             raise compose_error_at(self.node, message)
-        return model.NodePreference(constraint=self.liked, anti=self.anti, weight=self.weight)
+        return model.NodePreference(constraint=self.node_constraint, anti=self.anti, weight=self.weight)
 
 
 class AntiAffinityFields(AffinityFields):

@@ -50,17 +50,18 @@ CAPABILITIES = frozenset({
 _SYSCTL = re.compile(r"[a-z0-9_]+([./][A-Za-z0-9_-]+)+")
 _NAMESPACED = ("net.", "fs.mqueue.", "kernel.shm", "kernel.msg", "kernel.sem", "kernel.domainname")
 """Prefixes of namespaced sysctls. All others would affect the host, and container engines reject them."""
-_GROUP = pattern_reader(
+_read_group = pattern_reader(
     r"[A-Za-z0-9_][A-Za-z0-9_.-]*\$?", "is not a valid group, write its name or number", scalar_as_text
 )
-_SECURITY = ("no-new-privileges", "seccomp", "apparmor", "label", "mask", "unmask", "systempaths")
+_SECURITY_OPTION_NAMES = ("no-new-privileges", "seccomp", "apparmor", "label", "mask", "unmask", "systempaths")
 
 
-def _distinct(reader: Callable[[Node], str]) -> Callable[[Node, ParseContext], tuple[str, ...]]:
-    return lambda node, reading: tuple(dict.fromkeys(list_reader(reader)(node, reading)))
+def _distinct_list_reader(reader: Callable[[Node], str]) -> Callable[[Node, ParseContext], tuple[str, ...]]:
+    """Return a reader for a list that drops repeated items."""
+    return lambda node, context: tuple(dict.fromkeys(list_reader(reader)(node, context)))
 
 
-def _capability(node: Node) -> str:
+def _read_capability(node: Node) -> str:
     """Parse a name from capabilities(7) into upper case without `CAP_`."""
     value = string(node)
     name = value.upper().removeprefix("CAP_")
@@ -71,16 +72,17 @@ def _capability(node: Node) -> str:
 
 
 def _is_cdi(name: str) -> bool:
+    """Return whether a device is named in Container Device Interface syntax, such as `nvidia.com/gpu=0`."""
     return re.fullmatch(CDI_NAME_PATTERN, name) is not None
 
 
-def _absolute(node: Node, path: str) -> str:
+def _check_device_path(node: Node, path: str) -> str:
     return normpath(
         check_pattern(node, path, "/.*", "is not a valid device path, write an absolute one like /dev/ttyUSB0")
     )
 
 
-def _permissions(node: Node, value: str) -> str:
+def _check_permissions(node: Node, value: str) -> str:
     return check_pattern(node, value, "[rwm]+", "are not valid device permissions, write a combination of r, w and m")
 
 
@@ -88,12 +90,12 @@ class LongDeviceFields(ConvertibleMapping[Device]):
     """The long syntax of an item in a service's `devices`."""
 
     source = required_key(
-        lambda node: string(node) if _is_cdi(string(node)) else _absolute(node, string(node)), "/dev/ttyUSB0"
+        lambda node: string(node) if _is_cdi(string(node)) else _check_device_path(node, string(node)), "/dev/ttyUSB0"
     )
     """The path on the node. Required."""
-    target = key(lambda node: _absolute(node, string(node)), "")
+    target = key(lambda node: _check_device_path(node, string(node)), "")
     """The path in the container. Default: the same as `source`."""
-    permissions = key(lambda node: _permissions(node, string(node)), "rwm")
+    permissions = key(lambda node: _check_permissions(node, string(node)), "rwm")
     """Any of `rwm`: read, write, mknod."""
 
     def to_value(self) -> Device:
@@ -101,7 +103,8 @@ class LongDeviceFields(ConvertibleMapping[Device]):
         return Device(source=self.source, target=self.target or self.source, permissions=self.permissions)
 
 
-def _device(node: Node) -> Device:
+def _read_short_device(node: Node) -> Device:
+    """Parse a CDI device name, or `SOURCE[:TARGET][:PERMISSIONS]`."""
     spec = string(node)
     if _is_cdi(spec):
         return Device(source=spec, target=spec)
@@ -109,10 +112,11 @@ def _device(node: Node) -> Device:
     if len(parts) > 3:
         raise compose_error_at(node, "too many colons, write SOURCE:TARGET:rwm")
     if len(parts) == 2 and not parts[1].startswith("/"):
-        parts = [parts[0], parts[0], parts[1]]
-    permissions = _permissions(node, parts[2]) if len(parts) == 3 else "rwm"
-    source = _absolute(node, parts[0])
-    return Device(source=source, target=_absolute(node, (parts[1:2] or [source])[0]), permissions=permissions)
+        parts = [parts[0], parts[0], parts[1]]  # `SOURCE:PERMISSIONS`, where the target equals the source
+    permissions = _check_permissions(node, parts[2]) if len(parts) == 3 else "rwm"
+    source = _check_device_path(node, parts[0])
+    target = _check_device_path(node, parts[1] if len(parts) > 1 else source)
+    return Device(source=source, target=target, permissions=permissions)
 
 
 def _device_target(node: Node) -> str:
@@ -124,18 +128,22 @@ def _device_target(node: Node) -> str:
 
 
 @parameterized_reader
-def _namespace_mode(node: Node, namespace: Namespace, what: str, *own: str) -> Namespace | None:
+def _namespace_mode_reader(
+    node: Node, namespace: Namespace, shared_resource: str, *private_modes: str
+) -> Namespace | None:
     """Parse a namespace mode, returning `namespace` for `host` and None for one of the private modes."""
     mode = string(node)
-    if mode == "host" or mode in own:
+    if mode == "host" or mode in private_modes:
         return namespace if mode == "host" else None
-    choices = " or ".join(("host", *own))
+    choices = " or ".join(("host", *private_modes))
     if mode.startswith(("service:", "container:")):
-        raise compose_error_at(node, f"tasks share no {what} with each other (yet), write {choices} or remove it")
+        raise compose_error_at(
+            node, f"tasks share no {shared_resource} with each other (yet), write {choices} or remove it"
+        )
     raise compose_error_at(node, f"cannot be {quote_for_message(mode)}, write {choices}, or remove it")
 
 
-def _sysctls(node: Node) -> dict[str, str]:
+def _read_sysctls(node: Node) -> dict[str, str]:
     sysctls: dict[str, str] = {}
     for pair in name_value_pairs(node):
         name = pair.name.replace("/", ".")
@@ -153,21 +161,22 @@ def _sysctls(node: Node) -> dict[str, str]:
     return sysctls
 
 
-def _security(node: Node, reading: ParseContext) -> SecurityOptions:
+def _read_security_options(node: Node, context: ParseContext) -> SecurityOptions:
     security = SecurityOptions()
     for item in expect_sequence(node).items:
-        with reading.collect_errors():
-            security = security.model_copy(update=_security_option(item, security))
+        with context.collect_errors():
+            security = security.model_copy(update=_parse_security_option(item, security))
     return security
 
 
-def _security_option(node: Node, security: SecurityOptions) -> dict[str, object]:
+def _parse_security_option(node: Node, security: SecurityOptions) -> dict[str, object]:
+    """Parse one item of `security_opt`, and return the fields of `security` that it changes."""
     option = string(node)
     # Docker accepts `=` and the older `:` as separator. The first one in the string counts.
     separator = ":" if ":" in option.partition("=")[0] else "="
     name, _, value = option.partition(separator)
-    if name not in _SECURITY:
-        remedy = suggest_closest(name, _SECURITY, f"one of {', '.join(_SECURITY)}")
+    if name not in _SECURITY_OPTION_NAMES:
+        remedy = suggest_closest(name, _SECURITY_OPTION_NAMES, f"one of {', '.join(_SECURITY_OPTION_NAMES)}")
         raise compose_error_at(node, f"{quote_for_message(option)} is not a valid security option, {remedy}")
     if name == "no-new-privileges":
         if value not in ("", "true", "false"):
@@ -200,39 +209,39 @@ class PrivilegeFields(ComposeMapping):
 
     read_only = key(boolean, False)
     """Mount the container's root file system read-only."""
-    cap_add = key(_distinct(_capability), (), unique=assignment_name)
+    cap_add = key(_distinct_list_reader(_read_capability), (), item_identity=assignment_name)
     """Linux capabilities to add, such as NET_ADMIN."""
-    cap_drop = key(_distinct(_capability), (), unique=assignment_name)
+    cap_drop = key(_distinct_list_reader(_read_capability), (), item_identity=assignment_name)
     """Linux capabilities to drop, or ALL."""
     privileged = key(boolean, False)
     """`true` grants all capabilities and devices and removes confinement. **Dangerous**: the task has root access to
     its node. `cap_add` or `devices` is nearly always enough.
     """
-    security = key(_security, SecurityOptions(), name="security_opt", unique=scalar_text)
+    security = key(_read_security_options, SecurityOptions(), name="security_opt", item_identity=scalar_text)
     """`no-new-privileges` (the [default](../guides/hardening.md) with `cap_drop: [ALL]`), `seccomp=…`,
     `apparmor=…`, `label=…`, `mask=…`, `unmask=…` or `systempaths=unconfined`. Profiles are paths on the node.
     """
-    group_add = key(_distinct(_GROUP), (), form=wrap_in_list, unique=assignment_name)
+    group_add = key(_distinct_list_reader(_read_group), (), normalize=wrap_in_list, item_identity=assignment_name)
     """Supplementary groups for the container's user, by name or number."""
-    pid = key(_namespace_mode(Namespace.PID, "process table", "private"), None)
+    pid = key(_namespace_mode_reader(Namespace.PID, "process table", "private"), None)
     """`host` shares the node's PID namespace. Use it only for tasks that you trust with the node."""
-    ipc = key(_namespace_mode(Namespace.IPC, "memory", "private", "shareable"), None)
+    ipc = key(_namespace_mode_reader(Namespace.IPC, "memory", "private", "shareable"), None)
     """`host` shares the node's IPC namespace. `private` and `shareable` both select the default."""
-    uts = key(_namespace_mode(Namespace.UTS, "host name", "private"), None)
+    uts = key(_namespace_mode_reader(Namespace.UTS, "host name", "private"), None)
     """`host` shares the node's host name and domain."""
-    userns_mode = key(_namespace_mode(Namespace.USER, "users", "auto"), None)
+    userns_mode = key(_namespace_mode_reader(Namespace.USER, "users", "auto"), None)
     """`host` shares the node's user namespace.
 
     `auto` gives each task [its own](../guides/hardening.md#user-namespaces).
     """
-    cgroup = key(_namespace_mode(Namespace.CGROUP, "cgroup", "private"), None)
+    cgroup = key(_namespace_mode_reader(Namespace.CGROUP, "cgroup", "private"), None)
     """`host` shares the node's cgroup namespace. Default: `private`."""
-    devices = list_key(LongDeviceFields.read, short=_device, unique=_device_target)
+    devices = list_key(LongDeviceFields.read, short=_read_short_device, item_identity=_device_target)
     """Host devices: `SOURCE[:TARGET[:rwm]]`, a CDI name such as `nvidia.com/gpu=0`, or a mapping.
 
     They must exist on the node.
     """
-    sysctls = key(_sysctls, EMPTY, form=assignments_to_mapping)
+    sysctls = key(_read_sysctls, EMPTY, normalize=assignments_to_mapping)
     """Namespaced kernel parameters: a mapping or a list of name=value."""
     device_cgroup_rules = unsupported_key("write `devices`")
     credential_spec = unsupported_key("remove it, it is for Windows", ".config .file .registry")
@@ -240,8 +249,10 @@ class PrivilegeFields(ComposeMapping):
 
     def security_options(self) -> SecurityOptions:
         """Return the security options, including the effect of `userns_mode: auto`."""
-        users = self.node_for_key("userns_mode")
-        return self.security.model_copy(update={"private_userns": users is not None and scalar_text(users) == "auto"})
+        userns_node = self.node_for_key("userns_mode")
+        return self.security.model_copy(
+            update={"private_userns": userns_node is not None and scalar_text(userns_node) == "auto"}
+        )
 
     def host_namespaces(self) -> tuple[Namespace, ...]:
         """Return the Linux namespaces that the container shares with the host."""

@@ -50,14 +50,15 @@ RESERVED_LABEL_PREFIX = "io.swarmlet."
 IMAGE_NAME_LENGTH_MAX = 255
 """Maximum length of an image name, without tag and digest."""
 _HOST = re.compile(r"([A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?|\[[0-9a-fA-F:]+\])(:[0-9]{1,5})?")
-_PART = re.compile(r"[a-z0-9]+((\.|__?|-+)[a-z0-9]+)*")
+_PATH_COMPONENT = re.compile(r"[a-z0-9]+((\.|__?|-+)[a-z0-9]+)*")
 _TAG = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}")
 _EXAMPLE = "write one like docker.io/library/nginx:1.27"
-_REFRESHING = re.compile(r"refresh|daily|weekly|every_([0-9]+[wdhms])+")
+_PERIODIC_PULL_POLICY = re.compile(r"refresh|daily|weekly|every_([0-9]+[wdhms])+")
 
 
-def _image(node: Node) -> str:
+def _read_image(node: Node) -> str:
+    """Validate an image reference of the form `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`, and return it unchanged."""
     reference = string(node)
     if "://" in reference:
         raise compose_error_at(
@@ -67,44 +68,51 @@ def _image(node: Node) -> str:
                 f"{quote_for_message(reference.partition('://')[2])}"
             ),
         )
-    tagged, at, digest = reference.partition("@")
+    name_and_tag, at, digest = reference.partition("@")
     if at and not _DIGEST.fullmatch(digest):
         raise compose_error_at(
             node, f"{quote_for_message(digest)} is not a valid digest, write sha256: and its 64 digits"
         )
-    folder, slash, last = tagged.rpartition("/")
-    last, colon, tag = last.partition(":")
+    # Look for the tag only after the last slash, because a registry's port also follows a colon.
+    name_prefix, slash, last_component = name_and_tag.rpartition("/")
+    last_component, colon, tag = last_component.partition(":")
     if colon and not tag:
         problem = "has an empty tag (a variable that is not set?), write a tag after the ':'"
         raise compose_error_at(node, f"{quote_for_message(reference)} {problem}")
     if colon and not _TAG.fullmatch(tag):
         raise compose_error_at(node, f"{quote_for_message(tag)} is not a valid tag, {_EXAMPLE}")
-    _check_name(node, folder + slash + last)
+    _check_image_name(node, name_prefix + slash + last_component)
     return reference
 
 
-def _check_name(node: Node, name: str) -> None:
-    first, slash, rest = name.partition("/")
-    has_host = slash and (first == "localhost" or first != first.lower() or "." in first or ":" in first)
+def _check_image_name(node: Node, name: str) -> None:
+    first_component, slash, rest = name.partition("/")
+    # As in Docker, the first component is a registry if it is `localhost` or has a capital, a dot or a port.
+    has_host = slash and (
+        first_component == "localhost"
+        or first_component != first_component.lower()
+        or "." in first_component
+        or ":" in first_component
+    )
     path = rest if has_host else name
-    if has_host and not _HOST.fullmatch(first):
-        raise compose_error_at(node, f"{quote_for_message(first)} is not a valid registry, {_EXAMPLE}")
-    if path != path.lower() and all(map(_PART.fullmatch, path.lower().split("/"))):
+    if has_host and not _HOST.fullmatch(first_component):
+        raise compose_error_at(node, f"{quote_for_message(first_component)} is not a valid registry, {_EXAMPLE}")
+    if path != path.lower() and all(map(_PATH_COMPONENT.fullmatch, path.lower().split("/"))):
         raise compose_error_at(
             node, f"{quote_for_message(path)} has uppercase letters, which registries reject: write {path.lower()}"
         )
-    if len(name) > IMAGE_NAME_LENGTH_MAX or not all(map(_PART.fullmatch, path.split("/"))):
+    if len(name) > IMAGE_NAME_LENGTH_MAX or not all(map(_PATH_COMPONENT.fullmatch, path.split("/"))):
         raise compose_error_at(node, f"{quote_for_message(name)} is not a valid image name, {_EXAMPLE}")
 
 
-def _pull_policy(node: Node, reading: ParseContext) -> PullPolicy:
+def _read_pull_policy(node: Node, context: ParseContext) -> PullPolicy:
     policy = string(node)
     if policy in ("missing", "if_not_present", "build"):
         return PullPolicy.MISSING
     if policy in ("always", "never"):
         return PullPolicy(policy)
-    if _REFRESHING.fullmatch(policy):
-        reading.warn(node, f"{quote_for_message(policy)} is treated as 'always': its tag is looked up at each deploy")
+    if _PERIODIC_PULL_POLICY.fullmatch(policy):
+        context.warn(node, f"{quote_for_message(policy)} is treated as 'always': its tag is looked up at each deploy")
         return PullPolicy.ALWAYS
     raise compose_error_at(node, f"cannot be {quote_for_message(policy)}, write always, missing or never")
 
@@ -113,7 +121,7 @@ class EnvFileFields(ComposeMapping):
     """The long syntax of an item in `env_file`."""
 
     extensible = False
-    path = required_key(string, "web.env", moved=resolve_relative_path)
+    path = required_key(string, "web.env", rebase_path=resolve_relative_path)
     """The file, relative to the Compose file."""
     required = key(boolean, True)
     """`false` allows the file to be missing."""
@@ -122,59 +130,62 @@ class EnvFileFields(ComposeMapping):
 
 
 def _load_env_files(
-    files: tuple[EnvFileFields, ...], variables: MappingOf[str, str], reading: ParseContext
+    files: tuple[EnvFileFields, ...], variables: MappingOf[str, str], context: ParseContext
 ) -> dict[str, str]:
+    """Parse env files in order and return their merged variables. `variables` are available for interpolation."""
     values: dict[str, str] = {}
     for file in files:
-        content = reading.given.files.get(file.path)
+        content = context.inputs.files.get(file.path)
         place = file.node.place
         path = file.node.path
-        with reading.collect_errors():
+        with context.collect_errors():
             if content is None:
-                if file.required and not reading.is_left_out:
+                if file.required and not context.is_inactive:
                     remedy = "create it beside the Compose file or write 'required: false'"
                     raise compose_error_at(file.node, f"the file {file.path} is missing, {remedy}")
                 continue
             # Charge the budget before parsing, because many services may name the same large file.
-            reading.env_text_budget.consume(len(content), place, path)
+            context.env_text_budget.consume(len(content), place, path)
             if file.format == "raw":
                 file_values = parse_raw_env_file(content, file.path, variables)
             else:
                 file_values = parse_env_file(
-                    content, file.path, variables, reading.findings.warn_unset_variable, values
+                    content, file.path, variables, context.diagnostics.warn_unset_variable, values
                 )
             if any("\0" in name + value for name, value in file_values.items()):
                 raise compose_error_at(file.node, f"the file {file.path} has a NUL character in a variable, remove it")
 
             # Interpolation can make the values longer than the file.
             length = sum(len(name) + len(value) for name, value in file_values.items())
-            reading.env_text_budget.consume(max(0, length - len(content)), place, path)
+            context.env_text_budget.consume(max(0, length - len(content)), place, path)
             values |= file_values
     return values
 
 
-def _environment(node: Node, reading: ParseContext) -> dict[str, str | None]:
+def _read_environment(node: Node, context: ParseContext) -> dict[str, str | None]:
+    """Parse `environment`. A name without a value takes the client's variable, or None if that is unset."""
     environment: dict[str, str | None] = {}
     for pair in name_value_pairs(node):
         if pair.value is None:
-            environment[pair.name] = reading.given.variables.get(pair.name)
+            environment[pair.name] = context.inputs.variables.get(pair.name)
         else:
             environment[pair.name] = pair.value
     return environment
 
 
-def _label_file(node: Node, reading: ParseContext) -> EnvFileFields:
-    string(node)
-    return EnvFileFields(expand_short_syntax("path", node), reading)
+def _read_label_file_item(node: Node, context: ParseContext) -> EnvFileFields:
+    string(node)  # rejects the long syntax, which only `env_file` has
+    return EnvFileFields(expand_short_syntax("path", node), context)
 
 
-def _read_label_files(node: Node, reading: ParseContext) -> dict[str, str]:
+def _read_label_files(node: Node, context: ParseContext) -> dict[str, str]:
+    """Parse `label_file` into labels, warning if the files interpolate the client's variables."""
     labels: dict[str, str] = {}
-    used = CachingLookup(reading.given.variables.get)
-    for file in list_or_single_reader(_label_file)(node, reading):
-        labels |= _load_env_files((file,), chain_variables(labels, used), reading)
-    if used:
-        reading.warn(node, "uses variables that Docker Compose would treat as unset here: write these in 'labels'")
+    used_client_variables = CachingLookup(context.inputs.variables.get)
+    for file in list_or_single_reader(_read_label_file_item)(node, context):
+        labels |= _load_env_files((file,), chain_variables(labels, used_client_variables), context)
+    if used_client_variables:
+        context.warn(node, "uses variables that Docker Compose would treat as unset here: write these in 'labels'")
     if any(name.startswith(RESERVED_LABEL_PREFIX) for name in labels):
         raise compose_error_at(
             node, f"labels of {RESERVED_LABEL_PREFIX}* are reserved for swarmlet, write other names there"
@@ -182,20 +193,21 @@ def _read_label_files(node: Node, reading: ParseContext) -> dict[str, str]:
     return labels
 
 
-def _labels(node: Node) -> dict[str, str]:
+def _read_labels(node: Node) -> dict[str, str]:
     for pair in name_value_pairs(node):
         if pair.name.startswith(RESERVED_LABEL_PREFIX):
             raise compose_error_at(
                 pair.node, f"labels of {RESERVED_LABEL_PREFIX}* are reserved for swarmlet, write another name"
             )
-    return _annotations(node)
+    return _read_annotations(node)
 
 
-def _annotations(node: Node) -> dict[str, str]:
+def _read_annotations(node: Node) -> dict[str, str]:
     return {pair.name: pair.value or "" for pair in name_value_pairs(node)}
 
 
 _QUOTED = re.compile(r"'[^']*'|\"(?:[^\"\\]|\\.)*\"|\\.", re.DOTALL)
+"""Matches a single-quoted string, a double-quoted string, or a backslash with the character that it escapes."""
 
 
 def _unescape_double_quoted(quoted: re.Match[str]) -> str:
@@ -208,6 +220,7 @@ def _unescape_double_quoted(quoted: re.Match[str]) -> str:
 
 def _splits_differently_in_compose(command_line: str) -> bool:
     """Return whether Compose's splitter (go-shellwords) departs from a shell's quoting rules for this command."""
+    # The two differ on `\n` and `\t`, on backslashes in double quotes that a shell keeps, and on unquoted operators.
     for quoted in _QUOTED.findall(command_line):
         if quoted.startswith('"') or quoted in (r"\n", r"\t"):
             escaped_characters = re.findall(r"\\(.)", quoted, re.DOTALL)
@@ -217,7 +230,8 @@ def _splits_differently_in_compose(command_line: str) -> bool:
     return re.search(r"[;&|<>`(]", unquoted_text) is not None
 
 
-def _command(node: Node, reading: ParseContext) -> tuple[str, ...] | None:
+def _read_command(node: Node, context: ParseContext) -> tuple[str, ...] | None:
+    """Parse `command` or `entrypoint` into arguments. A string is split by a shell's quoting rules."""
     if isinstance(node, Sequence):
         return string_list(node)
     if isinstance(node, Mapping):
@@ -225,7 +239,7 @@ def _command(node: Node, reading: ParseContext) -> tuple[str, ...] | None:
     command_line = parse_possibly_empty_string(node)
     if _splits_differently_in_compose(command_line):
         problem = "no shell runs this, and Docker Compose would split it differently (at ; & | < > ` $( or a backslash)"
-        reading.warn(node, f"{problem}: write a list, such as [sh, -c, SCRIPT]")
+        context.warn(node, f"{problem}: write a list, such as [sh, -c, SCRIPT]")
     try:
         return tuple(shlex.split(_QUOTED.sub(_unescape_double_quoted, command_line)))
     except ValueError as error:
@@ -237,25 +251,25 @@ def _command(node: Node, reading: ParseContext) -> tuple[str, ...] | None:
 class ImageAndCommandFields(ComposeMapping):
     """The service keys for the image, command, environment, labels and user."""
 
-    image = key(_image, "")
+    image = key(_read_image, "")
     """The image to run. Required unless `build` is set. Nodes pull it if they do not have it."""
-    build = key(read_build, None, below=BuildFields, form=expand_build, moved=rebase_context)
+    build = key(read_build, None, nested_fields=BuildFields, normalize=expand_build, rebase_path=rebase_context)
     """[Build the image](../guides/building.md) at each deploy: the context directory, or a mapping.
 
     The image is named `swarmlet.internal/STACK/SERVICE`. Other services with this service's `image` run it too.
     """
-    pull_policy = key(_pull_policy, PullPolicy.MISSING)
+    pull_policy = key(_read_pull_policy, PullPolicy.MISSING)
     """`missing` (the default) or `if_not_present`, `always` (prefer the registry to a preloaded image), or `never`
     (use only an image that is on the node).
 
     Other Compose values are mapped to one of these, with a warning.
     """
     pull_refresh_after = ignored_key("has no effect, write `pull_policy: always` to have the image checked each time")
-    command = key(_command, None, nullable=True, means_empty=True, replaces=always_replace)
+    command = key(_read_command, None, nullable=True, keep_empty_string=True, replace_if=always_replace)
     """Overrides the image's command: a list, or a string that is split like a shell command."""
-    entrypoint = key(_command, None, nullable=True, means_empty=True, replaces=always_replace)
+    entrypoint = key(_read_command, None, nullable=True, keep_empty_string=True, replace_if=always_replace)
     """Overrides the image's entrypoint. An empty list or string clears it."""
-    environment = key(_environment, EMPTY, form=assignments_to_mapping)
+    environment = key(_read_environment, EMPTY, normalize=assignments_to_mapping)
     """A mapping or a list of NAME=value.
 
     A name without a value takes its value from the deploying shell, if set. Docker Swarm templates such as
@@ -263,18 +277,18 @@ class ImageAndCommandFields(ComposeMapping):
     """
     env_file = list_key(
         EnvFileFields,
-        "path",
-        or_one=True,
-        form=wrap_in_list,
-        unique=short_or_long_syntax_getter("path"),
-        moved=resolve_relative_path,
+        short="path",
+        allow_single=True,
+        normalize=wrap_in_list,
+        item_identity=short_or_long_syntax_getter("path"),
+        rebase_path=resolve_relative_path,
     )
     """[Files of variables](#env-files), read on the machine that deploys. `environment` overrides them."""
-    labels = key(_labels, EMPTY, form=assignments_to_mapping)
+    labels = key(_read_labels, EMPTY, normalize=assignments_to_mapping)
     """Container labels: a mapping or a list of name=value."""
-    label_file = key(_read_label_files, EMPTY, form=wrap_in_list, moved=resolve_relative_path)
+    label_file = key(_read_label_files, EMPTY, normalize=wrap_in_list, rebase_path=resolve_relative_path)
     """Files of labels, in `env_file` format. `labels` overrides them."""
-    annotations = key(_annotations, EMPTY, form=assignments_to_mapping)
+    annotations = key(_read_annotations, EMPTY, normalize=assignments_to_mapping)
     """Container annotations for the OCI runtime: a mapping or a list of name=value."""
     user = key(string, "")
     """The user and group in the container, as a string: `name`, `uid` or `uid:gid`."""
@@ -294,6 +308,8 @@ class ImageAndCommandFields(ComposeMapping):
         """
         inline = self.environment
         inline_values = {name: value for name, value in inline.items() if value is not None}
-        files = () if self.reading.is_left_out else self.env_file
-        from_files = _load_env_files(files, chain_variables(self.reading.given.variables, inline_values), self.reading)
+        files = () if self.parse_context.is_inactive else self.env_file
+        from_files = _load_env_files(
+            files, chain_variables(self.parse_context.inputs.variables, inline_values), self.parse_context
+        )
         return {name: value for name, value in {**from_files, **inline}.items() if value is not None}

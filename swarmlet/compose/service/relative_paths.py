@@ -1,4 +1,4 @@
-"""Turn mounts of relative paths into configs and volumes, so that they work on any node and from any client.
+"""Turn mounts of relative paths into volumes (directories that services write) or read-only configs (all others).
 
 - A directory that a service writes is *data*. It becomes one named volume for all services, into which each
   deploy merges the changes in the directory.
@@ -28,7 +28,7 @@ CONFIG_TARGET_PATTERN = re.compile(
     r"(/usr/local)?/etc/(?!(dnsmasq\.d|gitlab|letsencrypt|openvpn|pihole|wireguard)(/|$))|/docker-entrypoint[^/]*\.d(/|$)"
 )
 """Container directories that hold configuration. The exceptions are known to hold state."""
-_UNUSABLE = {
+_UNUSABLE_REASONS = {
     PathKind.SPECIAL: "is a socket, pipe or device, which cannot be sent: write its absolute path on the node",
     PathKind.OUTSIDE: "is a link that leaves the project: write the path that it points to",
 }
@@ -44,9 +44,9 @@ class ResolvedMounts(Struct, frozen=True):
 class RelativePaths:
     """The relative paths of one stack, classified by how all its services mount them."""
 
-    def __init__(self, mounts: Iterable[ParsedMount], reading: ParseContext) -> None:
+    def __init__(self, mounts: Iterable[ParsedMount], context: ParseContext) -> None:
         """Classify the paths. `mounts` includes inactive services, so that a profile cannot change the result."""
-        self._reading = reading
+        self._context = context
         self._bytes_left = STACK_BUNDLES_BYTES_MAX
         uses: dict[str, list[ParsedMount]] = defaultdict(list)
         for mount in mounts:
@@ -55,17 +55,19 @@ class RelativePaths:
             if len(uses) == RELATIVE_PATHS_MAX and mount.mount.source not in uses:
                 raise compose_error_at(mount.node, f"more than {RELATIVE_PATHS_MAX} relative paths, write fewer")
             uses[mount.mount.source].append(mount)
-        self._uses = uses
-        self._kinds = {path: reading.given.paths.get(path) for path in uses}
+        self._mounts_by_path = uses
+        self._file_types = {path: context.inputs.paths.get(path) for path in uses}
+        """The file type that the client found at each path, or None if the client did not report it."""
 
-        # Data is every directory that a service writes, and the directories inside it that readers mount.
+        # A path becomes a volume ("data") if a service writes to it, or if it is a subdirectory of such a path in which
+        # other services expect to see the written files.
         written_paths = [path for path in uses if self._is_written(path, uses[path])]
         data_paths = set(written_paths)
         for path in uses:
             is_inside_data = any(_is_below(path, outer) for outer in written_paths)
             if is_inside_data and self._may_be_data(path, uses[path]):
                 data_paths.add(path)
-        self._data = sorted(data_paths)
+        self._data_directories = sorted(data_paths)
 
     def resolve(self, service: str, mounts: Mapping[str, ParsedMount]) -> ResolvedMounts:
         """Replace a service's relative mounts, recording an error for each that cannot be sent."""
@@ -74,23 +76,26 @@ class RelativePaths:
             if not parsed.is_relative:
                 resolved.mounts[target] = parsed
                 continue
-            with self._reading.collect_errors():
+            with self._context.collect_errors():
                 path = parsed.mount.source
                 self._check_usable(parsed)
-                if path in self._data:
+                if path in self._data_directories:
                     resolved.mounts[target] = self._mount_volume(service, parsed, path, target)
                 elif (file := self._mount_config(service, parsed)) is not None:
                     resolved.files.append(file)
-                for inner in self._data_below(path):
+                # Also mount the volumes of data directories inside this path, unless another mount covers them.
+                for inner in self._list_data_directories_below(path):
                     inner_target = join(target, relpath(inner, path))
                     if not _is_shadowed(inner_target, target, mounts):
                         resolved.mounts[inner_target] = self._mount_volume(service, parsed, inner, inner_target)
         return resolved
 
     def _is_written(self, path: str, uses: list[ParsedMount]) -> bool:
+        """Return whether a path is a directory that some service is expected to write to."""
         writers = [use for use in uses if not use.mount.read_only]
-        kind = self._kinds[path]
+        kind = self._file_types[path]
         if kind is PathKind.DIRECTORY:
+            # A mount at a typical configuration location, such as /etc, counts as written only with an explicit `:rw`.
             return any(use.is_declared_writable or not CONFIG_TARGET_PATTERN.match(use.mount.target) for use in writers)
         if kind is PathKind.EMPTY_DIRECTORY:
             return bool(writers)
@@ -98,72 +103,84 @@ class RelativePaths:
 
     def _may_be_data(self, path: str, uses: list[ParsedMount]) -> bool:
         """Return whether a path inside a data directory is a directory in which readers expect the writer's files."""
-        kind = self._kinds[path]
+        kind = self._file_types[path]
         targets = [use.mount.target for use in uses]
         if kind is PathKind.DIRECTORY:
             return not all(map(CONFIG_TARGET_PATTERN.match, targets))
         is_file = any(map(FILE_NAME_PATTERN.search, (path, *targets)))
         return kind is PathKind.EMPTY_DIRECTORY or (kind in (None, PathKind.MISSING) and not is_file)
 
-    def _data_below(self, path: str) -> tuple[str, ...]:
-        return tuple(inner for inner in self._data if _is_below(inner, path))
+    def _list_data_directories_below(self, path: str) -> tuple[str, ...]:
+        return tuple(inner for inner in self._data_directories if _is_below(inner, path))
 
     def _check_usable(self, parsed: ParsedMount) -> None:
+        """Raise `ComposeError` if the client did not or cannot send the content of a mount's source."""
         path = parsed.mount.source
-        kind = self._kinds[path]
-        if kind is None and self._reading.deploying:
+        kind = self._file_types[path]
+        if kind is None and self._context.deploying:
             message = f"{path} is relative and was not sent: use 'swarmlet deploy', or write a named volume"
             raise compose_error_at(parsed.node, message)
-        if kind is not None and kind in _UNUSABLE:
-            raise compose_error_at(parsed.node, f"{path} {_UNUSABLE[kind]}")
+        if kind is not None and kind in _UNUSABLE_REASONS:
+            raise compose_error_at(parsed.node, f"{path} {_UNUSABLE_REASONS[kind]}")
 
     def _mount_volume(self, service: str, parsed: ParsedMount, path: str, target: str) -> ParsedMount:
-        reading = self._reading
+        """Return a mount of the named volume that replaces a data directory. The directory's files seed the volume."""
+        context = self._context
         name = self._config_name(path)
         self._check_usable(replace(parsed, mount=parsed.mount.model_copy(update={"source": path})))
-        described = self._describe(BundleRequest(path, True, self._data_below(path)), service, parsed)
-        if described.bundle.problem and not reading.deploying:  # a deploy knows whether the volume exists
-            remedy = f"first run '{described.format_import_command(reading.stack)}', unless that volume exists"
-            reading.warn(parsed.node, f"{path} {described.bundle.problem}, so a deploy cannot send it: {remedy}")
-        volume = described.volume
-        reading.relative_mounts.append(RelativeMount(service, path, target, volume))
+        relative_path = self._register_path(
+            BundleRequest(path, is_seed=True, excluded=self._list_data_directories_below(path)), service, parsed
+        )
+        # Warn only when validating. A deploy checks this itself, since it knows whether the volume already exists.
+        if relative_path.bundle.problem and not context.deploying:
+            remedy = f"first run '{relative_path.format_import_command(context.stack)}', unless that volume exists"
+            context.warn(parsed.node, f"{path} {relative_path.bundle.problem}, so a deploy cannot send it: {remedy}")
+        volume = relative_path.volume
+        context.relative_mounts.append(RelativeMount(service, path, target, volume))
         mount = Mount(kind=MountKind.VOLUME, source=volume, target=target, read_only=parsed.mount.read_only, seed=name)
         return ParsedMount(mount, parsed.node)
 
     def _mount_config(self, service: str, parsed: ParsedMount) -> FileMount | None:
-        reading = self._reading
+        """Return a read-only file mount for a path, or None if the path is missing and this is only a validation."""
+        context = self._context
         path = parsed.mount.source
         target = parsed.mount.target
-        kind = self._kinds[path]
-        if kind is None or (kind is PathKind.MISSING and not self._data_below(path)):
+        kind = self._file_types[path]
+        if kind is None or (kind is PathKind.MISSING and not self._list_data_directories_below(path)):
             message = f"{path} is missing, create it before you deploy"
-            if reading.deploying:
+            if context.deploying:
                 raise compose_error_at(parsed.node, message)
-            reading.warn(parsed.node, message)
+            context.warn(parsed.node, message)
             return None
-        bundle = self._describe(BundleRequest(path, False, self._data_below(path)), service, parsed).bundle
+        bundle = self._register_path(
+            BundleRequest(path, is_seed=False, excluded=self._list_data_directories_below(path)), service, parsed
+        ).bundle
         if bundle.problem:
             remedy = "build it into the image, or put it into a volume with 'swarmlet volume import' and mount that"
             raise compose_error_at(parsed.node, f"{path} {bundle.problem}, so a deploy cannot send it: {remedy}")
         if not parsed.mount.read_only:
             remedy = "mount its directory" if kind is PathKind.FILE else "write ':rw' to make it a volume"
-            reading.warn(parsed.node, f"is sent as read-only configuration: write ':ro', or if it is written, {remedy}")
-        elif any(_is_below(path, outer) for outer in self._data):
-            reading.warn(parsed.node, "is sent as configuration, so it does not follow changes in the volume around it")
-        reading.relative_mounts.append(RelativeMount(service, path, target))
+            context.warn(parsed.node, f"is sent as read-only configuration: write ':ro', or if it is written, {remedy}")
+        elif any(_is_below(path, outer) for outer in self._data_directories):
+            context.warn(parsed.node, "is sent as configuration, so it does not follow changes in the volume around it")
+        context.relative_mounts.append(RelativeMount(service, path, target))
         name = self._config_name(path)
         is_directory = kind is not PathKind.FILE
         return FileMount(target=target, content_base64="", source=name, path=path, is_directory=is_directory)
 
-    def _describe(self, request: BundleRequest, service: str, parsed: ParsedMount) -> RelativePath:
-        """Return what the client has found at a path, and count it against the stack's limit when it is first used."""
-        reading = self._reading
+    def _register_path(self, request: BundleRequest, service: str, parsed: ParsedMount) -> RelativePath:
+        """Return the record of a relative path with its bundle, the content that the client uploads for it.
+
+        The first call for a path creates the record and counts its size against the stack's limit.
+        """
+        context = self._context
         path = request.path
         name = self._config_name(path)
-        if name in reading.relative_paths:
-            return reading.relative_paths[name]
-        bundle = reading.given.bundles.get(request.key, None if reading.deploying else Bundle())
-        if bundle is None or (reading.deploying and not (request.is_seed or bundle.fingerprint or bundle.problem)):
+        if name in context.relative_paths:
+            return context.relative_paths[name]
+        # A deploy needs the client's description of the content, whereas a validation can do without it.
+        bundle = context.inputs.bundles.get(request.key, None if context.deploying else Bundle())
+        if bundle is None or (context.deploying and not (request.is_seed or bundle.fingerprint or bundle.problem)):
             raise compose_error_at(parsed.node, f"the content of {path} was not sent: use 'swarmlet deploy'")
         if bundle.disk_bytes > self._bytes_left:
             bundle = Bundle(
@@ -171,18 +188,19 @@ class RelativePaths:
             )
         self._bytes_left -= bundle.disk_bytes
 
-        writers = [use for use in self._uses[path] if not use.mount.read_only]
+        writers = [use for use in self._mounts_by_path[path] if not use.mount.read_only]
         is_guessed = bool(writers) and not any(use.is_declared_writable for use in writers)
-        kind = self._kinds[path] or PathKind.MISSING
-        volume = f"{reading.stack}_{_label(path)}"
-        described = RelativePath(request, kind, bundle, volume, is_guessed, service, parsed.mount.target)
-        return reading.relative_paths.setdefault(name, described)
+        kind = self._file_types[path] or PathKind.MISSING
+        volume = f"{context.stack}_{_name_from_path(path)}"
+        relative_path = RelativePath(request, kind, bundle, volume, is_guessed, service, parsed.mount.target)
+        return context.relative_paths.setdefault(name, relative_path)
 
     def _config_name(self, path: str) -> str:
-        return f"{self._reading.stack}{BUNDLE_NAME_MARK}{_label(path)}"
+        """Return the name of the config under which the cluster stores a path's uploaded content."""
+        return f"{self._context.stack}{BUNDLE_NAME_MARK}{_name_from_path(path)}"
 
 
-def _label(path: str) -> str:
+def _name_from_path(path: str) -> str:
     return path_label(path).lstrip(".-")
 
 

@@ -70,26 +70,26 @@ ULIMITS = frozenset({
 })  # fmt: skip
 """The limits of setrlimit(2), except `as`, which no container engine accepts."""
 _FILE_DRIVERS = ("json-file", "local", "k8s-file")
-_CPUSET = pattern_reader(
+_read_cpuset = pattern_reader(
     r"[0-9]{1,5}(-[0-9]{1,5})?(,[0-9]{1,5}(-[0-9]{1,5})?)*",
     "is not a valid CPU set, write numbers and ranges, like 0-3 or 0,1",
     scalar_as_text,
 )
-_ULIMIT = integer(UNLIMITED, 2**63 - 1)
+_read_ulimit_value = integer(UNLIMITED, 2**63 - 1)
 _KIND = r"[a-z0-9]([a-z0-9_.-]{0,61}[a-z0-9])?"
 
-_ID = pattern_reader(
+_read_device_id = pattern_reader(
     DEVICE_ID_PATTERN, "is not a valid device id, write one from a node's configuration", scalar_as_text
 )
-_count = integer(1, COUNT_MAX)
+_read_count = integer(1, COUNT_MAX)
 
 
-def _kind(node: Node) -> str:
+def _read_device_kind(node: Node) -> str:
     return check_pattern(node, string(node).lower(), _KIND, "is not a valid device kind, write a name like gpu")
 
 
-def _ids(node: Node) -> tuple[str, ...]:
-    ids = tuple(map(_ID, expect_sequence(node).items))
+def _read_device_ids(node: Node) -> tuple[str, ...]:
+    ids = tuple(map(_read_device_id, expect_sequence(node).items))
     if len(set(ids)) < len(ids):
         raise compose_error_at(node, "requests the same device twice, write each id once")
     if not ids:
@@ -100,12 +100,12 @@ def _ids(node: Node) -> tuple[str, ...]:
 class GpuRequestFields(ConvertibleMapping[Resources]):
     """The keys of a device request in `gpus`."""
 
-    capabilities = key(lambda node: tuple(map(_kind, expect_sequence(node).items)), ())
+    capabilities = key(lambda node: tuple(map(_read_device_kind, expect_sequence(node).items)), ())
     """The first entry is the device kind, as in `[gpu]`. Required, except under `gpus`, where the default is `gpu`."""
     # `docker compose config` writes -1 for "all".
-    count = key(lambda node: ALL_DEVICES if scalar_as_text(node) in (ALL, "-1") else _count(node), ALL_DEVICES)
+    count = key(lambda node: ALL_DEVICES if scalar_as_text(node) in (ALL, "-1") else _read_count(node), ALL_DEVICES)
     """A number, or `all` (the default) for all such devices on the node."""
-    device_ids = key(_ids, ())
+    device_ids = key(_read_device_ids, ())
     """Specific devices in place of a count, by their ids in the node's configuration.
 
     `0` also matches `nvidia.com/gpu=0`.
@@ -136,9 +136,9 @@ class DeviceRequestFields(GpuRequestFields):
 class DiscreteResourceFields(ConvertibleMapping[Resources]):
     """The keys of `discrete_resource_spec`, which reserves a number of devices of one kind."""
 
-    kind = required_key(_kind, "gpu")
+    kind = required_key(_read_device_kind, "gpu")
     """The kind, as named in the node's configuration. Required."""
-    value = required_key(_count, "1")
+    value = required_key(_read_count, "1")
     """The count. Required."""
 
     def to_value(self) -> Resources:
@@ -153,30 +153,31 @@ class GenericResourceFields(ConvertibleMapping[Resources]):
     """A kind and a count."""
 
 
-def _summing_reader(kind: Callable[[Node, ParseContext], Resources]) -> Callable[[Node, ParseContext], Resources]:
-    return lambda node, reading: sum_resources(list_reader(kind)(node, reading))
+def _summing_reader(read_item: Callable[[Node, ParseContext], Resources]) -> Callable[[Node, ParseContext], Resources]:
+    """Return a reader for a list of device requests that adds them up."""
+    return lambda node, context: sum_resources(list_reader(read_item)(node, context))
 
 
-def _gpus(node: Node, reading: ParseContext) -> Resources:
+def _read_gpus(node: Node, context: ParseContext) -> Resources:
     if isinstance(node, Sequence):
-        return _summing_reader(GpuRequestFields.read)(node, reading)
+        return _summing_reader(GpuRequestFields.read)(node, context)
     if scalar_as_text(node) != ALL:
         raise compose_error_at(node, "must be 'all' or a list, write lines like '- count: 1'")
     return Resources(devices={GPU: ALL_DEVICES})
 
 
-def _kind_of(node: Node) -> str:
+def _generic_resource_kind(node: Node) -> str:
     """Return the kind of an unparsed generic resource, which identifies it when lists are merged."""
     return scalar_text_at_key(get_mapping_value(node, "discrete_resource_spec"), "kind")
 
 
-def _pids(node: Node) -> int:
+def _read_pids_limit(node: Node) -> int:
     """Parse a PID limit. 0 means the node's default and -1 the kernel's maximum."""
     limit = integer(UNLIMITED, PIDS_MAX)(node)
     return PIDS_MAX if limit == UNLIMITED else limit
 
 
-def _memory_limit(node: Node) -> int:
+def _read_memory_limit(node: Node) -> int:
     """Parse a memory limit in bytes. 0 means the node's default."""
     limit = byte_size(node)
     if 0 < limit < MEMORY_LIMIT_BYTES_MIN:
@@ -190,9 +191,9 @@ class ResourceLimitFields(ComposeMapping):
 
     cpus = key(decimal(CPUS_MAX), 0.0)
     """CPUs, such as 0.5."""
-    memory = key(_memory_limit, 0)
+    memory = key(_read_memory_limit, 0)
     """Memory, such as 512m."""
-    pids = key(_pids, 0)
+    pids = key(_read_pids_limit, 0)
     """Processes and threads. Default: 8192."""
 
 
@@ -203,16 +204,18 @@ class ReservationFields(ComposeMapping):
     """CPUs, such as 0.25."""
     memory = key(byte_size, 0)
     """Memory, such as 256m."""
-    devices = key(_summing_reader(DeviceRequestFields.read), Resources(), below=DeviceRequestFields, suffix="[]")
+    devices = key(
+        _summing_reader(DeviceRequestFields.read), Resources(), nested_fields=DeviceRequestFields, path_suffix="[]"
+    )
     """[Devices to reserve](../guides/scheduling.md#reserve-gpus-and-other-devices), by the kinds in a node's
     `resources.devices`. Named devices are passed into the container and listed in `SWARMLET_DEVICES_KIND`.
     """
     generic_resources = key(
         _summing_reader(GenericResourceFields.read),
         Resources(),
-        below=GenericResourceFields,
-        suffix="[]",
-        unique=_kind_of,
+        nested_fields=GenericResourceFields,
+        path_suffix="[]",
+        item_identity=_generic_resource_kind,
     )
     """Docker Swarm's syntax for device reservations."""
 
@@ -229,18 +232,20 @@ class DeployResourceFields(ComposeMapping):
 class UlimitFields(ComposeMapping):
     """The soft and hard values of one ulimit."""
 
-    soft = required_key(_ULIMIT, "1024")
+    soft = required_key(_read_ulimit_value, "1024")
     """The soft limit. Required."""
-    hard = required_key(_ULIMIT, "2048")
+    hard = required_key(_read_ulimit_value, "2048")
     """The hard limit. Required."""
 
 
-def _ulimits(node: Node, reading: ParseContext) -> tuple[Ulimit, ...]:
+def _read_ulimits(node: Node, context: ParseContext) -> tuple[Ulimit, ...]:
+    """Parse `ulimits` into limits sorted by name."""
+
     def ulimit(entry: MappingEntry) -> Ulimit:
         if entry.key not in ULIMITS:
             remedy = suggest_closest(entry.key, ULIMITS, f"one of {', '.join(sorted(ULIMITS))}")
             raise compose_error_at(entry, f"unknown ulimit, {remedy}")
-        fields = UlimitFields(_soft_and_hard(entry.value), reading)
+        fields = UlimitFields(_expand_ulimit(entry.value), context)
         soft = fields.soft
         hard = fields.hard
         if hard != UNLIMITED and (soft == UNLIMITED or soft > hard):
@@ -249,33 +254,36 @@ def _ulimits(node: Node, reading: ParseContext) -> tuple[Ulimit, ...]:
             )
         return Ulimit(name=entry.key, soft=soft, hard=hard)
 
-    return tuple(limit for _, limit in sorted(read_named_entries(node, ulimit, reading).items()))
+    return tuple(limit for _, limit in sorted(read_named_entries(node, ulimit, context).items()))
 
 
-def _as_mappings(node: Node) -> Node:
+def _normalize_ulimits(node: Node) -> Node:
+    """Convert every ulimit to the long syntax, so that `soft` and `hard` can be merged separately."""
     if not isinstance(node, Mapping):
         return node
-    return replace(node, entries=tuple(replace(entry, value=_soft_and_hard(entry.value)) for entry in node.entries))
+    return replace(node, entries=tuple(replace(entry, value=_expand_ulimit(entry.value)) for entry in node.entries))
 
 
-def _soft_and_hard(limit: Node) -> Node:
+def _expand_ulimit(limit: Node) -> Node:
+    """Expand a single number to `{soft: number, hard: number}`. Other nodes are returned unchanged."""
     if not isinstance(limit, Scalar) or is_null(limit):
         return limit
     return Mapping(limit.place, limit.path, tuple(MappingEntry(name, limit.place, limit) for name in ("soft", "hard")))
 
 
-def _log_size(node: Node, reading: ParseContext) -> int:
+def _read_log_size(node: Node, context: ParseContext) -> int:
+    """Return `max-size` from the logging options in bytes, or 0 if it is absent. Other options cause a warning."""
     limit = 0
     for entry in expect_mapping(node).entries:
         if entry.key != "max-size":
-            reading.warn(entry, "has no effect, only max-size does: one log file is kept per task")
+            context.warn(entry, "has no effect, only max-size does: one log file is kept per task")
             continue
         limit = byte_size(entry.value)
         if limit < 1:
             raise compose_error_at(entry.value, "must be more than 0, write a size like 1m")
         if limit > LOG_BYTES_MAX:
             message = f"no more than {LOG_BYTES_MAX >> 20}m of a task's output are kept, write that or less"
-            reading.warn(entry.value, message)
+            context.warn(entry.value, message)
             limit = LOG_BYTES_MAX
     return limit
 
@@ -288,7 +296,7 @@ class LoggingFields(ConvertibleMapping[Logging]):
 
     Other drivers fall back to the default, with a warning.
     """
-    options = key(_log_size, 0)
+    options = key(_read_log_size, 0)
     """`max-size`, up to 10m. Other options are ignored, with a warning."""
 
     def to_value(self) -> Logging:
@@ -301,7 +309,7 @@ class LoggingFields(ConvertibleMapping[Logging]):
                 f"{quote_for_message(self.driver)} is not used: "
                 "output is kept on its node and read with `swarmlet logs`"
             )
-            self.reading.warn(node, message)
+            self.parse_context.warn(node, message)
         return Logging(size_bytes_max=self.options)
 
 
@@ -315,27 +323,27 @@ def _changes_log_driver(base: Node, override: Node) -> bool:
 class ServiceResourceFields(ComposeMapping):
     """The service-level keys for resource limits, GPUs, ulimits and logging."""
 
-    gpus = key(_gpus, Resources(), below=GpuRequestFields, suffix="[]")
+    gpus = key(_read_gpus, Resources(), nested_fields=GpuRequestFields, path_suffix="[]")
     """`all`, or a list like `reservations.devices` whose kind defaults to `gpu`."""
     cpus = key(decimal(CPUS_MAX), None)
     """The same as `deploy.resources.limits.cpus`."""
-    mem_limit = key(_memory_limit, None)
+    mem_limit = key(_read_memory_limit, None)
     """The same as `deploy.resources.limits.memory`."""
-    pids_limit = key(_pids, None)
+    pids_limit = key(_read_pids_limit, None)
     """The same as `deploy.resources.limits.pids`. -1 means unlimited."""
     mem_reservation = key(byte_size, None)
     """The same as `deploy.resources.reservations.memory`."""
     cpu_shares = key(integer(0, CPU_SHARES_MAX), 0)
     """The task's relative CPU weight under contention. The usual value is 1024."""
-    cpuset = key(_CPUSET, "")
+    cpuset = key(_read_cpuset, "")
     """The node's CPUs that the task may use, such as 0-3 or 0,1."""
     shm_size_bytes = key(byte_size, 0, name="shm_size")
     """The size of /dev/shm, such as 128m."""
     oom_score_adj = key(integer(-1000, 1000), 0)
     """-1000 to 1000. The kernel kills tasks with higher values first when memory runs out."""
-    ulimits = key(_ulimits, (), form=_as_mappings, below=UlimitFields, suffix=".*")
+    ulimits = key(_read_ulimits, (), normalize=_normalize_ulimits, nested_fields=UlimitFields, path_suffix=".*")
     """Resource limits by name, such as `nofile`: a number or a mapping. -1 means unlimited."""
-    logging = key(LoggingFields.read, Logging(), nullable=True, replaces=_changes_log_driver)
+    logging = key(LoggingFields.read, Logging(), nullable=True, replace_if=_changes_log_driver)
     """Log settings. With any driver, logs stay on the task's node and are read with `swarmlet logs`."""
     cpu_quota = unsupported_key("write `cpus`: the quota divided by the period")
     cpu_period = unsupported_key("write `cpus`: the quota divided by the period")
@@ -367,26 +375,26 @@ class ServiceResourceFields(ComposeMapping):
         cpus = self.reconcile_with_deploy_key(keys.cpus, limits.cpus or None, "resources.limits.cpus")
         memory_bytes = self.reconcile_with_deploy_key(keys.mem_limit, limits.memory or None, "resources.limits.memory")
         pids = self.reconcile_with_deploy_key(keys.pids_limit, limits.pids or None, "resources.limits.pids")
-        limited = Resources(cpus=cpus or 0.0, memory_bytes=memory_bytes or 0, pids=pids or 0)
+        merged_limits = Resources(cpus=cpus or 0.0, memory_bytes=memory_bytes or 0, pids=pids or 0)
 
         reserved_bytes = self.reconcile_with_deploy_key(
             keys.mem_reservation, reservations.memory or None, "resources.reservations.memory"
         )
-        reserved = Resources(
+        merged_reservations = Resources(
             cpus=reservations.cpus,
             memory_bytes=reserved_bytes or 0,
             devices=devices.devices,
             device_ids=devices.device_ids,
         )
 
-        for resource, is_over in (
-            ("cpus", 0 < limited.cpus < reserved.cpus),
-            ("memory", 0 < limited.memory_bytes < reserved.memory_bytes),
+        for resource, exceeds_limit in (
+            ("cpus", 0 < merged_limits.cpus < merged_reservations.cpus),
+            ("memory", 0 < merged_limits.memory_bytes < merged_reservations.memory_bytes),
         ):
-            if is_over:
+            if exceeds_limit:
                 key_name = "deploy" if self.has_key("deploy") else "mem_reservation"
                 self.report_error(key_name, f"reserves more {resource} than its limit allows, write at most the limit")
-        return limited, reserved
+        return merged_limits, merged_reservations
 
     def _reserved_devices(self, deploy: ReservationFields) -> Resources:
         """Return the reserved devices. A kind in both `gpus` and `deploy` is an error, as it would count twice."""

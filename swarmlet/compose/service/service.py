@@ -38,11 +38,12 @@ _JOB_SUFFIX = "-job"
 _NEVER_RESTART = RestartPolicy(condition=RestartCondition.NEVER)
 
 
-def _labels_for_proxies(node: Node, reading: ParseContext) -> tuple[NameValuePair, ...]:
+def _read_deploy_labels(node: Node, context: ParseContext) -> tuple[NameValuePair, ...]:
+    """Parse `deploy.labels`, warning about all labels that do not configure a reverse proxy."""
     labels = name_value_pairs(node)
     if not all(is_proxy_label(pair.name) for pair in labels):
         message = "have no effect here except for Traefik labels, write the service's `labels` to label its containers"
-        reading.warn(node, message)
+        context.warn(node, message)
     return labels
 
 
@@ -75,7 +76,7 @@ class DeployFields(ComposeMapping):
     Changing it creates no new revision, but [moves tasks](../guides/scheduling.md#change-placement-rules) whose node no
     longer meets the constraints.
     """
-    labels = key(_labels_for_proxies, (), form=assignments_to_mapping)
+    labels = key(_read_deploy_labels, (), normalize=assignments_to_mapping)
     """[Traefik labels](../guides/ingress.md#labels-for-traefik) work as in the service's `labels`.
 
     Others are ignored, with a warning.
@@ -111,7 +112,7 @@ class ServiceFields(
     Only healthy tasks get connections, except that [connections by name](../guides/service-discovery.md) go to starting
     tasks while none is healthy.
     """
-    ours = nested_key(SwarmletExtensionFields, name="x-swarmlet")
+    extension = nested_key(SwarmletExtensionFields, name="x-swarmlet")
     """Swarmlet's extensions to Compose."""
     container_name = key(string, "")
     """An additional DNS name for the service. The containers themselves are named after their tasks."""
@@ -130,10 +131,10 @@ class ServiceFields(
     def to_parsed_service(self, name: str, relative_paths: RelativePaths | None) -> "ParsedService":
         """Build the parsed service. Raises `ComposeError` if it has neither `image` nor `build`.
 
-        `relative_paths` is None for a service that is left out of the deploy, whose files are not needed.
+        `relative_paths` is None for a service whose profiles are inactive, since its files are not needed.
         """
         deploy = self.deploy
-        extension = self.ours
+        extension = self.extension
         if not self.has_key("image") and not self.has_key("build"):
             raise self.missing_key_error("has no 'image', write 'image: registry.example/name:tag'")
         replicas = self.reconcile_with_deploy_key(ServiceFields.scale, deploy.replicas, "replicas")
@@ -142,7 +143,7 @@ class ServiceFields(
         if deploy.is_job or extension.has_key("job"):
             extension.report_error("on_crash_loop", "a job has retries instead of crash loops, remove this")
             job = extension.job.policy(deploy.mode, replicas, restart)
-            # The leader, not the node, decides whether to retry a job's task.
+            # The cluster's leader retries a job's failed task, so the node must not restart it.
             restart = _NEVER_RESTART
 
         ports = self.to_published_ports(on_host=self.network is NetworkMode.HOST)
@@ -153,7 +154,7 @@ class ServiceFields(
         spec = extension.build_model(
             ServiceSpec,
             name=name,
-            template=self._template(name, ports, restart or RestartPolicy(), resolved),
+            template=self._build_task_template(name, ports, restart or RestartPolicy(), resolved),
             mode=deploy.mode,
             replicas=default_replicas if replicas is None else replicas,
             networks=self._aliases_by_network(),
@@ -173,7 +174,8 @@ class ServiceFields(
             volume_options={mount.mount.source: mount.options for mount in mounts.values() if mount.options},
         )
 
-        # If no task may be unavailable, the user values availability over protection from concurrent writes.
+        # Stop the old task before starting the new one if the service is exclusive, or by default if both would write
+        # the same data. `max_unavailable: 0` overrides that default, since it puts availability first.
         may_stop = spec.max_unavailable.count_for(spec.replicas) > 0
         if extension.exclusive or (deploy.update_config is None and spec.has_overlapping_writes and may_stop):
             spec = spec.model_copy(update={"rollout": rollout.with_stop_first_order()})
@@ -181,24 +183,27 @@ class ServiceFields(
 
     def _aliases_by_network(self) -> dict[str, tuple[str, ...]]:
         """Return the service's aliases by network, including its `container_name` in each."""
-        if self.network_namespace_owner[1]:
-            return self.aliases  # it uses the networks of the service whose namespace it shares
-        stack_network = default_network_name(self.reading.stack)
-        default = (self.reading.networks or {}).get(DEFAULT_NETWORK, stack_network)
+        _, namespace_owner = self.network_namespace_owner
+        if namespace_owner:
+            return self.aliases  # with `network_mode: service:…`, the other service's networks apply
+        stack_network = default_network_name(self.parse_context.stack)
+        default = (self.parse_context.networks or {}).get(DEFAULT_NETWORK, stack_network)
+        # An empty result stands for the stack's default network without aliases. Anything else must be spelled out.
         is_explicit = bool(self.networks) or default != stack_network or bool(self.container_name)
         joined: dict[str, tuple[str, ...]] = (self.aliases or {default: ()}) if is_explicit else {}
         if not self.container_name:
             return joined
         return {network: (*aliases, self.container_name) for network, aliases in joined.items()}
 
-    def _template(
+    def _build_task_template(
         self, name: str, ports: tuple[ParsedPort, ...], restart: RestartPolicy, resolved: ResolvedMounts
     ) -> TaskTemplate:
-        extension = self.ours
+        """Build the template from which the service's containers are created."""
+        extension = self.extension
         mounts = self.mounts_by_target() | resolved.mounts
         check = None
         image_check = ImageHealthCheck()
-        with self.reading.collect_errors():
+        with self.parse_context.collect_errors():
             check, image_check = self.healthcheck.to_health_checks(extension.health, extension.node_for_key("health"))
         limits, reservations = self.limits_and_reservations(self.deploy.resources)
         metrics = extension.autoscale.metrics if extension.autoscale else ()
@@ -206,8 +211,9 @@ class ServiceFields(
 
         return self.build_model(
             TaskTemplate,
-            # Compose's name for a built image, by which other services may refer to it. `stack` replaces it.
-            image=self.image or f"{self.reading.stack}-{name}".lower(),
+            # Without `image`, use Compose's default name for a built image, by which other services may refer to it.
+            # `compose.stack` later replaces it with the image's name in the cluster's registry.
+            image=self.image or f"{self.parse_context.stack}-{name}".lower(),
             environment=self.resolve_environment(),
             ports=tuple(port.port for port in ports),
             exposed_ports=self.to_exposed_ports(),
@@ -238,18 +244,20 @@ class ServiceFields(
 class ParsedService(Struct, frozen=True):
     """A parsed service: its spec, plus the keys and YAML nodes that later validation needs."""
 
-    keys: ServiceFields
+    fields: ServiceFields
+    """The service's parsed Compose keys."""
     spec: ServiceSpec
     """The service spec, without dependencies."""
     replicas: int | None
     """The declared number of replicas, or None if the file does not set it."""
     ports: tuple[ParsedPort, ...]
     pod_node: Node | None
+    """The YAML node that puts the service into a pod, for error messages."""
 
     @property
     def restart_policy_node(self) -> Node | None:
         """The YAML node that sets the restart policy, if any."""
-        return self.keys.node_for_key("deploy" if self.keys.deploy.restart_policy else "restart")
+        return self.fields.node_for_key("deploy" if self.fields.deploy.restart_policy else "restart")
 
     def with_template(self, **changes: FieldOf[TaskTemplate]) -> "ParsedService":
         """Return a copy with the given task template fields changed."""
@@ -267,7 +275,7 @@ class ParsedService(Struct, frozen=True):
         )
         optional_dependencies = []
         restarts_with = []
-        for name, dependency in self.keys.depends_on.items():
+        for name, dependency in self.fields.depends_on.items():
             if name not in depends_on:
                 continue
             if not dependency.required:

@@ -35,7 +35,7 @@ TEXT_LENGTH_MAX = 4 * 1024 * 1024
 _SPACES = " \t\v\f\r\x85\xa0"
 _TRAILING_SPACES = _SPACES + "\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
 _BLANK = re.compile(r"[^\S\n]*(?:#[^\n]*)?(?:\n|\Z)")
-_NAME = re.compile(r"[^\S\n]*(?:export[^\S\n]+)?([\w.\[\]-]+)[^\S\n]*([=:]?)")
+_NAME = re.compile(r"[^\S\n]*(?:export[^\S\n]+)?(?P<name>[\w.\[\]-]+)[^\S\n]*(?P<separator>[=:]?)")
 _QUOTED = {"'": re.compile(r"'((?:[^'\\]|\\.)*)'", re.DOTALL), '"': re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)}
 _LINE = re.compile(r"[^\n]*")
 _ESCAPE = re.compile(r"\\(0[0-9]{0,3}|.)", re.DOTALL)
@@ -57,7 +57,7 @@ def parse_env_file(
     values: dict[str, str] = {}
     scope = chain_variables(variables, values, earlier)
     budget = ParseBudget(TEXT_LENGTH_MAX, "more than {limit} characters with its variables, write shorter values")
-    for name, place, template in _assignments(text, filename):
+    for name, place, template in _parse_assignments(text, filename):
         if template is None:
             value = variables.get(name)
         else:
@@ -92,7 +92,8 @@ def parse_raw_env_file(text: str, filename: str, variables: Mapping[str, str]) -
     return values
 
 
-def _assignments(text: str, filename: str) -> Iterator[Assignment]:
+def _parse_assignments(text: str, filename: str) -> Iterator[Assignment]:
+    """Yield each assignment in an env file, skipping blank lines and comments."""
     check_file_size(text, filename)
     text = text.removeprefix("\ufeff")
     offset = 0
@@ -102,42 +103,47 @@ def _assignments(text: str, filename: str) -> Iterator[Assignment]:
         if blank:
             end = blank.end()
         else:
-            assignment, end = _assignment(text, offset, SourceLocation(filename, line, 1))
+            assignment, end = _parse_assignment(text, offset, SourceLocation(filename, line, 1))
             yield assignment
         line += text.count("\n", offset, end)
         offset = end
 
 
-def _assignment(text: str, offset: int, place: SourceLocation) -> tuple[Assignment, int]:
+def _parse_assignment(text: str, offset: int, place: SourceLocation) -> tuple[Assignment, int]:
     """Parse the assignment at `offset` and return it with the offset of the next line."""
     head = _NAME.match(text, offset)
-    bare_name = _BLANK.match(text, head.end()) if head and not head[2] else None
-    if head is None or not (head[2] or bare_name):
+    bare_name = _BLANK.match(text, head.end()) if head and not head["separator"] else None
+    if head is None or not (head["separator"] or bare_name):
         raise ComposeError(
-            place, "", f"{quote_for_message(_line(text, offset).strip())} is not a valid variable, write NAME=value"
+            place,
+            "",
+            f"{quote_for_message(_rest_of_line(text, offset).strip())} is not a valid variable, write NAME=value",
         )
-    name = head[1]
+    name = head["name"]
     if bare_name:
         return (name, place, None), bare_name.end()
-    rest_of_line = _line(text, head.end())
-    start = head.end() + len(rest_of_line) - len(rest_of_line.lstrip(_SPACES))
-    quote = text[start : start + 1]
+
+    # The value starts after any spaces. Unless it is quoted, it ends at a ` #` comment or at the end of the line.
+    rest_of_line = _rest_of_line(text, head.end())
+    value_start = head.end() + len(rest_of_line) - len(rest_of_line.lstrip(_SPACES))
+    quote = text[value_start : value_start + 1]
     if quote in _QUOTED:
-        value, end = _quoted(text, start, name, place)
+        value, end = _parse_quoted_value(text, value_start, name, place)
     else:
         value = rest_of_line.lstrip(_SPACES).partition(" #")[0].rstrip(_TRAILING_SPACES)
         end = head.end() + len(rest_of_line) + 1
     return (name, place, value), end
 
 
-def _quoted(text: str, start: int, name: str, place: SourceLocation) -> tuple[str, int]:
+def _parse_quoted_value(text: str, start: int, name: str, place: SourceLocation) -> tuple[str, int]:
+    """Parse the quoted value at `start`, and return it as an interpolation template with the next line's offset."""
     quote = text[start]
     matched = _QUOTED[quote].match(text, start)
     if matched is None:
         raise ComposeError(place, name, f"the quote {quote} is never closed, write {quote} at the end of the value")
     rest = _BLANK.match(text, matched.end())
     if rest is None:
-        extra = _line(text, matched.end()).strip()
+        extra = _rest_of_line(text, matched.end()).strip()
         raise ComposeError(
             place,
             name,
@@ -145,11 +151,13 @@ def _quoted(text: str, start: int, name: str, place: SourceLocation) -> tuple[st
         )
     content = matched.group(1)
     if quote == "'":
+        # Single-quoted text is literal, so escape `$` against the interpolation that follows.
         return content.replace("\\'", "'").replace("$", "$$"), rest.end()
     return _ESCAPE.sub(_unescape, content), rest.end()
 
 
 def _unescape(escape: re.Match[str]) -> str:
+    """Return the replacement for one backslash escape in a double-quoted value. Unknown escapes are kept."""
     code = escape[1]
     if re.fullmatch("0[0-3][0-7]{2}", code):
         return chr(int(code, 8))
@@ -157,6 +165,6 @@ def _unescape(escape: re.Match[str]) -> str:
     return _ESCAPES.get(code, "\\" + code.removeprefix("0"))
 
 
-def _line(text: str, offset: int) -> str:
+def _rest_of_line(text: str, offset: int) -> str:
     matched = _LINE.match(text, offset)
     return matched.group() if matched else ""

@@ -53,7 +53,7 @@ def chain_variables(*layers: Mapping[str, str]) -> Mapping[str, str]:
 
 def parse_template(text: str) -> Template:
     """Split a string into literal text and variable references. Raises `TemplateError`."""
-    return tuple(_parts(text, depth=0))
+    return tuple(_split_template(text, depth=0))
 
 
 def render_template(template: Template, variables: Mapping[str, str], on_unset: Callable[[str], None]) -> str:
@@ -70,54 +70,58 @@ def render_template(template: Template, variables: Mapping[str, str], on_unset: 
 
 
 def _evaluate(variable: VariableReference, variables: Mapping[str, str], on_unset: Callable[[str], None]) -> str:
+    """Return the text for one reference: `-` supplies a default, `+` a replacement, and `?` requires a value."""
     value = variables.get(variable.name)
-    colon = variable.operator.startswith(":")
-    present = bool(value) if colon else value is not None
+    empty_counts_as_unset = variable.operator.startswith(":")
+    is_set = bool(value) if empty_counts_as_unset else value is not None
     match variable.operator.removeprefix(":"):
         case "":
             if value is None:
                 on_unset(variable.name)
             return value or ""
         case "-":
-            return (value or "") if present else render_template(variable.operand, variables, on_unset)
+            return (value or "") if is_set else render_template(variable.operand, variables, on_unset)
         case "+":
-            return render_template(variable.operand, variables, on_unset) if present else ""
-    if present:
+            return render_template(variable.operand, variables, on_unset) if is_set else ""
+    # Only the `?` operator remains. Its operand is the error message.
+    if is_set:
         return value or ""
     reason = " ".join(render_template(variable.operand, variables, on_unset).split()) or "it is required"
     state = "empty" if value is not None else "not set"
     raise TemplateError(f"the variable {variable.name} is {state}: {reason}, set {variable.name} and deploy again")
 
 
-def _parts(text: str, depth: int) -> Iterator[str | VariableReference]:
+def _split_template(text: str, depth: int) -> Iterator[str | VariableReference]:
+    """Yield the literal pieces and variable references of a template. `depth` counts the enclosing `${…}`."""
     if depth > NESTING_MAX:
         raise TemplateError(f"defaults nested deeper than {NESTING_MAX} levels, write fewer")
     offset = 0
     while (dollar := text.find("$", offset)) >= 0:
         if dollar > offset:
             yield text[offset:dollar]
-        after = dollar + 1
-        if text.startswith("$", after):
+        after_dollar = dollar + 1
+        if text.startswith("$", after_dollar):
             yield "$"
-            offset = after + 1
-        elif text.startswith("{", after):
-            end = _closing_brace(text, after)
-            yield _parse_braced(text[after + 1 : end], depth)
+            offset = after_dollar + 1
+        elif text.startswith("{", after_dollar):
+            end = _find_closing_brace(text, after_dollar)
+            yield _parse_braced(text[after_dollar + 1 : end], depth)
             offset = end + 1
-        elif name := _NAME.match(text, after):
+        elif name := _NAME.match(text, after_dollar):
             yield VariableReference(name.group())
             offset = name.end()
         else:
             yield "$"
-            offset = after
+            offset = after_dollar
     if offset < len(text):
         yield text[offset:]
 
 
-def _closing_brace(text: str, opening: int) -> int:
-    """Find the end of a reference as Compose does.
+def _find_closing_brace(text: str, opening: int) -> int:
+    """Return the index of the `}` that closes the `{` at index `opening`, following Docker Compose.
 
-    It counts braces, except directly after a `{`. If they do not balance, the last `}` of the line ends the reference.
+    Compose counts nested braces, but skips the character directly after each `{`. If the braces do not balance, the
+    last `}` of the line ends the reference.
     """
     nesting = 0
     last_closing = None
@@ -141,6 +145,7 @@ def _closing_brace(text: str, opening: int) -> int:
 
 
 def _parse_braced(content: str, depth: int) -> VariableReference:
+    """Parse the text between `${` and `}` into a variable name, an operator and an operand."""
     name = _NAME.match(content)
     rest = content[name.end() :] if name else content
     operator = next(operator for operator in _OPERATORS if rest.startswith(operator))
@@ -149,22 +154,24 @@ def _parse_braced(content: str, depth: int) -> VariableReference:
         if content.isdecimal() and len(content) <= 2:
             remedy = f"write $${{{content}}} to keep it for a regular expression or a shell"
         raise TemplateError(f"{quote_for_message('${' + content + '}')} is not a valid variable, {remedy}")
-    return VariableReference(name.group(), operator, tuple(_parts(rest[len(operator) :], depth + 1)))
+    return VariableReference(name.group(), operator, tuple(_split_template(rest[len(operator) :], depth + 1)))
 
 
-def interpolate(node: Node, variables: Mapping[str, str], findings: ParseDiagnostics, texts: ParseBudget) -> Node:
+def interpolate(
+    node: Node, variables: Mapping[str, str], diagnostics: ParseDiagnostics, text_budget: ParseBudget
+) -> Node:
     """Substitute variables in all scalar values of a YAML tree, recording errors and unset variables."""
     if not isinstance(node, Scalar):
-        return map_children(node, lambda value, _: interpolate(value, variables, findings, texts))
+        return map_children(node, lambda value, _: interpolate(value, variables, diagnostics, text_budget))
     text = node.text
     if "$" not in text:
         return node
     try:
         text = render_template(
-            parse_template(text), variables, lambda name: findings.warn_unset_variable(node.place, name, node.path)
+            parse_template(text), variables, lambda name: diagnostics.warn_unset_variable(node.place, name, node.path)
         )
     except TemplateError as error:
-        findings.report_root_cause(compose_error_at(node, str(error)))
-    with findings.collect_errors():
-        texts.consume(len(text), node.place, node.path)
+        diagnostics.report_root_cause(compose_error_at(node, str(error)))
+    with diagnostics.collect_errors():
+        text_budget.consume(len(text), node.place, node.path)
     return Scalar(node.place, node.path, text, plain=False, tag=node.tag)

@@ -60,97 +60,110 @@ def parse_yaml_tree(text: str, filename: str) -> Node:
     """Parse a single YAML document into a tree. Raises `ComposeError` if it is invalid, too large or too deep."""
     check_file_size(text, filename)
     try:
-        return _TreeBuilder(filename, yaml.parse(text, Loader=_Loader)).document()
+        return _TreeBuilder(filename, yaml.parse(text, Loader=_Loader)).build_document()
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         place = _place(filename, mark.line, mark.column) if mark else SourceLocation(filename, 1, 1)
         raise ComposeError(place, "", _syntax_message(error)) from error
     except (yaml.reader.ReaderError, UnicodeEncodeError) as error:
         message = "a character that YAML does not allow, remove it (or write it as an escape in double quotes)"
-        raise ComposeError(_forbidden_character(text, filename), "", message) from error
+        raise ComposeError(_locate_forbidden_character(text, filename), "", message) from error
 
 
 class _TreeBuilder:
+    """Builds a tree of nodes from PyYAML's event stream."""
+
     def __init__(self, filename: str, events: Iterator[yaml.Event]) -> None:
         self._filename = filename
         self._events = events
         self._anchors: dict[str, Node] = {}
 
-    def document(self) -> Node:
+    def build_document(self) -> Node:
+        """Consume all events and return the root node. The stream must have exactly one document."""
         next(self._events)  # the start of the stream
         start = next(self._events)
         if isinstance(start, yaml.StreamEndEvent):
             raise self._error_at(start, "the file is empty, write 'services:' with at least one service")
-        root = self._node(next(self._events), depth=0)
+        root = self._build_node(next(self._events), depth=0)
         next(self._events)  # the end of the document
-        after = next(self._events)
-        if not isinstance(after, yaml.StreamEndEvent):
-            raise self._error_at(after, "a second YAML document, write one stack per file and remove the '---' here")
+        next_event = next(self._events)
+        if not isinstance(next_event, yaml.StreamEndEvent):
+            raise self._error_at(
+                next_event, "a second YAML document, write one stack per file and remove the '---' here"
+            )
         return root
 
-    def _node(self, event: yaml.Event, depth: int) -> Node:
+    def _build_node(self, event: yaml.Event, depth: int) -> Node:
+        """Build the node that starts with `event`, consuming the events of its children."""
         if depth > DEPTH_MAX:
             raise self._error_at(event, f"nested deeper than {DEPTH_MAX} levels, write it flatter")
         node: Node
         match event:
             case yaml.AliasEvent():
-                return self._alias(event)
+                return self._resolve_alias(event)
             case yaml.ScalarEvent():
-                tag = self._tag(event, _PLAIN_TAGS | _STRING_TAGS)
-                plain = event.tag in _PLAIN_TAGS if event.tag and tag is MergeTag.MERGE else not event.style
+                tag = self._read_merge_tag(event, _PLAIN_TAGS | _STRING_TAGS)
+                # A plain scalar's text decides its type. A standard tag such as `!!str` overrides the quoting style.
+                has_standard_tag = event.tag and tag is MergeTag.MERGE
+                plain = event.tag in _PLAIN_TAGS if has_standard_tag else not event.style
                 node = Scalar(self._place(event), "", event.value, plain, tag)
             case yaml.SequenceStartEvent():
-                tag = self._tag(event, _COLLECTION_TAGS)
-                node = Sequence(self._place(event), "", tuple(self._items(depth)), tag)
+                tag = self._read_merge_tag(event, _COLLECTION_TAGS)
+                node = Sequence(self._place(event), "", tuple(self._build_items(depth)), tag)
             case yaml.MappingStartEvent():
-                tag = self._tag(event, _COLLECTION_TAGS)
-                node = Mapping(self._place(event), "", tuple(self._entries(depth)), tag)
+                tag = self._read_merge_tag(event, _COLLECTION_TAGS)
+                node = Mapping(self._place(event), "", tuple(self._build_entries(depth)), tag)
             case _:
                 raise AssertionError(f"unexpected YAML event {event}")
         if event.anchor is not None:
             self._anchors[event.anchor] = node
         return node
 
-    def _alias(self, event: yaml.AliasEvent) -> Node:
+    def _resolve_alias(self, event: yaml.AliasEvent) -> Node:
         anchored = self._anchors.get(event.anchor or "")
         if anchored is None:
             name = event.anchor
             raise self._error_at(event, f"alias *{name} has no finished anchor before it, write &{name} at its content")
         return anchored
 
-    def _tag(self, event: yaml.ScalarEvent | yaml.CollectionStartEvent, of_yaml: frozenset[str]) -> MergeTag:
-        if event.tag is None or event.tag in of_yaml:
+    def _read_merge_tag(
+        self, event: yaml.ScalarEvent | yaml.CollectionStartEvent, standard_tags: frozenset[str]
+    ) -> MergeTag:
+        """Return the `!reset` or `!override` tag, or `MERGE` for no tag or a standard one. Reject all other tags."""
+        if event.tag is None or event.tag in standard_tags:
             return MergeTag.MERGE
         if event.tag not in _MERGE_TAGS:
             raise self._error_at(event, f"the tag {quote_for_message(event.tag)} has no meaning here, remove it")
         return _MERGE_TAGS[event.tag]
 
-    def _items(self, depth: int) -> Iterator[Node]:
+    def _build_items(self, depth: int) -> Iterator[Node]:
         for event in self._events:
             if isinstance(event, yaml.SequenceEndEvent):
                 return
-            item = self._node(event, depth + 1)
+            item = self._build_node(event, depth + 1)
             if item.tag is not MergeTag.MERGE:
                 raise self._error_at(event, f"the tag {item.tag} belongs before the value of a key, write it there")
             yield item
 
-    def _entries(self, depth: int) -> Iterator[MappingEntry]:
-        seen: dict[str, int] = {}
+    def _build_entries(self, depth: int) -> Iterator[MappingEntry]:
+        line_by_key: dict[str, int] = {}
         for event in self._events:
             if isinstance(event, yaml.MappingEndEvent):
                 return
-            key = self._node(event, depth + 1)
+            key = self._build_node(event, depth + 1)
             place = self._place(event)
             if not isinstance(key, Scalar):
                 raise ComposeError(place, "", f"a key must be a string, not {key.kind}, write a name before the ':'")
-            if key.text in seen:
-                first = seen[key.text]
-                message = f"the key {quote_for_message(key.text)} is already in line {first}, remove one of the two"
+            if key.text in line_by_key:
+                first_line = line_by_key[key.text]
+                message = (
+                    f"the key {quote_for_message(key.text)} is already in line {first_line}, remove one of the two"
+                )
                 if key.text == MERGE_KEY:
-                    message = f"a second '<<' (the first is in line {first}), write one: <<: [*a, *b]"
+                    message = f"a second '<<' (the first is in line {first_line}), write one: <<: [*a, *b]"
                 raise ComposeError(place, "", message)
-            seen[key.text] = place.line
-            yield MappingEntry(key.text, place, self._node(next(self._events), depth + 1))
+            line_by_key[key.text] = place.line
+            yield MappingEntry(key.text, place, self._build_node(next(self._events), depth + 1))
 
     def _place(self, event: yaml.Event) -> SourceLocation:
         mark = event.start_mark
@@ -166,7 +179,7 @@ def _place(filename: str, line: int, column: int) -> SourceLocation:
     return SourceLocation(filename, line + 1, column + 1)
 
 
-def _forbidden_character(text: str, filename: str) -> SourceLocation:
+def _locate_forbidden_character(text: str, filename: str) -> SourceLocation:
     # The two loaders count offsets differently (bytes or characters), so search for the character here.
     match = yaml.reader.Reader.NON_PRINTABLE.search(text)
     offset = match.start() if match else 0
@@ -174,6 +187,7 @@ def _forbidden_character(text: str, filename: str) -> SourceLocation:
 
 
 def _syntax_message(error: yaml.MarkedYAMLError) -> str:
+    """Turn a PyYAML syntax error into a message with the most likely fix."""
     problem = " ".join((error.problem or "cannot be read").split())
     remedy = "check the indentation, the colons and the quotes here and just above"
     if "token" in problem and ("\\t" in problem or "tab" in problem or "cannot start any" in problem):
@@ -186,8 +200,8 @@ def _syntax_message(error: yaml.MarkedYAMLError) -> str:
 class YamlAliasExpander:
     """Expands YAML aliases and merge keys within size budgets that all files of a stack share."""
 
-    def __init__(self, findings: ParseDiagnostics) -> None:
-        self._findings = findings
+    def __init__(self, diagnostics: ParseDiagnostics) -> None:
+        self._diagnostics = diagnostics
         self._node_budget = ParseBudget(
             NODES_MAX, "more than {limit} values once aliases are expanded, write fewer aliases"
         )
@@ -197,13 +211,14 @@ class YamlAliasExpander:
 
     def expand(self, root: Node) -> Node:
         """Return a file's tree with aliases and merge keys expanded and key paths assigned."""
-        return self._node(root, path="", depth=0)
+        return self._expand_node(root, path="", depth=0)
 
     def charge_node_budget(self, nodes: int, node: Node) -> None:
         """Charge the node budget for copies made elsewhere, as by `extends`."""
         self._node_budget.consume(nodes, node.place, node.path)
 
-    def _node(self, node: Node, path: str, depth: int) -> Node:
+    def _expand_node(self, node: Node, path: str, depth: int) -> Node:
+        """Return a deep copy of a node with its key path set, charging each copied node to the size budgets."""
         self._node_budget.consume(1, node.place, path)
         if depth > DEPTH_MAX:
             raise ComposeError(node.place, path, f"nested deeper than {DEPTH_MAX} levels by aliases, write it flatter")
@@ -212,31 +227,37 @@ class YamlAliasExpander:
                 self._text_budget.consume(len(node.text), node.place, path)
                 return Scalar(node.place, path, node.text, node.plain, node.tag)
             case Sequence():
-                items = (self._node(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(node.items))
+                items = (
+                    self._expand_node(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(node.items)
+                )
                 return Sequence(node.place, path, tuple(items), node.tag)
             case Mapping():
                 entries = []
                 for entry in self._apply_merge_keys(node, path, depth).values():
-                    value = self._node(entry.value, join_key_path(path, entry.key), depth + 1)
+                    value = self._expand_node(entry.value, join_key_path(path, entry.key), depth + 1)
                     entries.append(MappingEntry(entry.key, entry.place, value))
                 return Mapping(node.place, path, tuple(entries), node.tag)
 
     def _apply_merge_keys(self, mapping: Mapping, path: str, depth: int) -> dict[str, MappingEntry]:
-        own = {entry.key: entry for entry in mapping.entries if entry.key != MERGE_KEY}
-        merge = next((entry.value for entry in mapping.entries if entry.key == MERGE_KEY), None)
-        if merge is None:
-            return own
+        """Return a mapping's entries including those from `<<`. Its own keys win, then those of earlier sources."""
+        own_entries = {entry.key: entry for entry in mapping.entries if entry.key != MERGE_KEY}
+        merge_value = next((entry.value for entry in mapping.entries if entry.key == MERGE_KEY), None)
+        if merge_value is None:
+            return own_entries
         if depth > DEPTH_MAX:
-            raise ComposeError(merge.place, path, f"nested deeper than {DEPTH_MAX} levels by merges, write it flatter")
-        sources = merge.items if isinstance(merge, Sequence) else (merge,)
-        merged = dict(own)
+            raise ComposeError(
+                merge_value.place, path, f"nested deeper than {DEPTH_MAX} levels by merges, write it flatter"
+            )
+        sources = merge_value.items if isinstance(merge_value, Sequence) else (merge_value,)
+        merged = dict(own_entries)
         for source in sources:
             if not isinstance(source, Mapping):
                 message = f"only mappings can be merged, this is {source.kind}, write <<: *name of a mapping's anchor"
                 raise ComposeError(source.place, join_key_path(path, MERGE_KEY), message)
             for key, entry in self._apply_merge_keys(source, path, depth + 1).items():
                 self._node_budget.consume(1, source.place, path)
-                if merged.setdefault(key, entry).value.tag is MergeTag.RESET and key in own:
+                winning_entry = merged.setdefault(key, entry)
+                if winning_entry.value.tag is MergeTag.RESET and key in own_entries:
                     message = "is removed, but Docker Compose would keep the value from '<<': write !override instead"
-                    self._findings.warn(own[key].place, join_key_path(path, key), message)
+                    self._diagnostics.warn(own_entries[key].place, join_key_path(path, key), message)
         return merged

@@ -54,7 +54,7 @@ def _parse(stack: str, given: ComposeInputs, now: float) -> ParseResult:
         certificates = _validate_certificates(parsed, now) if parsed.certificates else ()
     except ComposeError as first:
         return ParseResult(errors=[(error.place, error.key_path, error.message) for error in (first, *first.others)])
-    trimmed = replace(parsed, written={}, encryptable_contents={}, builds={}, tree=None, substituted=())
+    trimmed = replace(parsed, parsed_services={}, encryptable_contents={}, builds={}, tree=None, substituted=())
     return ParseResult(trimmed, certificates)
 
 
