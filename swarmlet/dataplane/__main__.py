@@ -25,13 +25,17 @@ def main() -> None:
 
     # Opening the raw socket needs a capability that is dropped below. A successor inherits the socket.
     is_worker = start.helps is not None
-    if start.setup.virtual and not is_worker and not any(row[:2] == RAW_SOCKET for row in start.listeners):
+    has_service_discovery = bool(start.setup.virtual)
+    # Opening the raw socket needs a capability that is dropped below. A successor process inherits the socket.
+    if has_service_discovery and not is_worker and not any(row[:2] == RAW_SOCKET for row in start.listeners):
         with suppress(OSError):  # `HandshakeGate` tries again and logs the error
             start = start._replace(listeners=(*start.listeners, (*RAW_SOCKET, open_raw_socket().detach())))
 
     directory = drop_privileges(Path(sys.argv[1]))
     interpreter.forbid_core_dumps()
-    if start.ready >= 0:  # an agent without CAP_SYS_RESOURCE cannot raise the predecessor's limit
+    is_successor = start.ready >= 0
+    if is_successor:
+        # The descriptor limit is inherited from the predecessor, and an agent without CAP_SYS_RESOURCE cannot raise it.
         limit = min(start.setup.descriptors, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     interpreter.tune_interpreter()

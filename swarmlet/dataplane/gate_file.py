@@ -19,12 +19,12 @@ GATE_FILE_NAME = "dataplane.gate"
 log = structlog.get_logger()
 
 
-def save_authorized_peers(directory: Path, gate: tuple[Any, ...]) -> None:
+def save_authorized_peers(directory: Path, admission_rules: tuple[Any, ...]) -> None:
     """Write the peer admission rules atomically. No fsync is needed, since no reader survives a host crash."""
     temporary = directory / f"{GATE_FILE_NAME}.new"
     try:
         with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            file.write(msgpack.packb(gate))
+            file.write(msgpack.packb(admission_rules))
         temporary.replace(directory / GATE_FILE_NAME)
     except OSError as error:
         log.warning("peer_gate_not_saved", problem=str(error))

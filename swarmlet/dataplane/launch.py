@@ -40,8 +40,8 @@ def build_environment() -> dict[str, str]:
     library may need any of them.
     """
     prefixes = "" if "LD_PRELOAD" in os.environ else INHERITED_ENV_PREFIXES
-    passed_on = {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
-    return {**passed_on, "PYTHONPATH": str(Path(swarmlet.__file__).parents[1])}
+    inherited_variables = {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
+    return {**inherited_variables, "PYTHONPATH": str(Path(swarmlet.__file__).parents[1])}
 
 
 def launch_process(
@@ -75,6 +75,7 @@ def prepare_handover(pid: int) -> bool:
 
 
 def _open_output_file(output: Path) -> BinaryIO:
+    """Open a new output file and keep the previous one under another name. Falls back to /dev/null."""
     with suppress(OSError):  # no previous output file
         output.rename(f"{output}{PREVIOUS_OUTPUT_SUFFIX}")
     try:

@@ -61,26 +61,27 @@ class DataPlane:
 
     def __init__(self, start: StartupState) -> None:
         self._setup = start.setup
-        self._shared = frozenset(Address(*address) for address in start.shared)
+        self._shared_udp_ports = frozenset(Address(*address) for address in start.shared)
         host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         memory_bytes_max = compute_bytes_max(host_bytes, start.setup.cores)
         self._budget = ConnectionBudget.from_descriptor_limit(interpreter.raise_descriptor_limit(), memory_bytes_max)
         self._subnet = ""
 
         # Connections to other nodes.
-        self._contexts = PeerTlsContexts(*start.certificates)
-        self._nodes = NodeConnector(start.setup.node, self._serving_nodes)
+        self._tls_contexts = PeerTlsContexts(*start.certificates)
+        self._node_connector = NodeConnector(start.setup.node, self._serving_nodes)
         self._network = PeerNetwork(
             start.setup.node,
-            self._contexts,
+            self._tls_contexts,
             start.setup.relays,
-            self._nodes.addresses.get,
+            self._node_connector.addresses.get,
             self._budget,
         )
         self._network.set_peer_authorizer(PeerAuthorizer(*start.gate))
-        self._nodes.open_direct_relay = self._network.open_relay
-        self._nodes.has_path = self._network.can_relay_to
-        self._offers: dict[NodeId, int] = {}
+        self._node_connector.open_direct_relay = self._network.open_relay
+        self._node_connector.has_path = self._network.can_relay_to
+        self._offered_connection_counts: dict[NodeId, int] = {}
+        """For each peer, how many spare connections this node opens to it, because the peer cannot dial this node."""
 
         # Sockets that a predecessor has passed on.
         inherited = {Address(host, port): socket.socket(fileno=number) for host, port, number in start.listeners}
@@ -89,9 +90,10 @@ class DataPlane:
         node = start.setup.node
         host = start.setup.listen_host
         published = self._budget.published
-        # Take this listener before the proxy closes it for not being in the routing table.
-        dns_address = Address(ALL_ADDRESSES, self._names_port)
-        self._names_listener = inherited.pop(dns_address, None) if start.setup.virtual else None
+        # The listener for DNS and service IPs is not in the routing table. It is removed from `inherited`, because the
+        # proxy closes the inherited sockets that it has no route for.
+        dns_address = Address(ALL_ADDRESSES, self._redirect_port)
+        self._dns_listener = inherited.pop(dns_address, None) if start.setup.virtual else None
         handshake_sockets = {key: inherited.pop(key) for key in (RAW_SOCKET, LOG_SOCKET) if key in inherited}
 
         # The proxy for this node's clients, and the relay server for those of other nodes.
@@ -100,23 +102,32 @@ class DataPlane:
         self._serving_nodes_cache: tuple[object, set[NodeId]] = None, set()
         """A cache: the routes, and the nodes that have serving tasks according to them."""
         self.proxy = Proxy(
-            node, host, self._nodes.open_relay, published, inherited, shared=self._shared, memory=self._budget.memory
+            node,
+            host,
+            self._node_connector.open_relay,
+            published,
+            inherited,
+            shared=self._shared_udp_ports,
+            memory=self._budget.memory,
         )
-        self._relays = RelayServer(self._endpoint, self._budget, self.proxy.tasks.here, self._nodes.forward_relay)
-        self._guard = RelayPolicyChecker(self._table)
-        self._relays.admits = self._guard.is_allowed
-        self.proxy.tasks.caller_at = self._guard.service_of_task_ip
-        self._relays.stack_of_task = self._guard.stack_of_task
+        self._relay_server = RelayServer(
+            self._find_local_endpoint, self._budget, self.proxy.tasks.here, self._node_connector.forward_relay
+        )
+        self._relay_policy = RelayPolicyChecker(self._table)
+        self._relay_server.admits = self._relay_policy.is_allowed
+        self.proxy.tasks.caller_at = self._relay_policy.service_of_task_ip
+        self._relay_server.stack_of_task = self._relay_policy.stack_of_task
         self._apply_peer_message(ControlKind.RELAY_RESTRICTIONS, start.guarded)
-        self._network.on_relay(self._relays)
+        self._network.on_relay(self._relay_server)
         self._network.list_warm_peers = self._list_distant_nodes
 
         # DNS, service IPs and the firewall belong to the main process, not to its workers.
-        virtual = start.setup.virtual if start.helps is None else ""
-        self._task_network = self._create_task_network(virtual) if virtual else None
+        service_ip_range = start.setup.virtual if start.helps is None else ""
+        self._task_network = self._create_task_network(service_ip_range) if service_ip_range else None
         self.notes = self._task_network.notes if self._task_network is not None else TaskNetworkLog()
         self.proxy.tasks.on_refused = self.notes.record_refusal
         self._may_have_stale_rules = self._task_network is None and start.helps is None
+        """True if service discovery is off, so that nftables rules from an earlier configuration must be removed."""
         if self._task_network is not None:
             self.proxy.client_at = self._task_network.service_of_task_ip
             self._task_network.set_wake_callback(self._report_service_use)
@@ -129,7 +140,7 @@ class DataPlane:
         self.on_service_used: Callable[[ServiceId], None] = lambda _service: None
         """Called when a service that can scale to zero receives traffic."""
         self.on_canary_counts: Callable[[CountsByTask], None] = lambda _counts: None
-        self._lost_check_at = time.monotonic() + DEAD_CONNECTION_CHECK_INTERVAL_S
+        self._next_dead_connection_check_at = time.monotonic() + DEAD_CONNECTION_CHECK_INTERVAL_S
 
     async def open(self, start: StartupState) -> None:
         """Start listening and apply the configuration that was passed at startup."""
@@ -146,21 +157,22 @@ class DataPlane:
 
         self.apply_message(ControlKind.PEERS, (start.peers,))
         if start.rules:
-            # Before the table, which closes all unclaimed listeners.
+            # The ingress must claim its inherited listeners before the routing table closes all unclaimed ones.
             self.apply_message(ControlKind.INGRESS, start.rules)
             self.apply_message(ControlKind.HOST_CERTIFICATES, start.host_certificates)
         if start.table:
             self.apply_message(ControlKind.ROUTING_UPDATE, (start.table,))
+        # `start.names` holds the payloads of these service discovery messages, in this order.
         discovery_kinds = ControlKind.SERVICES, ControlKind.LOCAL_TASKS, ControlKind.NODES, ControlKind.EGRESS
         for kind, fields in zip(discovery_kinds, start.names, strict=False):
             self.apply_message(kind, fields)
         if self._task_network is not None:
-            await self._task_network.open(self._names_listener)
+            await self._task_network.open(self._dns_listener)
 
     @property
     def connections(self) -> int:
         """The number of open connections."""
-        return self.proxy.counters.active + self._relays.connection_count + self.proxy.lingering_udp_ports
+        return self.proxy.counters.active + self._relay_server.connection_count + self.proxy.lingering_udp_ports
 
     # Control messages
 
@@ -192,35 +204,40 @@ class DataPlane:
         return True
 
     def _apply_peer_message(self, kind: str, fields: tuple[Any, ...]) -> None:
+        """Apply a control message about connections between nodes. Other kinds are ignored."""
         match kind:
             case ControlKind.AUTHORIZED_PEERS:
                 self._network.set_peer_authorizer(PeerAuthorizer(*fields))
             case ControlKind.RELAY_RESTRICTIONS:
-                guarded = tuple(RelayRestriction(*row) for row in fields)
-                self._relays.guarded = lambda: guarded
+                restrictions = tuple(RelayRestriction(*row) for row in fields)
+                self._relay_server.guarded = lambda: restrictions
             case ControlKind.NODE_UNREACHABLE:
                 self._network.abort_unresponsive_connections(fields[0])
             case ControlKind.CERTIFICATES:
-                self._contexts.load_certificates(*fields)
+                self._tls_contexts.load_certificates(*fields)
 
     def _update_peers(self, rows: tuple[tuple[Any, ...], ...]) -> None:
+        """Record the relay addresses of the other nodes, and how many spare connections to open to each."""
         peers = [RelayPeer(*row) for row in rows]
-        self._nodes.addresses.update({peer.node: Address(peer.host, peer.port) for peer in peers})
-        self._network.inbound.member_hosts = {address.host for address in self._nodes.addresses.values()}
-        self._offers = {peer.node: peer.offers for peer in peers}
-        self._network.offered_relays.maintain(self._offers)
+        self._node_connector.addresses.update({peer.node: Address(peer.host, peer.port) for peer in peers})
+        self._network.inbound.member_hosts = {address.host for address in self._node_connector.addresses.values()}
+        self._offered_connection_counts = {peer.node: peer.offers for peer in peers}
+        self._network.offered_relays.maintain(self._offered_connection_counts)
 
-    def _update_services(self, stamp: StateVersion, is_certain: bool, services: tuple[tuple[Any, ...], ...]) -> None:
-        self._guard.update_services(stamp, is_certain, services)
+    def _update_services(
+        self, version: StateVersion, is_up_to_date: bool, services: tuple[tuple[Any, ...], ...]
+    ) -> None:
+        self._relay_policy.update_services(version, is_up_to_date, services)
         if self._task_network is not None:
-            self._task_network.update_services(stamp, is_certain, services)
+            self._task_network.update_services(version, is_up_to_date, services)
 
-    def _update_clients(self, clients: dict[str, ServiceId], is_whole: bool = True, subnet: str = "") -> None:
-        self._guard.update_local_tasks(clients, is_whole)
-        if is_whole or subnet:  # otherwise the agent has just started and does not know the subnet yet
+    def _update_clients(self, clients: dict[str, ServiceId], is_complete: bool = True, subnet: str = "") -> None:
+        """Update the mapping of local task IPs to services, and the subnet of this node's containers."""
+        self._relay_policy.update_local_tasks(clients, is_complete)
+        if is_complete or subnet:  # otherwise the agent has just started and does not know the subnet yet
             self._subnet = subnet
         if self._task_network is not None:
-            self._task_network.update_local_tasks(clients, is_whole, subnet)
+            self._task_network.update_local_tasks(clients, is_complete, subnet)
 
     def expect_new_agent(self) -> None:
         """Prepare for a newly connected agent, which does not know the current routing table."""
@@ -232,6 +249,7 @@ class DataPlane:
             self._task_network.on_firewall_installed = callback
 
     def _apply_table_update(self, update: RoutingUpdate) -> bool:
+        """Apply a routing table update and pass the routes to all components. Return False if it was rejected."""
         if not self._table.apply_update(update):
             return False
 
@@ -255,7 +273,10 @@ class DataPlane:
             self._ingress.update_routes(self._table.routes)
         return True
 
-    def _update_ingress_rules(self, stamp: StateVersion, is_certain: bool, rules: tuple[tuple[Any, ...], ...]) -> None:
+    def _update_ingress_rules(
+        self, version: StateVersion, is_up_to_date: bool, rules: tuple[tuple[Any, ...], ...]
+    ) -> None:
+        """Replace the ingress rules, and create the ingress when the first rule arrives."""
         if self._ingress is None:
             if not rules:
                 return
@@ -263,7 +284,7 @@ class DataPlane:
 
             self._ingress = Ingress(self._setup, self.proxy, self._budget.published)
             self._ingress.update_routes(self._table.routes)
-        self._ingress.update_rules(StateVersion(*stamp), is_certain, rules)
+        self._ingress.update_rules(StateVersion(*version), is_up_to_date, rules)
 
     def _report_service_use(self, service: ServiceId) -> None:
         """Report traffic to a service, at most once a second."""
@@ -280,15 +301,18 @@ class DataPlane:
         """Build the start parameters that give a successor or worker process the current configuration."""
         return StartupState(
             setup,
-            self._contexts.pem,
+            self._tls_contexts.pem,
             self._table.as_update().pack() if self._table.stamp else b"",
-            tuple((node, *address, self._offers.get(node, 0)) for node, address in self._nodes.addresses.items()),
+            tuple(
+                (node, *address, self._offered_connection_counts.get(node, 0))
+                for node, address in self._node_connector.addresses.items()
+            ),
             tuple((*address, listener.fileno()) for address, listener in listening.items()),
             names=self._task_network.handover_state if self._task_network is not None else (),
             rules=self._ingress.handover_state if self._ingress is not None else (),
-            host_certificates=(self._ingress.certificates.told,) if self._ingress is not None else (),
-            gate=self._contexts.gate,
-            guarded=self._relays.guarded(),
+            host_certificates=(self._ingress.certificates.by_host,) if self._ingress is not None else (),
+            gate=self._tls_contexts.gate,
+            guarded=self._relay_server.guarded(),
             **others,
         )
 
@@ -318,7 +342,7 @@ class DataPlane:
     def report(self) -> DataPlaneReport:
         """Return the current counters and problems."""
         counters = flatten_counters(self.proxy.counters) | flatten_counters(self._network.counters.relays, "relays_")
-        counters["datagrams_dropped"] += self._relays.replies_dropped
+        counters["datagrams_dropped"] += self._relay_server.replies_dropped
         counters["shed_for_memory"] = self._budget.memory.shed_count
         problems = self._budget.problems(time.monotonic())
         if self._task_network is not None:
@@ -346,14 +370,15 @@ class DataPlane:
             self._report_service_use(service)
 
         self.proxy.tasks.here.tick(self._subnet, self._setup.containers)
+        # Less often, reset the connections whose peer has vanished without closing them.
         now = time.monotonic()
-        if now >= self._lost_check_at:
-            self._lost_check_at = now + DEAD_CONNECTION_CHECK_INTERVAL_S
+        if now >= self._next_dead_connection_check_at:
+            self._next_dead_connection_check_at = now + DEAD_CONNECTION_CHECK_INTERVAL_S
             if self._may_have_stale_rules:  # not at startup, when the previous process may still maintain the rules
                 self._may_have_stale_rules = False
-                await asyncio.to_thread(remove_nftables_rules, self._names_port)
+                await asyncio.to_thread(remove_nftables_rules, self._redirect_port)
             upstreams = self._ingress.upstreams if self._ingress is not None else ()
-            await abort_lost_connections([*self.proxy.connections(), *upstreams, *self._relays.pipes()])
+            await abort_lost_connections([*self.proxy.connections(), *upstreams, *self._relay_server.pipes()])
 
     def rebind_relay_port(self) -> None:
         """Retry binding the relay port if it was in use, usually by the previous process."""
@@ -366,7 +391,7 @@ class DataPlane:
     def stop_accepting(self) -> None:
         """Stop accepting connections. Call repeatedly while draining, since some may have waited for a relay."""
         self.proxy.stop_accepting()
-        self._relays.close_udp_relays()
+        self._relay_server.close_udp_relays()
         if self._task_network is not None:
             self._task_network.stop_accepting()
         self._network.stop_accepting()
@@ -378,40 +403,42 @@ class DataPlane:
         await self.proxy.close()
         if self._ingress is not None:
             await self._ingress.close()
-        await self._relays.close()
+        await self._relay_server.close()
         await self._network.close()
 
     @property
-    def _names_port(self) -> int:
+    def _redirect_port(self) -> int:
+        """The local port to which nftables redirects DNS queries and TCP connections to service IPs."""
         return self._setup.relays.port + 1
 
-    def _create_task_network(self, virtual: str) -> TaskNetwork:
+    def _create_task_network(self, service_ip_range: str) -> TaskNetwork:
         return TaskNetwork(
-            virtual,
-            self._names_port,
+            service_ip_range,
+            self._redirect_port,
             self._accept_service_ip_client,
             self.proxy.forward_datagram,
             self._table,
             containers=self._setup.containers,
-            shared=self._shared,
+            shared=self._shared_udp_ports,
         )
 
     def _accept_service_ip_client(self, destination: Address, client: socket.socket) -> None:
+        """Pass a connection to a service IP to a worker process, or else serve it in this process."""
         published = PublishedAddress(*destination)
         if not self.proxy.offload_client(published, client):
             self.proxy.serve_client(published, client)
 
     # Callbacks of the peer network and the proxy
 
-    def _endpoint(self, task: TaskId, target_port: int, protocol: str) -> Address | None:
+    def _find_local_endpoint(self, task: TaskId, target_port: int, protocol: str) -> Address | None:
         """Return a local task's address for a relay. This node's published ports are excluded, as they would loop."""
         address = self._local_endpoints.get((task, target_port))
-        if address is None and (anywhere := self._local_endpoints.get((task, ANY_PORT))) is not None:
-            address = Address(anywhere.host, target_port)
+        if address is None and (any_port_address := self._local_endpoints.get((task, ANY_PORT))) is not None:
+            address = Address(any_port_address.host, target_port)
         return None if address is None or self.proxy.listens_on(address, protocol) else address
 
     def _list_distant_nodes(self) -> list[NodeId]:
-        """Return the distant nodes that new connections may go to, starting with the one that has most endpoints."""
+        """Return the high-latency nodes that new connections may go to, those with the most endpoints first."""
         counts = Counter[NodeId]()
         for route in self._table.routes.values():
             for endpoint in route.endpoints:

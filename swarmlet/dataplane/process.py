@@ -51,26 +51,28 @@ class DataPlaneProcess:
     def __init__(self, directory: Path, start: StartupState) -> None:
         self._directory = directory
         self._setup = start.setup
-        self._started_in = directory.absolute()
+        self._initial_directory = directory.absolute()
         self._plane = DataPlane(start)
         self._plane.on_service_used = partial(self._send_to_agent, ControlKind.SERVICE_USED)
         self._plane.on_canary_counts = partial(self._send_to_agent, ControlKind.CANARY_COUNTS)
         self._workers = WorkerPool(directory, start.setup, self._plane)
-        self._life = DataPlaneLifecycle(start.setup.agent_timeout_s, time.monotonic())
+        self._lifecycle = DataPlaneLifecycle(start.setup.agent_timeout_s, time.monotonic())
         self._server: asyncio.Server | None = None
         self._socket_inode = 0
+        """Identifies this process's control socket file, which a successor replaces under the same name."""
         self._agent: asyncio.StreamWriter | None = None
-        self._events: deque[tuple[str, str, dict[str, str]]] = deque(maxlen=BUFFERED_EVENTS_MAX)
-        self._reported: DataPlaneReport | None = None
-        self._served: list[RouteMetrics] | None = None
-        self._alive_at = 0.0
+        self._buffered_log_events: deque[tuple[str, str, dict[str, str]]] = deque(maxlen=BUFFERED_EVENTS_MAX)
+        self._last_sent_report: DataPlaneReport | None = None
+        self._last_sent_metrics: list[RouteMetrics] | None = None
+        self._last_heartbeat_at = 0.0
         self._successor: subprocess.Popen[bytes] | None = None
         forward_logs(self._forward_log_event)
 
     @classmethod
     async def run(cls, directory: Path, start: StartupState) -> None:
         """Serve traffic until the process has drained."""
-        if start.ready < 0 and await _is_served(directory):
+        # Only a successor has a `ready` descriptor, through which it tells its predecessor to start draining.
+        if start.ready < 0 and await _has_running_process(directory):
             return  # a killed agent started another process just before this one
         process = cls(directory, start)
         await process._open(start)
@@ -89,6 +91,7 @@ class DataPlaneProcess:
         await process._plane.close()
 
     async def _open(self, start: StartupState) -> None:
+        """Start serving traffic, start the workers, and listen for the agent on the control socket."""
         await self._plane.open(start)
         self._workers.start()
 
@@ -104,13 +107,16 @@ class DataPlaneProcess:
     # Lifecycle
 
     def _tick(self) -> LifecycleStage:
+        """Advance the lifecycle, do the periodic work of the current stage, and return that stage."""
         has_agent = self._agent is not None
-        is_found = has_agent or self._owns_control_socket()
+        is_reachable = has_agent or self._owns_control_socket()
         connections = self._plane.connections
-        stage = self._life.tick(time.monotonic(), has_agent=has_agent, can_be_found=is_found, connections=connections)
+        stage = self._lifecycle.tick(
+            time.monotonic(), has_agent=has_agent, can_be_found=is_reachable, connections=connections
+        )
         if stage is LifecycleStage.SERVING:
             self._plane.rebind_relay_port()
-            self._report()
+            self._send_status()
         else:
             self._drain()
             self._plane.stop_accepting()
@@ -118,15 +124,16 @@ class DataPlaneProcess:
         return stage
 
     def _owns_control_socket(self) -> bool:
+        """Return whether an agent that connects to the control socket's path would still reach this process."""
         try:
-            is_moved = self._directory.absolute() != self._started_in
+            is_moved = self._directory.absolute() != self._initial_directory
             return not is_moved and (self._directory / SOCKET_NAME).stat().st_ino == self._socket_inode
         except OSError:
             return False
 
     def _drain(self) -> None:
         """Stop accepting clients. The agent then connects to a successor or starts a new process."""
-        self._life.start_draining(time.monotonic())
+        self._lifecycle.start_draining(time.monotonic())
         if self._server is None:
             return
         if self._owns_control_socket():
@@ -143,21 +150,22 @@ class DataPlaneProcess:
     # Messages from the agent
 
     async def _serve_agent(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Handle the messages of a newly connected agent, which replaces any previous agent connection."""
         if self._server is None:
             writer.close()  # the agent connected just as draining began; another process will serve it
             return
         previous = self._agent
         self._agent = writer
-        self._reported = None
-        self._served = None
+        self._last_sent_report = None
+        self._last_sent_metrics = None
         if previous is not None:
             previous.close()
 
         self._plane.expect_new_agent()
         write_message(writer, ControlKind.SETUP, self._setup, os.getpid())
         self._plane.on_firewall_installed(partial(write_message, writer, ControlKind.FIREWALL_INSTALLED))
-        while self._events:
-            write_message(writer, ControlKind.LOG, *self._events.popleft())
+        while self._buffered_log_events:
+            write_message(writer, ControlKind.LOG, *self._buffered_log_events.popleft())
         try:
             async for kind, fields in read_messages(reader):
                 if self._agent is writer:
@@ -170,6 +178,7 @@ class DataPlaneProcess:
             writer.close()
 
     def _on_message(self, agent: asyncio.StreamWriter, kind: str, fields: tuple[Any, ...]) -> None:
+        """Answer a request from the agent, or apply a configuration message and forward it to the workers."""
         if kind == ControlKind.START_SUCCESSOR:
             self._start_successor(*fields)
         elif kind == ControlKind.PORT_STATS_REQUEST:
@@ -186,9 +195,10 @@ class DataPlaneProcess:
     # Handover to a successor
 
     def _start_successor(self, setup: DataPlaneConfig, argv: Sequence[str], environment: dict[str, str]) -> None:
+        """Start the process that replaces this one, and pass it the listening sockets and current configuration."""
         if self._successor is not None and self._successor.poll() is None:
             return
-        ready, ready_writer = os.pipe()
+        ready_reader, ready_writer = os.pipe()
         listening = {
             **self._plane.proxy.listening_sockets(),
             **self._plane.relay_listener(),
@@ -202,34 +212,38 @@ class DataPlaneProcess:
         try:
             self._successor = launch_process(argv, environment, start, self._directory / OUTPUT_FILE_NAME, inherited)
         except OSError as error:
-            os.close(ready)
+            os.close(ready_reader)
             log.error("data_plane_successor_not_started", problem=str(error))
             return
         finally:
             os.close(ready_writer)
-        asyncio.get_running_loop().add_reader(ready, self._on_successor, ready)
+        asyncio.get_running_loop().add_reader(ready_reader, self._on_successor_result, ready_reader)
 
-    def _on_successor(self, ready: int) -> None:
-        is_ready = bool(os.read(ready, 1))
-        asyncio.get_running_loop().remove_reader(ready)
-        os.close(ready)
+    def _on_successor_result(self, ready_reader: int) -> None:
+        """Start draining if the successor has written its ready byte. An EOF means that it has failed."""
+        is_ready = bool(os.read(ready_reader, 1))
+        asyncio.get_running_loop().remove_reader(ready_reader)
+        os.close(ready_reader)
         if is_ready:
             self._drain()
         else:
-            log.error("data_plane_successor_failed", hint=f"see {self._started_in / OUTPUT_FILE_NAME}")
+            log.error("data_plane_successor_failed", hint=f"see {self._initial_directory / OUTPUT_FILE_NAME}")
 
     # Messages to the agent
 
-    def _report(self) -> None:
+    def _send_status(self) -> None:
+        """Send the agent a heartbeat when one is due, and the metrics and status report when they have changed."""
         report = self._workers.merge_reports(self._plane.report())
-        if self._agent is not None and time.monotonic() >= self._alive_at + HEARTBEAT_INTERVAL_S:
-            self._alive_at = time.monotonic()
-            if (metrics := self._workers.merge_ingress_metrics(self._plane.ingress_metrics())) != self._served:
-                self._served = metrics
+        if self._agent is not None and time.monotonic() >= self._last_heartbeat_at + HEARTBEAT_INTERVAL_S:
+            self._last_heartbeat_at = time.monotonic()
+            if (
+                metrics := self._workers.merge_ingress_metrics(self._plane.ingress_metrics())
+            ) != self._last_sent_metrics:
+                self._last_sent_metrics = metrics
                 write_message(self._agent, ControlKind.INGRESS_METRICS, metrics)
             write_message(self._agent, ControlKind.HEARTBEAT)  # last, since it confirms that the metrics are current
-        if self._agent is not None and report != self._reported:
-            self._reported = report
+        if self._agent is not None and report != self._last_sent_report:
+            self._last_sent_report = report
             write_message(self._agent, ControlKind.REPORT, *report)
 
     def _send_to_agent(self, kind: ControlKind, payload: object) -> None:
@@ -237,13 +251,14 @@ class DataPlaneProcess:
             write_message(self._agent, kind, payload)
 
     def _forward_log_event(self, *event: Any) -> None:
+        """Send a log event to the agent, or buffer it while no agent is connected."""
         if self._agent is None:
-            self._events.append(event)
+            self._buffered_log_events.append(event)
         else:
             write_message(self._agent, ControlKind.LOG, *event)
 
 
-async def _is_served(directory: Path) -> bool:
+async def _has_running_process(directory: Path) -> bool:
     """Return whether another process listens on the directory's control socket."""
     try:
         with short_socket_path(directory, SOCKET_NAME) as path:

@@ -11,7 +11,7 @@ class ReceivedServiceDirectory:
     """The service discovery directory, as assembled from the agent's latest messages."""
 
     def __init__(self, initial: ServiceDirectory, ranges: tuple[IPv4Network, ...]) -> None:
-        """`ranges` are the cluster's address ranges for services and tasks."""
+        """Create the directory. `ranges` are the cluster's address ranges for services and tasks."""
         self.directory = initial
         self.clients: dict[str, ServiceId] = {}
         """The service of each local task, by the task's address."""
@@ -19,21 +19,24 @@ class ReceivedServiceDirectory:
         self.subnet = ""
         """The subnet of this node's containers."""
         self._ranges = ranges
-        self._stamp: StateVersion | None = None
+        self._version: StateVersion | None = None
         self._services: tuple[ServiceEntry, ...] = ()
         self._nodes: dict[str, str] = {}
 
-    def set_services(self, stamp: StateVersion, is_certain: bool, services: tuple[tuple[object, ...], ...]) -> bool:
+    def set_services(
+        self, version: StateVersion, is_up_to_date: bool, services: tuple[tuple[object, ...], ...]
+    ) -> bool:
         """Replace the services, unless the message is outdated. Return whether it was accepted."""
-        if not should_accept_version(self._stamp, stamp, is_certain):
+        if not should_accept_version(self._version, version, is_up_to_date):
             return False
-        self._stamp = stamp
+        self._version = version
         self._services = tuple(ServiceEntry(*fields) for fields in services)  # type: ignore[arg-type]
         self._rebuild()
         return True
 
     def set_clients(self, clients: dict[str, ServiceId], is_complete: bool, subnet: str) -> None:
         """Replace the local tasks, or add to them if the mapping is incomplete."""
+        # A newly started agent may not know the subnet yet, so only a complete update can clear it.
         self.subnet = subnet or ("" if is_complete else self.subnet)
         self.has_all_clients |= is_complete
         self.clients = clients if is_complete else {**self.clients, **clients}
@@ -49,10 +52,11 @@ class ReceivedServiceDirectory:
 
         Empty before any services arrive.
         """
-        if self._stamp is None:
+        if self._version is None:
             return ()
         services = tuple(trim_default_fields(service) for service in self._services)
-        return (self._stamp, False, services), (self.clients, self.has_all_clients, self.subnet), (self._nodes,)
+        # These are the payloads of the control messages SERVICES, LOCAL_TASKS and NODES.
+        return (self._version, False, services), (self.clients, self.has_all_clients, self.subnet), (self._nodes,)
 
     def _rebuild(self) -> None:
         self.directory = ServiceDirectory(self._services, self.clients, self._nodes, self._ranges)

@@ -42,10 +42,10 @@ class TaskNetwork:
 
     def __init__(
         self,
-        virtual: str,
+        service_ip_range: str,
         port: int,
-        take: Callable[[Address, socket.socket], None],
-        take_datagram: ForwardDatagram,
+        forward_connection: Callable[[Address, socket.socket], None],
+        forward_datagram: ForwardDatagram,
         table: RoutingTable,
         *,
         containers: str = "",
@@ -53,47 +53,52 @@ class TaskNetwork:
     ) -> None:
         """Create the components without opening any socket.
 
-        `virtual` is the service IP range, and `containers` the cluster-wide task IP range. Connections to service IPs
-        are redirected to `port`, and datagrams to the next port. For `shared`, see `ServiceIpUdpListener`.
+        `containers` is the cluster-wide task IP range. Connections to service IPs are redirected to `port`, and
+        datagrams to the next port. `shared` lists the UDP ports that the predecessor process still has open.
         """
         self.at = Address(ALL_ADDRESSES, port)
-        self._known = DiscoveryState(table)
-        self.notes = self._known.notes
-        ranges = tuple(IPv4Network(cidr) for cidr in (virtual, containers) if cidr)
-        self._received = ReceivedServiceDirectory(self._known.directory, ranges)
-        """The latest directory.
+        self._discovery = DiscoveryState(table)
+        self.notes = self._discovery.notes
+        ranges = tuple(IPv4Network(cidr) for cidr in (service_ip_range, containers) if cidr)
+        self._received_directory = ReceivedServiceDirectory(self._discovery.directory, ranges)
+        """The latest directory from the agent.
 
-        It is served only after the firewall admits its tasks, since clients connect as soon as a name resolves.
+        DNS serves it only after the firewall admits its tasks, since clients connect as soon as a name resolves.
         """
-        self._server = DnsServer(self._known, UpstreamResolver())
-        self._addresses = ServiceIpTcpListener(self._known, self._server, dns_server_ip(virtual), take)
-        self._datagrams = ServiceIpUdpListener(
-            self._known, Address(ALL_ADDRESSES, port + 1), take_datagram, shared=shared
+        self._dns_server = DnsServer(self._discovery, UpstreamResolver())
+        self._tcp_listener = ServiceIpTcpListener(
+            self._discovery, self._dns_server, dns_server_ip(service_ip_range), forward_connection
+        )
+        self._udp_listener = ServiceIpUdpListener(
+            self._discovery, Address(ALL_ADDRESSES, port + 1), forward_datagram, shared=shared
         )
         self._listener: socket.socket | None = None
         self._handshakes: HandshakeGate | None = None
-        self._rules = NftablesReconciler(virtual, containers, port)
+        self._rules = NftablesReconciler(service_ip_range, containers, port)
         self._repair_count = 0
         self._scope = TaskScope("names")
         self._changed = asyncio.Event()
         self._unavailable: dict[str, str] = {}
         """Features that are unavailable on this host, with the reason."""
-        self._has_egress = self._is_egress_certain = False
+        self._has_egress = False
+        """True once an egress policy has been received."""
+        self._is_egress_up_to_date = False
+        """True if that policy came from an agent that had all committed cluster state."""
         self._applied_rules: DesiredRules | None = None
         """The rules that were last applied to the kernel."""
-        self._firewall_at = 0.0
+        self._next_firewall_check_at = 0.0
         self._is_draining = False
         self.on_firewall_installed: Callable[[], None] | None = None
         """Called once, when the firewall rules for this node's subnet are installed."""
 
     def hold_handshakes(self, check_port: CheckPort, inherited: Mapping[Address, socket.socket]) -> None:
         """Refuse connections to ports that `check_port` finds closed. Call before `open`."""
-        self._handshakes = HandshakeGate(self._known, self.at.port, check_port, inherited)
+        self._handshakes = HandshakeGate(self._discovery, self.at.port, check_port, inherited)
 
     async def open(self, inherited: socket.socket | None) -> None:
         """Start serving, on the predecessor's listener if there is one."""
         # The previous process has already installed the rules for this directory.
-        self._known.set_directory(self._received.directory)
+        self._discovery.set_directory(self._received_directory.directory)
         if inherited is not None:
             self._listen(inherited)
         await self._reconcile()
@@ -115,12 +120,13 @@ class TaskNetwork:
                 log.exception("task_network_sync_failed")
 
     async def _reconcile(self) -> None:
-        directory = self._received.directory
+        """Apply the firewall rules for the latest directory, and then let DNS serve that directory."""
+        directory = self._received_directory.directory
         try:
             await self._apply_host_setup()
         finally:
-            if directory is not self._known.directory:
-                self._known.set_directory(directory)
+            if directory is not self._discovery.directory:
+                self._discovery.set_directory(directory)
 
     async def _apply_host_setup(self) -> None:
         """Open the listeners and apply the firewall rules."""
@@ -128,31 +134,34 @@ class TaskNetwork:
         try:
             if self._listener is None:
                 self._listen(open_listener(self.at))
-            if not self._server.is_open:
-                self._server.open(*self.at)
+            if not self._dns_server.is_open:
+                self._dns_server.open(*self.at)
         except (CannotListen, OSError) as error:
             unavailable[DISCOVERY_PROBLEM] = str(error)
         try:
-            self._datagrams.open()
+            self._udp_listener.open()
         except (CannotListen, OSError) as error:
             unavailable["services can't be reached by name over UDP on this node"] = str(error)
 
-        has_tasks = self._received.subnet or self._received.clients
+        # Start checking ports before TCP handshakes complete, so that closed ports of services refuse connections.
+        has_tasks = self._received_directory.subnet or self._received_directory.clients
         if self._handshakes is not None and self._listener is not None and has_tasks:
             self._handshakes.open()
 
+        # Apply the nftables rules. A check time of 0 makes the next pass inspect the host's other firewalls.
         had_tasks = self._applied_rules is not None and bool(self._applied_rules.tasks)
         self._applied_rules = self._desired_rules()
         if self._applied_rules.tasks and not had_tasks:
-            self._firewall_at = 0.0  # the container engine has written its rules by now
+            self._next_firewall_check_at = 0.0  # the container engine has written its rules by now
         if await asyncio.to_thread(self._rules.reconcile, self._applied_rules):
             self._repair_count += 1
-            self._firewall_at = 0.0  # the firewall may have been reloaded
+            self._next_firewall_check_at = 0.0  # the firewall may have been reloaded
             log.warning(RULES_RESTORED_EVENT, hint="another program changed the rules for tasks and service IPs")
         if self.on_firewall_installed is not None and self._applied_rules.subnet:
             self.on_firewall_installed()
             self.on_firewall_installed = None
 
+        # Log each problem only when it appears or changes.
         unavailable |= self._rules.problems
         for feature, reason in unavailable.items():
             if self._unavailable.get(feature) != reason:
@@ -160,34 +169,38 @@ class TaskNetwork:
         self._unavailable = unavailable
 
     async def _check_firewall(self) -> None:
-        if DISCOVERY_PROBLEM not in self._unavailable and time.monotonic() >= self._firewall_at:
-            self._firewall_at = time.monotonic() + FIREWALL_CHECK_INTERVAL_S
+        """Check whether another firewall on the host blocks the tasks, if that check is due."""
+        if DISCOVERY_PROBLEM not in self._unavailable and time.monotonic() >= self._next_firewall_check_at:
+            self._next_firewall_check_at = time.monotonic() + FIREWALL_CHECK_INTERVAL_S
             await asyncio.to_thread(self._rules.check_firewall)
 
     def _desired_rules(self) -> DesiredRules:
-        datagrams = self.at.port + 1 if self._datagrams.is_open else 0
+        """Collect the current inputs from which the nftables rules are generated."""
+        udp_port = self.at.port + 1 if self._udp_listener.is_open else 0
         is_listening = self._listener is not None
-        tasks = self._received.directory.services_by_task_ip
-        egress = self._known.egress if self._has_egress else None
+        tasks = self._received_directory.directory.services_by_task_ip
+        egress = self._discovery.egress if self._has_egress else None
         return DesiredRules(
             is_listening,
-            datagrams,
-            self._received.subnet,
+            udp_port,
+            self._received_directory.subnet,
             tasks,
-            self._callers(),
-            self._received.has_all_clients,
+            self._allowed_callers_by_service(),
+            self._received_directory.has_all_clients,
             egress,
             holds_handshakes=self._handshakes is not None and self._handshakes.is_open,
         )
 
-    def _callers(self) -> dict[ServiceId, tuple[AllowedCaller, ...]]:
+    def _allowed_callers_by_service(self) -> dict[ServiceId, tuple[AllowedCaller, ...]]:
         """Return the allowed callers of each service that has local tasks and a network policy."""
-        local_services = {service.id: service for service in self._received.directory.services_by_task_ip.values()}
+        local_services = {
+            service.id: service for service in self._received_directory.directory.services_by_task_ip.values()
+        }
         callers_by_service = {}
-        for id_, service in local_services.items():
-            callers = self._known.allowed_callers(service)
+        for service_id, service in local_services.items():
+            callers = self._discovery.allowed_callers(service)
             if callers is not None:
-                callers_by_service[id_] = callers
+                callers_by_service[service_id] = callers
         return callers_by_service
 
     @property
@@ -198,7 +211,7 @@ class TaskNetwork:
 
     @property
     def firewall_problems(self) -> tuple[str, ...]:
-        """The problems that say that a host firewall drops the tasks' packets."""
+        """The problems caused by another firewall on the host that drops the tasks' packets."""
         rules = self._rules
         return tuple(filter(None, (rules.firewall_problem, rules.forwarding_problem, rules.ipv6_problem)))
 
@@ -209,7 +222,7 @@ class TaskNetwork:
 
     def _listen(self, listener: socket.socket) -> None:
         self._listener = listener
-        self._addresses.listen(listener)
+        self._tcp_listener.listen(listener)
 
     def listening_sockets(self) -> dict[Address, socket.socket]:
         """Return the sockets for service IPs that a successor inherits, by address."""
@@ -218,74 +231,77 @@ class TaskNetwork:
 
     def share_udp_ports(self) -> list[Address]:
         """Share the UDP ports with a successor process, and return their addresses."""
-        return self._datagrams.share_port()
+        return self._udp_listener.share_port()
 
     def stop_accepting(self) -> None:
         """Stop listening and leave the firewall rules to the next process."""
         self._is_draining = True
         if self._handshakes is not None:
             self._handshakes.stop_listening()
-        self._addresses.stop_accepting()
-        self._server.stop_listening()
-        self._datagrams.stop_listening()
+        self._tcp_listener.stop_accepting()
+        self._dns_server.stop_listening()
+        self._udp_listener.stop_listening()
 
     async def close(self) -> None:
         """Close all listeners and connections."""
         await self._scope.close()
         if self._handshakes is not None:
             await self._handshakes.close()
-        await self._datagrams.close()
-        await self._addresses.close()
-        await self._server.close()
+        await self._udp_listener.close()
+        await self._tcp_listener.close()
+        await self._dns_server.close()
 
     @property
     def handover_state(self) -> tuple[tuple[object, ...], ...]:
         """The arguments with which another process restores the services, clients, nodes and egress policy."""
-        if not (directory := self._received.export_for_successor()):
+        if not (directory := self._received_directory.export_for_successor()):
             return ()
-        egress = [(self._known.egress, self._is_egress_certain)] if self._has_egress else []
+        egress = [(self._discovery.egress, self._is_egress_up_to_date)] if self._has_egress else []
         return *directory, *egress
 
     # Control messages
 
-    def update_services(self, stamp: StateVersion, is_certain: bool, services: tuple[tuple[object, ...], ...]) -> None:
+    def update_services(
+        self, version: StateVersion, is_up_to_date: bool, services: tuple[tuple[object, ...], ...]
+    ) -> None:
         """Replace the known services, unless the message is outdated."""
-        if self._received.set_services(stamp, is_certain, services):
+        if self._received_directory.set_services(version, is_up_to_date, services):
             self._changed.set()
 
-    def update_local_tasks(self, clients: dict[str, ServiceId], is_whole: bool = True, subnet: str = "") -> None:
+    def update_local_tasks(self, clients: dict[str, ServiceId], is_complete: bool = True, subnet: str = "") -> None:
         """Update the service of each local task address, and the subnet of this node's containers.
 
-        `is_whole` is False while a newly started agent does not know all local tasks yet.
+        `is_complete` is False while a newly started agent does not know all local tasks yet.
         """
-        for address, _ in clients.items() - self._received.clients.items():
+        # An IP that is new or has moved to another service must not show the refusals of its previous owner.
+        for address, _ in clients.items() - self._received_directory.clients.items():
             self.notes.clear_refusals(address)
-        self._received.set_clients(clients, is_whole, subnet)
+        self._received_directory.set_clients(clients, is_complete, subnet)
         self._changed.set()
 
     def update_nodes(self, nodes: dict[str, str]) -> None:
         """Replace the mapping of node names to addresses."""
-        self._received.set_nodes(nodes)
+        self._received_directory.set_nodes(nodes)
         self._changed.set()
 
-    def update_egress_policy(self, policy: tuple[object, ...], is_certain: bool) -> None:
+    def update_egress_policy(self, policy: tuple[object, ...], is_up_to_date: bool) -> None:
         """Replace the egress policy, unless a provisional policy would replace a complete one."""
-        if is_certain or not self._is_egress_certain:
-            self._known.egress = EgressPolicy.unpack(policy)
-            self._is_egress_certain = is_certain
+        if is_up_to_date or not self._is_egress_up_to_date:
+            self._discovery.egress = EgressPolicy.unpack(policy)
+            self._is_egress_up_to_date = is_up_to_date
             self._has_egress = True
             self._changed.set()
 
     def set_wake_callback(self, wake: Callable[[ServiceId], None]) -> None:
         """Register a callback for DNS queries about services that are scaled to zero."""
-        self._server.wake = wake
+        self._dns_server.wake = wake
 
     def service_of_task_ip(self, address: str) -> ServiceEntry | None:
         """Return the service of the local task that has this address."""
-        return self._known.directory.service_of_task_ip(address)
+        return self._discovery.directory.service_of_task_ip(address)
 
     def on_table_changed(self) -> None:
         """React to a new routing table, in which allowed callers or tasks may have changed."""
-        self._known.notify_change()
+        self._discovery.notify_change()
         if self._applied_rules is not None and self._desired_rules() != self._applied_rules:
             self._changed.set()

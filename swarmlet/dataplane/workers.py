@@ -22,8 +22,7 @@ import structlog
 
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.dataplane.gate_file import reload_authorized_peers
-from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
-from swarmlet.dataplane.ingress.route_metrics import merge_route_metrics as together_served
+from swarmlet.dataplane.ingress.route_metrics import RouteMetrics, merge_route_metrics
 from swarmlet.dataplane.launch import build_command_line, build_environment, launch_process
 from swarmlet.dataplane.plane import DataPlane, DataPlaneReport
 from swarmlet.dataplane.protocol.lifecycle import DataPlaneLifecycle, LifecycleStage
@@ -45,7 +44,7 @@ RESTART_DELAY_S = 1.0
 TICK_S = 1.0
 REPLY_WAIT_S = 0.2
 CLIENTS_PER_BATCH = 64
-PORT_BYTES_MAX = 256
+PACKED_ADDRESS_BYTES_MAX = 256
 
 log = structlog.get_logger()
 
@@ -56,9 +55,10 @@ class _Worker:
     def __init__(self, control: asyncio.StreamWriter, clients: socket.socket) -> None:
         self.control = control
         self.clients = clients
+        """The Unix socket over which the descriptors of accepted clients are passed to the worker."""
         self.report: DataPlaneReport = {}, (), [], ()
-        self.shown: list[PortStats] = []
-        self.served: list[RouteMetrics] = []
+        self.port_stats: list[PortStats] = []
+        self.route_metrics: list[RouteMetrics] = []
 
 
 class WorkerPool:
@@ -71,6 +71,7 @@ class WorkerPool:
         self._scope = TaskScope("data plane workers")
         self._connected: list[_Worker] = []
         self._ready: list[_Worker] = []
+        """The connected workers that have finished starting and can take clients."""
         self._next_index = 0
         self._supervisors: list[asyncio.Task[None]] = []
         self._disconnected: list[subprocess.Popen[bytes]] = []
@@ -98,21 +99,21 @@ class WorkerPool:
 
     def collect_ports(self, reply: Callable[[list[PortStats]], None]) -> None:
         """Collect the ports served by all processes, and pass them to the callback after a short wait for replies."""
-        own = self._plane.list_ports()
+        main_process_stats = self._plane.list_ports()
         if not self._ready:
-            reply(own)
+            reply(main_process_stats)
             return
         for worker in self._ready:
             write_message(worker.control, ControlKind.PORT_STATS_REQUEST)
 
         def reply_for_all() -> None:
-            reply(merge_port_stats([own, *(worker.shown for worker in self._ready)]))
+            reply(merge_port_stats([main_process_stats, *(worker.port_stats for worker in self._ready)]))
 
         asyncio.get_running_loop().call_later(REPLY_WAIT_S, reply_for_all)
 
-    def merge_reports(self, own: DataPlaneReport) -> DataPlaneReport:
+    def merge_reports(self, main_process_stats: DataPlaneReport) -> DataPlaneReport:
         """Merge the workers' counters and problems into the main process's report, except for ports."""
-        counters, ports, problems, firewall = own
+        counters, ports, problems, firewall = main_process_stats
         counters = dict(counters)
         for worker in self._ready:
             worker_counters, _, worker_problems, _ = worker.report
@@ -123,11 +124,14 @@ class WorkerPool:
             problems = [*problems, *new_problems]
         return counters, ports, problems, firewall
 
-    def merge_ingress_metrics(self, own: list[RouteMetrics]) -> list[RouteMetrics]:
+    def merge_ingress_metrics(self, main_process_stats: list[RouteMetrics]) -> list[RouteMetrics]:
         """Merge the workers' ingress metrics into those of the main process."""
-        return together_served([own, *(worker.served for worker in self._ready)]) if self._ready else own
+        if not self._ready:
+            return main_process_stats
+        return merge_route_metrics([main_process_stats, *(worker.route_metrics for worker in self._ready)])
 
     def _dispatch_client(self, published: PublishedAddress, client: socket.socket) -> bool:
+        """Pass a client's socket to the next worker in turn. Return False if the main process must serve it."""
         # The index after the last worker stands for the main process.
         self._next_index = (self._next_index + 1) % (len(self._ready) + 1)
         if self._next_index == len(self._ready) or self._plane.proxy.has_connection_limit(published):
@@ -140,6 +144,7 @@ class WorkerPool:
         return True
 
     async def _supervise_worker(self) -> None:
+        """Keep one worker running, by starting a replacement whenever it exits."""
         while True:
             try:
                 await self._run_worker()
@@ -174,14 +179,16 @@ class WorkerPool:
         log.warning("data_plane_worker_exited", pid=process.pid, hint="starting a replacement")
 
     def _launch(self, control: socket.socket, clients: socket.socket) -> subprocess.Popen[bytes]:
+        """Start a worker process that inherits the two sockets and the relay listener."""
         listening = self._plane.relay_listener()
-        helps = control.fileno(), clients.fileno()
-        start = self._plane.build_start_parameters(self._setup, listening, helps=helps)
-        inherited = (*helps, *(listener.fileno() for listener in listening.values()))
+        worker_descriptors = control.fileno(), clients.fileno()
+        start = self._plane.build_start_parameters(self._setup, listening, helps=worker_descriptors)
+        inherited = (*worker_descriptors, *(listener.fileno() for listener in listening.values()))
         argv = build_command_line(Path(sys.argv[-1]))  # the data directory identifies the process in `ps`
         return launch_process(argv, build_environment(), start, self._directory / OUTPUT_FILE_NAME, inherited)
 
     def _on_message(self, worker: _Worker, kind: str, fields: tuple[object, ...]) -> None:
+        """Store a worker's statistics, or handle its event as if it had occurred in the main process."""
         match kind:
             case ControlKind.SETUP:
                 self._ready.append(worker)
@@ -189,9 +196,9 @@ class WorkerPool:
             case ControlKind.REPORT:
                 worker.report = fields  # type: ignore[assignment]
             case ControlKind.INGRESS_METRICS:
-                worker.served = [RouteMetrics(*row) for row in fields[0]]  # type: ignore[attr-defined]
+                worker.route_metrics = [RouteMetrics(*row) for row in fields[0]]  # type: ignore[attr-defined]
             case ControlKind.PORT_STATS:
-                worker.shown = decode_port_stats(fields[0])  # type: ignore[arg-type]
+                worker.port_stats = decode_port_stats(fields[0])  # type: ignore[arg-type]
             case ControlKind.SERVICE_USED:
                 self._plane.on_service_used(*fields)  # type: ignore[arg-type]
             case ControlKind.CANARY_COUNTS:
@@ -220,12 +227,14 @@ async def run_worker(directory: Path, start: StartupState) -> None:
     await plane.open(start)
 
     loop = asyncio.get_running_loop()
+    # For a worker, the main process plays the agent's role. The worker drains as soon as that connection ends.
     lifecycle = DataPlaneLifecycle(0.0, time.monotonic())
     loop.add_signal_handler(signal.SIGTERM, main_process.close)
     loop.add_reader(clients, _receive_clients, clients, plane)
     write_message(main_process, ControlKind.SETUP, start.setup, os.getpid())
     receiver = asyncio.create_task(_receive_messages(reader, main_process, plane))
 
+    # Report changes to the main process until the worker has drained.
     reported = None
     reported_metrics = list[RouteMetrics]()
     while True:
@@ -250,6 +259,7 @@ async def run_worker(directory: Path, start: StartupState) -> None:
 
 
 async def _receive_messages(reader: asyncio.StreamReader, main_process: asyncio.StreamWriter, plane: DataPlane) -> None:
+    """Handle the main process's control messages until it disconnects."""
     async for kind, fields in read_messages(reader):
         if kind == ControlKind.PORT_STATS_REQUEST:
             write_message(main_process, ControlKind.PORT_STATS, plane.list_ports())
@@ -258,15 +268,18 @@ async def _receive_messages(reader: asyncio.StreamReader, main_process: asyncio.
 
 
 def _receive_clients(clients: socket.socket, plane: DataPlane) -> None:
+    """Receive a batch of client sockets from the main process, each with the address that it connected to."""
     for _ in range(CLIENTS_PER_BATCH):
         try:
-            port, descriptors, _, _ = socket.recv_fds(clients, PORT_BYTES_MAX, 1, socket.MSG_CMSG_CLOEXEC)
+            packed_address, descriptors, _, _ = socket.recv_fds(
+                clients, PACKED_ADDRESS_BYTES_MAX, 1, socket.MSG_CMSG_CLOEXEC
+            )
         except BlockingIOError:
             return
-        if not port:
+        if not packed_address:  # the main process has closed the socket
             asyncio.get_running_loop().remove_reader(clients)
             return
         for descriptor in descriptors:
             client = socket.socket(fileno=descriptor)
             client.setblocking(False)
-            plane.proxy.serve_client(PublishedAddress(*msgpack.unpackb(port)), client)
+            plane.proxy.serve_client(PublishedAddress(*msgpack.unpackb(packed_address)), client)

@@ -33,11 +33,13 @@ NAME_BYTES_MAX = 255
 LABEL_BYTES_MAX = 63
 EXTRA_RECORDS_MAX = 4
 """Maximum number of extra records in a query, such as EDNS and a signature."""
-HEAD = struct.Struct("!2x5H")
+HEADER = struct.Struct("!2x5H")
+"""The message header after its ID: the flags, then the counts of questions, answers, authorities and extra records."""
+# Bits of the header's flags.
 IS_REPLY = 0x8000
 IS_TRUNCATED = 0x0200
 NO_ROUTES: RoutesByPort = {}
-REVERSE = ".in-addr.arpa"
+REVERSE_SUFFIX = ".in-addr.arpa"
 
 
 class QueryAction(Enum):
@@ -54,11 +56,11 @@ def resolve_query(
     client: ServiceEntry | None,
     directory: ServiceDirectory,
     routes: RoutesByPort = NO_ROUTES,
-    at: str = "",
+    client_ip: str = "",
 ) -> bytes | QueryAction:
     """Resolve a DNS query against the service directory, and return the response or another action.
 
-    `client` is the querying service, or None for the node itself, and `at` is its IP. `routes` supplies the task IPs.
+    `client` is the querying task's service, or None for the node itself. `routes` supplies the task IPs.
     """
     if not _is_one_question(query):
         return QueryAction.IGNORE
@@ -67,16 +69,16 @@ def resolve_query(
     except DNSError:
         return QueryAction.IGNORE
     name = str(request.q.qname).lower().rstrip(".")
-    if name.endswith(REVERSE):
-        octets = name.removesuffix(REVERSE).split(".")
+    if name.endswith(REVERSE_SUFFIX):
+        octets = name.removesuffix(REVERSE_SUFFIX).split(".")
         return _reverse_lookup(request, ".".join(reversed(octets)), client, directory, routes)
 
     # A service name, such as `web`.
     service = directory.resolve_service(name, client)
     if service is not None:
-        if at and client is not None and service.id == client.id and service.is_single:
-            # Programs bind to their own name, which fails for a service IP.
-            return _pack_response(request, [_address_record(request.q.qname, at, TASK_TTL_S)])
+        if client_ip and client is not None and service.id == client.id and service.is_single:
+            # A service's only task gets its own IP. Programs bind to their own name, which fails for a service IP.
+            return _pack_response(request, [_address_record(request.q.qname, client_ip, TASK_TTL_S)])
         lists_tasks = service.has_dns_round_robin or request.q.qtype == QTYPE.SRV
         tasks = _ready_endpoints(list_task_endpoints(service, routes)) if lists_tasks else []
         if service.has_dns_round_robin and tasks:
@@ -95,7 +97,8 @@ def resolve_query(
     if node := directory.resolve_node_name(name):
         return _pack_response(request, [_address_record(request.q.qname, node, TTL_S)])
 
-    # Tasks, such as `tasks.web` or `2.web`. While none is ready all count, so that cluster members find each other.
+    # Tasks, such as `tasks.web` or `2.web`. While no task is ready, unready tasks are returned, so that the members of
+    # a clustered application can find each other.
     selector, service = directory.resolve_tasks(name, client, routes)
     if service is not None:
         tasks = list_task_endpoints(service, routes, selector)
@@ -109,10 +112,11 @@ def resolve_query(
 
 def _is_one_question(query: bytes) -> bool:
     """Check a query's shape before dnslib parses it, which takes seconds on crafted compression pointers."""
-    if not HEAD.size < len(query) <= QUERY_BYTES_MAX:
+    if not HEADER.size < len(query) <= QUERY_BYTES_MAX:
         return False
-    flags, questions, *records = HEAD.unpack_from(query)
-    name = query[HEAD.size : HEAD.size + NAME_BYTES_MAX]
+    flags, questions, *records = HEADER.unpack_from(query)
+    # A name is a series of labels, each preceded by its length. It must end in a zero byte, not a pointer.
+    name = query[HEADER.size : HEADER.size + NAME_BYTES_MAX]
     offset = 0
     while offset < len(name) and 0 < name[offset] <= LABEL_BYTES_MAX:
         offset += 1 + name[offset]
@@ -140,7 +144,7 @@ def find_queried_service(
 def _split_port_name(
     name: str, client: ServiceEntry | None, directory: ServiceDirectory
 ) -> tuple[int, ServiceEntry | None]:
-    """Split a name such as `_http._tcp.web` or `_80._tcp.web` into port and service. Both are empty for other names."""
+    """Split a name such as `_http._tcp.web` or `_80._tcp.web` into port and service, or return (0, None)."""
     *labels, service_name = name.split(".", 2)
     service = directory.resolve_service(service_name, client) if name.startswith("_") else None
     if service is None:
@@ -160,6 +164,7 @@ def _reverse_lookup(
     """Answer a reverse lookup of a service IP or task IP, as databases do for their clients."""
     service = directory.service_by_ip(address)
     slot_prefix = ""
+    # If the address is no service IP, look for a task that has it. A task's name is `SLOT.SERVICE`.
     if service is None:
         for published, route in routes.items():
             slot = next((endpoint.slot for endpoint in route.endpoints if endpoint.own_address == address), 0)
@@ -205,6 +210,7 @@ def _srv_records(request: DNSRecord, service: ServiceEntry, tasks: Iterable[Rout
 
 
 def _address_record(name: DNSLabel, address: str, ttl_s: int) -> RR:
+    """Build an A or AAAA record, depending on the address family."""
     if ":" in address:
         return RR(name, QTYPE.AAAA, rdata=AAAA(address), ttl=ttl_s)
     return RR(name, QTYPE.A, rdata=A(address), ttl=ttl_s)
@@ -228,39 +234,41 @@ def truncate_for_udp(reply: bytes, query: bytes) -> bytes:
         return reply
 
     # Cut after the last answer that leaves room for the OPT record.
-    empty_reply = _reply(request)
+    empty_reply = _build_empty_reply(request)
     empty_reply.header.tc = 1
-    opt_record = DNSRecord(ar=empty_reply.ar).pack()[HEAD.size :]
-    outline = scan_dns_records(reply)
-    ends = [end for end in outline.ends if end + len(opt_record) <= limit_bytes] if outline else []
+    opt_record = DNSRecord(ar=empty_reply.ar).pack()[HEADER.size :]
+    layout = scan_dns_records(reply)
+    ends = [end for end in layout.ends if end + len(opt_record) <= limit_bytes] if layout else []
     if not ends:
         return bytes(empty_reply.pack())
 
-    # Compression pointers only point backwards, so the remaining records stay valid.
-    flags, questions, *_ = HEAD.unpack_from(reply)
-    head = reply[:2] + HEAD.pack(flags | IS_TRUNCATED, questions, len(ends) - 1, 0, len(empty_reply.ar))[2:]
-    return head + reply[HEAD.size : ends[-1]] + bytes(opt_record)
+    # Rewrite the header's counts, keeping the two-byte ID. Compression pointers only point backwards, so the remaining
+    # records stay valid.
+    flags, questions, *_ = HEADER.unpack_from(reply)
+    header = reply[:2] + HEADER.pack(flags | IS_TRUNCATED, questions, len(ends) - 1, 0, len(empty_reply.ar))[2:]
+    return header + reply[HEADER.size : ends[-1]] + bytes(opt_record)
 
 
 def build_error_response(query: DNSRecord, code: int) -> bytes:
     """Build an error response with the given RCODE."""
-    reply = _reply(query)
+    reply = _build_empty_reply(query)
     reply.header.rcode = code
     return bytes(reply.pack())
 
 
 def _pack_response(request: DNSRecord, records: Iterable[RR]) -> bytes:
     """Serialize a response with the records of the requested type."""
-    reply = _reply(request)
+    reply = _build_empty_reply(request)
     reply.add_answer(*(record for record in records if record.rtype == request.q.qtype))
     return bytes(reply.pack())
 
 
-def _reply(request: DNSRecord) -> DNSRecord:
+def _build_empty_reply(request: DNSRecord) -> DNSRecord:
+    """Build an authoritative response that repeats the question and has no answers yet."""
     header = DNSHeader(id=request.header.id, qr=1, aa=1, ra=1, rd=request.header.rd)
-    return DNSRecord(header, q=request.q, ar=_edns(request))
+    return DNSRecord(header, q=request.q, ar=_build_opt_records(request))
 
 
-def _edns(request: DNSRecord) -> list[RR]:
+def _build_opt_records(request: DNSRecord) -> list[RR]:
     """Return an OPT record if the query had one, as required even in truncated responses (RFC 6891, section 7)."""
     return [EDNS0(udp_len=QUERY_BYTES_MAX)] if any(record.rtype == QTYPE.OPT for record in request.ar) else []

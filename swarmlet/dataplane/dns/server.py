@@ -71,6 +71,7 @@ class DiscoveryState:
         self.directory = ServiceDirectory()
         self.egress = EgressPolicy()
         self.notes = TaskNetworkLog()
+        """The record of each task's DNS lookups and refused connections, for diagnostics."""
         self._table = table
         self._changed = asyncio.Event()
 
@@ -95,25 +96,25 @@ class DiscoveryState:
         return self.directory.service_by_ip(owner.host_address if owner else address)
 
     def translate_static_ip(self, destination: Address, client: ServiceEntry | None) -> Address:
-        """Translate a static IP in a destination to the service IP that it represents for this client."""
+        """Return the destination with a static IP (a fixed address of a service) replaced by its service IP."""
         service_ip = self.egress.for_service(client.id).fixed.get(destination.host) if client is not None else None
         return destination if service_ip is None else Address(service_ip, destination.port)
 
-    def name_servers(self, client: ServiceEntry, at: str) -> list[str]:
-        """Return a service's `dns` servers as this node must address them.
+    def name_servers(self, client: ServiceEntry, task_ip: str) -> list[str]:
+        """Return the servers of a service's Compose `dns` key, at the addresses by which this node reaches them.
 
-        Loopback means the task at the IP `at`. Services that the task may not call are omitted, because the node can
-        reach all of them.
+        A loopback address means the querying task itself. A service that the task may not call is omitted: the node
+        sends the query and can reach every service, so the task could otherwise bypass the network policy.
         """
         servers = []
         for configured in self.egress.for_service(client.id).name_servers:
             host = self.translate_static_ip(Address(unmap_ipv4(configured), DNS_PORT), client).host
             if (service := self.service_at(host)) is not None:
-                if self.is_connection_allowed(service, DNS_PORT, at, client):
+                if self.is_connection_allowed(service, DNS_PORT, task_ip, client):
                     servers.append(service.address)
             elif host != DOCKER_DNS_ADDRESS and not self.directory.is_cluster_address(host):
-                is_itself = host.startswith("127.") or host.partition("%")[0] in ("::1", "::", "0.0.0.0")
-                servers.append(at if is_itself else host)
+                is_loopback = host.startswith("127.") or host.partition("%")[0] in ("::1", "::", "0.0.0.0")
+                servers.append(task_ip if is_loopback else host)
         return servers
 
     def allowed_callers(self, service: ServiceEntry) -> tuple[AllowedCaller, ...] | None:
@@ -169,48 +170,51 @@ class DiscoveryState:
 class DnsServer:
     """The DNS server that resolves service names for local tasks and forwards other queries."""
 
-    def __init__(self, known: DiscoveryState, upstream: UpstreamResolver) -> None:
-        self._discovery = known
+    def __init__(self, discovery: DiscoveryState, upstream: UpstreamResolver) -> None:
+        self._discovery = discovery
         self._upstream = upstream
         self._scope = TaskScope("name server")
-        self._bound: socket.socket | None = None
-        self._answers: dict[tuple[str, bytes], bytes] = {}
+        self._udp_socket: socket.socket | None = None
+        self._response_cache: dict[tuple[str, bytes], bytes] = {}
         """Cached responses by client IP and query, both without the message ID. Each fits in any datagram."""
-        self._cache_source: tuple[ServiceDirectory, RoutesByPort] = known.directory, known.routes
+        self._cache_source: tuple[ServiceDirectory, RoutesByPort] = discovery.directory, discovery.routes
+        """The directory and routes from which the cached responses were computed."""
         # TCP connections and pending queries, by task IP.
-        self._streams = Counter[str]()
-        self._waiting = Counter[str]()
+        self._tcp_connection_counts = Counter[str]()
+        self._pending_query_counts = Counter[str]()
         self._slots = SharedLimit(WAITING_MAX)
-        """One slot for each TCP connection and pending UDP query."""
+        """A limit shared between stacks, with one slot for each TCP connection and pending UDP query."""
         self.refused = 0
+        """The number of queries and connections that were dropped at a limit or came from an unknown client."""
         self.wake: Callable[[ServiceId], None] = lambda _service: None
+        """Called to scale a service up from zero when its name is queried."""
 
     def open(self, host: str, port: int) -> None:
         """Bind the UDP socket, taking over new queries from any predecessor process. Raises `OSError`."""
-        bound = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        udp_socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         try:
-            bound.setblocking(False)
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
-            bound.bind((host, port))
+            udp_socket.setblocking(False)
+            udp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            udp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
+            udp_socket.bind((host, port))
         except OSError:
-            bound.close()
+            udp_socket.close()
             raise
         # Use no asyncio transport, whose overhead per datagram exceeds the cost of answering.
-        asyncio.get_running_loop().add_reader(bound, self._on_readable, bound)
-        self._bound = bound
+        asyncio.get_running_loop().add_reader(udp_socket, self._on_readable, udp_socket)
+        self._udp_socket = udp_socket
 
     @property
     def is_open(self) -> bool:
         """True while the UDP socket is bound."""
-        return self._bound is not None
+        return self._udp_socket is not None
 
     def stop_listening(self) -> None:
         """Close the UDP socket."""
-        if self._bound is not None:
-            asyncio.get_running_loop().remove_reader(self._bound)
-            self._bound.close()
-            self._bound = None
+        if self._udp_socket is not None:
+            asyncio.get_running_loop().remove_reader(self._udp_socket)
+            self._udp_socket.close()
+            self._udp_socket = None
 
     async def close(self) -> None:
         """Stop listening and cancel all pending queries."""
@@ -220,79 +224,84 @@ class DnsServer:
 
     # UDP
 
-    def _on_readable(self, bound: socket.socket) -> None:
+    def _on_readable(self, udp_socket: socket.socket) -> None:
         """Read a batch of queries. Cached responses are sent together, so a client wakes only once."""
         cache_get = self._current_cache().get
         responses = []
         for _ in range(READ_BATCH_SIZE):
             try:
-                data, source = bound.recvfrom(QUERY_BYTES_MAX)
+                query, source = udp_socket.recvfrom(QUERY_BYTES_MAX)
             except BlockingIOError:
                 break
             except OSError:
                 continue  # ICMP error for an earlier response
-            if (cached := cache_get((source[0], data[2:]))) is not None:
-                responses.append((data[:2] + cached, source))
+            # The first two bytes are the message ID. The cache omits it, and the response repeats the query's.
+            if (cached := cache_get((source[0], query[2:]))) is not None:
+                responses.append((query[:2] + cached, source))
             else:
-                self._on_query(data, source)
+                self._on_query(query, source)
         for response, source in responses:
             try:
-                bound.sendto(response, source)
+                udp_socket.sendto(response, source)
             except OSError:
-                continue  # `_send`, inlined for speed
+                continue  # resolvers retry; this is the same as `_send`, which is not called for speed
 
-    def _on_query(self, data: bytes, source: tuple[str, int]) -> None:
+    def _on_query(self, query: bytes, source: tuple[str, int]) -> None:
+        """Answer an uncached UDP query at once if possible, or else start a background task for it."""
         task_ip = source[0]
         client = self._discovery.directory.service_of_task_ip(task_ip)
-        result = None if client is None else self._resolve_locally(data, client, task_ip)
+        result = None if client is None else self._resolve_locally(query, client, task_ip)
         stack = UNKNOWN_STACK if client is None else stack_of(client.id)
         if isinstance(result, bytes):
-            self._send(truncate_for_udp(result, data), source)
-        elif not self._slots.has_room(stack) or self._waiting[task_ip] >= PENDING_PER_TASK_MAX:
+            self._send(truncate_for_udp(result, query), source)
+        elif not self._slots.has_room(stack) or self._pending_query_counts[task_ip] >= PENDING_PER_TASK_MAX:
             self.refused += 1
         elif result is not QueryAction.IGNORE:
-            self._waiting[task_ip] += 1
+            self._pending_query_counts[task_ip] += 1
             self._slots.take(stack)
-            answering = self._scope.spawn(self._answer_later(data, source))
+            answering = self._scope.spawn(self._answer_later(query, source))
             answering.add_done_callback(lambda _: self._finish_pending(task_ip, stack))
 
     def _finish_pending(self, task_ip: str, stack: str) -> None:
+        """Release the slot and the per-task count of a UDP query that is no longer pending."""
         self._slots.give_back(stack)
-        self._waiting[task_ip] -= 1
-        if not self._waiting[task_ip]:
-            del self._waiting[task_ip]
+        self._pending_query_counts[task_ip] -= 1
+        if not self._pending_query_counts[task_ip]:
+            del self._pending_query_counts[task_ip]
 
-    async def _answer_later(self, data: bytes, source: tuple[str, int]) -> None:
+    async def _answer_later(self, query: bytes, source: tuple[str, int]) -> None:
+        """Answer a UDP query that must wait for its client to be identified, for a task to start, or for upstream."""
         client = await self._discovery.wait_for_client_service(source[0])
         if client is None:
             self.refused += 1
-        elif (response := await self._resolve(data, client, source[0], by_stream=False)) is not None:
-            self._send(truncate_for_udp(response, data), source)
+        elif (response := await self._resolve(query, client, source[0], by_stream=False)) is not None:
+            self._send(truncate_for_udp(response, query), source)
 
     def _send(self, response: bytes, source: tuple[str, int]) -> None:
-        if self._bound is not None:
+        if self._udp_socket is not None:
             with suppress(OSError):  # the buffer is full or the task has exited; resolvers retry
-                self._bound.sendto(response, source)
+                self._udp_socket.sendto(response, source)
 
     # TCP
 
-    async def serve_tcp(self, accepted: socket.socket, client: ServiceEntry, at: str) -> None:
-        """Answer DNS queries on a TCP connection from the task with the IP `at`."""
+    async def serve_tcp(self, accepted: socket.socket, client: ServiceEntry, task_ip: str) -> None:
+        """Answer DNS queries on a TCP connection from the task with the IP `task_ip`."""
         stack = stack_of(client.id)
-        if self._streams[at] >= CONNECTIONS_PER_TASK_MAX or not self._slots.has_room(stack):
+        if self._tcp_connection_counts[task_ip] >= CONNECTIONS_PER_TASK_MAX or not self._slots.has_room(stack):
             self.refused += 1
             reject_connection(accepted)
             return
-        self._streams[at] += 1
+        self._tcp_connection_counts[task_ip] += 1
         self._slots.take(stack)
         try:
-            await self._answer_stream(accepted, client, at)
+            await self._answer_stream(accepted, client, task_ip)
         finally:
             self._slots.give_back(stack)
-            self._streams[at] -= 1
-            self._streams = +self._streams  # drop zero counts
+            self._tcp_connection_counts[task_ip] -= 1
+            self._tcp_connection_counts = +self._tcp_connection_counts  # drop zero counts
 
     async def _answer_stream(self, accepted: socket.socket, client: ServiceEntry, task_ip: str) -> None:
+        """Answer the length-prefixed queries on a TCP connection until it closes, fails or stays idle."""
         reader, writer = await asyncio.open_connection(sock=accepted)
         writer.transport.set_write_buffer_limits(0)  # makes `drain` wait until the kernel has the whole response
         try:
@@ -311,32 +320,33 @@ class DnsServer:
 
     # Shared by UDP and TCP
 
-    async def _resolve(self, data: bytes, client: ServiceEntry, task_ip: str, *, by_stream: bool) -> bytes | None:
+    async def _resolve(self, query: bytes, client: ServiceEntry, task_ip: str, *, by_stream: bool) -> bytes | None:
         """Resolve a query locally or upstream. Returns None if no response should be sent."""
-        result = self._resolve_locally(data, client, task_ip)
+        result = self._resolve_locally(query, client, task_ip)
         if isinstance(result, ServiceEntry):
             await self._discovery.wait_until_awake(result)
-            result = resolve_query(data, client, self._discovery.directory, self._discovery.routes, task_ip)
+            result = resolve_query(query, client, self._discovery.directory, self._discovery.routes, task_ip)
         if result is QueryAction.FORWARD:
             response = await self._upstream.resolve(
-                data, by_stream=by_stream, servers=self._discovery.name_servers(client, task_ip)
+                query, by_stream=by_stream, servers=self._discovery.name_servers(client, task_ip)
             )
-            result = response or build_error_response(DNSRecord.parse(data), RCODE.SERVFAIL)
-            self._discovery.notes.record_lookup(task_ip, data, result)
+            result = response or build_error_response(DNSRecord.parse(query), RCODE.SERVFAIL)
+            self._discovery.notes.record_lookup(task_ip, query, result)
         return result if isinstance(result, bytes) else None
 
-    def _resolve_locally(self, data: bytes, client: ServiceEntry, task_ip: str) -> bytes | QueryAction | ServiceEntry:
+    def _resolve_locally(self, query: bytes, client: ServiceEntry, task_ip: str) -> bytes | QueryAction | ServiceEntry:
         """Resolve a query locally. Returns a service if the response must wait for its first task."""
         discovery = self._discovery
-        result = resolve_query(data, client, discovery.directory, discovery.routes, task_ip)
+        result = resolve_query(query, client, discovery.directory, discovery.routes, task_ip)
         if not isinstance(result, bytes):
             return result
         if int.from_bytes(result[ANSWER_COUNT]) > 1:  # not cached, so that the record order rotates
-            discovery.notes.record_lookup(task_ip, data, result)
+            discovery.notes.record_lookup(task_ip, query, result)
             return result
 
-        service, lists_tasks = find_queried_service(data, client, discovery.directory)
-        discovery.notes.record_lookup(task_ip, data, result, service.id if service else "")
+        # A query for a service that is scaled to zero starts that service, if the client may call it.
+        service, lists_tasks = find_queried_service(query, client, discovery.directory)
+        discovery.notes.record_lookup(task_ip, query, result, service.id if service else "")
         if (
             service is not None
             and discovery.is_scaled_to_zero(service)
@@ -345,16 +355,22 @@ class DnsServer:
             self.wake(service.id)
             return service if lists_tasks else result
 
-        # A TCP connection may outlive its task's directory entry.
-        if max(len(data), len(result)) <= DATAGRAM_BYTES and discovery.directory.service_of_task_ip(task_ip) is client:
-            self._current_cache()[task_ip, data[2:]] = result[2:]
+        # Cache the response, without the two-byte message ID. A TCP connection may outlive its task, so check that the
+        # IP still belongs to the same service.
+        if max(len(query), len(result)) <= DATAGRAM_BYTES and discovery.directory.service_of_task_ip(task_ip) is client:
+            self._current_cache()[task_ip, query[2:]] = result[2:]
         return result
 
     def _current_cache(self) -> dict[tuple[str, bytes], bytes]:
+        """Return the response cache, after clearing it if it is full or if services or routes have changed."""
         directory = self._discovery.directory
         routes = self._discovery.routes
         cached_directory, cached_routes = self._cache_source
-        if cached_directory is not directory or cached_routes is not routes or len(self._answers) > CACHE_SIZE_MAX:
-            self._answers = {}
+        if (
+            cached_directory is not directory
+            or cached_routes is not routes
+            or len(self._response_cache) > CACHE_SIZE_MAX
+        ):
+            self._response_cache = {}
             self._cache_source = (directory, routes)
-        return self._answers
+        return self._response_cache

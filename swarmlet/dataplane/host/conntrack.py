@@ -23,16 +23,18 @@ GET = 1 << 8 | 1
 DELETE = 1 << 8 | 2
 ERROR = 2
 DONE = 3
+# Flags of a netlink message (NLM_F_*).
 REQUEST = 1
 ACKNOWLEDGED = 4
 DUMP = 0x300
+# Attributes of a conntrack entry (CTA_*).
 TUPLE_ORIG = 1
 TUPLE_REPLY = 2
 STATUS = 3
 ID = 12
 FILTER = 25
 STATUS_MASK = 26
-# Attributes of a tuple. Their nested attributes follow.
+# Attributes of a tuple (CTA_TUPLE_*), then those nested in `IP` (CTA_IP_*) and in `PROTOCOL` (CTA_PROTO_*).
 IP = 1
 PROTOCOL = 2
 SOURCE = 1
@@ -44,9 +46,13 @@ DESTINATION_PORT = 3
 ORIG_FLAGS = 1
 BY_PROTOCOL = struct.pack("I", 1 << 3)
 SEEN_REPLY = 1 << 1
+"""The status bit of a flow that has had a reply (IPS_SEEN_REPLY)."""
 MESSAGE_HEAD = struct.Struct("IHHII")
+"""`struct nlmsghdr`: length, type, flags, sequence number and port ID."""
 NETFILTER_HEAD = struct.Struct("BBH")
+"""`struct nfgenmsg`: address family, version and resource ID."""
 ATTRIBUTE = struct.Struct("HH")
+"""`struct nlattr`: length and type."""
 PORT = struct.Struct("!H")
 ERROR_NUMBER = struct.Struct("i")
 NESTED = 0x8000
@@ -62,6 +68,7 @@ class ConntrackEntry(NamedTuple):
     protocol: str
     client: Address
     asked: Address
+    """The destination that the client sent to, before NAT."""
     translated_destination: Address
     """The destination after NAT."""
     is_answered: bool = False
@@ -76,6 +83,7 @@ class Conntrack:
         """Open the socket. Raises `OSError` if conntrack is unavailable or permission is denied."""
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
         self._socket.setblocking(False)  # the kernel responds before `send` returns
+        # A dummy lookup reveals now whether this process may use conntrack.
         try:
             self.original_udp_destination(NULL_ADDRESS, NULL_ADDRESS)
         except OSError:
@@ -89,7 +97,9 @@ class Conntrack:
     def __enter__(self) -> "Conntrack":
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self.close()
 
     def original_udp_destination(self, client: Address, arrived_at: Address) -> Address | None:
@@ -99,7 +109,7 @@ class Conntrack:
         addresses += pack_attribute(DESTINATION, socket.inet_aton(client.host))
         ports = pack_attribute(SOURCE_PORT, PORT.pack(arrived_at.port))
         ports += pack_attribute(DESTINATION_PORT, PORT.pack(client.port))
-        reply_tuple = pack_attribute(IP | NESTED, addresses) + _protocol("udp", ports)
+        reply_tuple = pack_attribute(IP | NESTED, addresses) + _pack_protocol("udp", ports)
         try:
             entry = next(self._request(GET, 0, pack_attribute(TUPLE_REPLY | NESTED, reply_tuple)))
         except FileNotFoundError:
@@ -111,11 +121,12 @@ class Conntrack:
 
         Blocks while the kernel scans its whole table. Linux before 5.15 ignores some of the filters.
         """
-        conditions = pack_attribute(TUPLE_ORIG | NESTED, _protocol(protocol))
+        conditions = pack_attribute(TUPLE_ORIG | NESTED, _pack_protocol(protocol))
         conditions += pack_attribute(FILTER | NESTED, pack_attribute(ORIG_FLAGS, BY_PROTOCOL))
         if not with_answered:
             conditions += pack_attribute(STATUS, bytes(4)) + pack_attribute(STATUS_MASK, SEEN_REPLY.to_bytes(4))
 
+        # The protocol is checked again, because older kernels ignore the filter.
         flows = []
         for entry in self._request(GET, DUMP, conditions):
             original_tuple = parse_netlink_attributes(entry[TUPLE_ORIG])
@@ -142,6 +153,7 @@ class Conntrack:
             offset = 0
             while offset < len(response):
                 length, kind, *_ = MESSAGE_HEAD.unpack_from(response, offset)
+                # Both types end the response. They carry a negative errno, or 0 for success.
                 if kind in (ERROR, DONE):
                     if error_number := -ERROR_NUMBER.unpack_from(response, offset + MESSAGE_HEAD.size)[0]:
                         raise OSError(error_number, os.strerror(error_number))
@@ -153,6 +165,7 @@ class Conntrack:
 
 
 def _parse_entry(protocol: str, entry: dict[int, bytes]) -> ConntrackEntry:
+    """Decode a conntrack entry from its netlink attributes."""
     client, destination = _parse_tuple(entry[TUPLE_ORIG])
     translated, _ = _parse_tuple(entry[TUPLE_REPLY])
     is_answered = bool(int.from_bytes(entry[STATUS]) & SEEN_REPLY)
@@ -171,7 +184,8 @@ def _parse_tuple(packed: bytes) -> tuple[Address, Address]:
     )
 
 
-def _protocol(name: str, ports: bytes = b"") -> bytes:
+def _pack_protocol(name: str, ports: bytes = b"") -> bytes:
+    """Encode the protocol part of a tuple. `ports` holds already encoded port attributes."""
     return pack_attribute(PROTOCOL | NESTED, pack_attribute(NUMBER, PROTOCOL_NUMBERS[name]) + ports)
 
 
@@ -188,5 +202,5 @@ def parse_netlink_attributes(packed: bytes) -> dict[int, bytes]:
     while offset < len(packed):
         length, kind = ATTRIBUTE.unpack_from(packed, offset)
         by_type[kind & KIND_BITS] = packed[offset + ATTRIBUTE.size : offset + length]
-        offset += length + -length % 4
+        offset += length + -length % 4  # attributes are padded to multiples of four bytes
     return by_type

@@ -19,14 +19,14 @@ IFREQ = struct.Struct("16s24x")
 LINK_ADDRESS = slice(18, 24)
 
 
-def find_overlapping_network(virtual: str, routes: str) -> str:
-    """Return the first host network that overlaps the range `virtual`, or "".
+def find_overlapping_network(service_ip_range: str, routes: str) -> str:
+    """Return the first host network that overlaps the service IP range, or "". `routes` is /proc/net/route's text.
 
     Routes of /8 or wider are ignored, since they do not show that an address is in use.
     """
-    for link, network in _networks(routes):
-        is_in_use = network.prefixlen > CATCH_ALL_BITS and link[:3] != TASK_BRIDGE_PREFIX
-        if is_in_use and network.overlaps(IPv4Network(virtual)):
+    for interface, network in _networks(routes):
+        is_in_use = network.prefixlen > CATCH_ALL_BITS and interface[:3] != TASK_BRIDGE_PREFIX
+        if is_in_use and network.overlaps(IPv4Network(service_ip_range)):
             return str(network)
     return ""
 
@@ -44,23 +44,23 @@ def are_bridges_filtered() -> bool:
 
 def read_mac_address(subnet: str) -> str:
     """Return the MAC address of the host's interface on a subnet, or "". Blocks, and raises `OSError`."""
-    link = _interface_for_subnet(subnet, ROUTES.read_text())
-    if not link:
+    interface = _interface_for_subnet(subnet, ROUTES.read_text())
+    if not interface:
         return ""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as kernel:
-        return fcntl.ioctl(kernel, SIOCGIFHWADDR, IFREQ.pack(link.encode()))[LINK_ADDRESS].hex(":")
+        return fcntl.ioctl(kernel, SIOCGIFHWADDR, IFREQ.pack(interface.encode()))[LINK_ADDRESS].hex(":")
 
 
 @lru_cache(maxsize=1)
 def _interface_for_subnet(subnet: str, routes: str) -> str:
-    return next((link for link, network in _networks(routes) if str(network) == subnet), "")
+    return next((interface for interface, network in _networks(routes) if str(network) == subnet), "")
 
 
 def _networks(routes: str) -> Iterator[tuple[str, IPv4Network]]:
     """Yield (interface name, network) for each of the host's routes."""
     for line in routes.splitlines()[1:]:
-        link, destination, _, _, _, _, _, mask, *_ = line.split()
-        yield link, IPv4Network((_address(destination), _address(mask)))
+        interface, destination, _, _, _, _, _, mask, *_ = line.split()
+        yield interface, IPv4Network((_address(destination), _address(mask)))
 
 
 def _address(text: str) -> str:

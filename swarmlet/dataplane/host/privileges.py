@@ -50,8 +50,8 @@ def drop_privileges(directory: Path) -> Path:
         return directory
     _make_own_directory(directory)
     os.chdir(directory / DIRECTORY_NAME)
-    reading = () if _is_world_readable() else (CAP_DAC_READ_SEARCH,)
-    _become_user({CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, *reading} & _capabilities("CapPrm"))
+    read_capabilities = () if _is_world_readable() else (CAP_DAC_READ_SEARCH,)
+    _become_user({CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, *read_capabilities} & _capabilities("CapPrm"))
     return WORKING_DIRECTORY
 
 
@@ -84,6 +84,7 @@ def _user_exists() -> bool:
 
 
 def _is_world_readable() -> bool:
+    """Return whether every user can read swarmlet, Python and its libraries, judging by one file of each."""
     files = [Path(path) for path in (__file__, os.__file__, msgpack.__file__, sys.executable)]
     for file in (*files, *map(Path.resolve, files)):
         if not file.stat().st_mode & stat.S_IROTH:
@@ -93,11 +94,11 @@ def _is_world_readable() -> bool:
     return True
 
 
-def _make_own_directory(data: Path) -> None:
+def _make_own_directory(data_directory: Path) -> None:
     """Create the process's directory, and the link by which the agent finds its socket."""
-    own_directory = data / DIRECTORY_NAME
-    socket = data / SOCKET_NAME
-    temporary_link = data / f"{SOCKET_NAME}.{os.getpid()}"
+    own_directory = data_directory / DIRECTORY_NAME
+    socket = data_directory / SOCKET_NAME
+    temporary_link = data_directory / f"{SOCKET_NAME}.{os.getpid()}"
     own_directory.mkdir(exist_ok=True)
     os.chown(own_directory, DATA_PLANE_UID, DATA_PLANE_UID)
     if not socket.is_symlink():
@@ -107,6 +108,7 @@ def _make_own_directory(data: Path) -> None:
 
 
 def _become_user(capabilities: Collection[int]) -> None:
+    """Switch to the data plane's user and group, keeping only the given capabilities."""
     for capability in _capabilities("CapBnd").difference(capabilities):
         prctl(PR_CAPBSET_DROP, capability)
     prctl(PR_SET_KEEPCAPS, 1)
@@ -117,7 +119,7 @@ def _become_user(capabilities: Collection[int]) -> None:
     # Changing the user has cleared the effective set. The ambient set passes capabilities on to child processes.
     mask = sum(1 << bit for bit in capabilities)
     header = struct.pack("Ii", CAPABILITY_VERSION, 0)
-    sets = struct.pack("6I", mask, mask, mask, 0, 0, 0)
+    sets = struct.pack("6I", mask, mask, mask, 0, 0, 0)  # effective, permitted, inheritable; low words, then high
     if ctypes.CDLL(None, use_errno=True).capset(header, sets):
         raise OSError(ctypes.get_errno(), f"capset: {os.strerror(ctypes.get_errno())}")
     for capability in capabilities:

@@ -27,6 +27,7 @@ RULE_PRIORITY = "1"
 """The rule's priority. It precedes other rules, which may match everything, and affects only marked packets."""
 PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Documentation addresses that no host has (RFC 5737, RFC 3849)."""
+# Message types and a flag of rtnetlink(7).
 NEWROUTE = 24
 GETROUTE = 26
 REQUEST = 1
@@ -36,7 +37,9 @@ MARK_KIND = 16
 LOCAL = 2
 """RTN_LOCAL: the packet is delivered to this host."""
 HEAD = struct.Struct("IHHII")
+"""`struct nlmsghdr`: length, type, flags, sequence number and port ID."""
 ROUTE = struct.Struct("8BI")
+"""`struct rtmsg`. It starts with the address family and prefix length, and its eighth field is the route's type."""
 RESPONSE_BYTES_MAX = 4_096
 VALID_MARKS = Path("/proc/sys/net/ipv4/conf/all/src_valid_mark")
 TIMEOUT_S = 10.0
@@ -51,16 +54,17 @@ def task_ip_alias(task: str) -> str:
     return f"{ALIAS_FIRST_OCTET}.{task.partition('.')[2]}"
 
 
-def render_transparent_proxy_rules(subnet: str, containers: str) -> str:
+def render_transparent_proxy_rules(subnet: str, container_range: str) -> str:
     """Render the nftables chains that mark replies to transparent sockets and SNAT aliases back to task IPs.
 
-    `subnet` is this node's task subnet, and `containers` is the cluster's container range.
+    `subnet` is this node's task subnet, and `container_range` is the cluster's container range.
     """
-    own = f"ip saddr & 0.255.255.255 | {containers.partition('.')[0]}.0.0.0"
+    # Undo `task_ip_alias` by restoring the first octet of the container range.
+    original_task_ip = f"ip saddr & 0.255.255.255 | {container_range.partition('.')[0]}.0.0.0"
     return f"""
   chain calls {{
     type nat hook postrouting priority 89;
-    ip saddr {task_ip_alias(containers)} ip daddr {subnet} snat to {own}
+    ip saddr {task_ip_alias(container_range)} ip daddr {subnet} snat to {original_task_ip}
   }}
   chain answers {{
     type filter hook prerouting priority -90;

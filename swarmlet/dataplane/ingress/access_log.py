@@ -21,18 +21,21 @@ log = structlog.get_logger()
 class AccessLog:
     """Sampler and rate limiter for access log entries."""
 
-    def __init__(self, part: float) -> None:
-        self._sample_rate = part
-        self._second = self._logged = self._skipped = 0
+    def __init__(self, sample_rate: float) -> None:
+        self._sample_rate = sample_rate
+        self._current_second = 0
+        # The entries that were logged and skipped in the current second.
+        self._logged = 0
+        self._skipped = 0
 
     def should_log(self) -> bool:
         """Decide whether to log the next request."""
         if random.random() >= self._sample_rate:  # nosec B311 # a sample
             return False
-        if (now := int(time.monotonic())) != self._second:
+        if (now := int(time.monotonic())) != self._current_second:
             if self._skipped:
                 log.warning("requests_not_logged", count=self._skipped)
-            self._second = now
+            self._current_second = now
             self._logged = 0
             self._skipped = 0
         if self._logged >= ENTRIES_PER_SECOND_MAX:

@@ -17,19 +17,19 @@ from swarmlet.model.ids import TaskId
 class ActiveRule:
     """An active ingress rule with its policies, header edits and metrics."""
 
-    def __init__(self, rule: Rule, internal: Networks, budgets: StackBudgets) -> None:
+    def __init__(self, rule: Rule, internal_networks: Networks, budgets: StackBudgets) -> None:
         self.rule = rule
         self._budgets = budgets
         self.name = rule.host + rule.path
         """The display name: host and path."""
-        self.policies = RequestPolicies(rule, internal, budgets.patterns)
+        self.policies = RequestPolicies(rule, internal_networks, budgets.patterns)
         self.basic_auth = BasicAuth(dict(rule.users), self.name) if rule.users else None
 
-        # A client must not be able to send the headers with which an auth service vouches for it.
+        # Auth services identify the user to the backend in these headers, so a client's own values are removed.
         removed_headers: list[tuple[str, str]] = []
         for auth in rule.auth_services:
             removed_headers += [(name, "") for name in auth.response_headers]
-        self._auth_headers = HeaderEdits(removed_headers)
+        self._auth_header_removal = HeaderEdits(removed_headers)
 
         self._request_edits = HeaderEdits(rule.request_headers)
         self._response_edits = HeaderEdits(rule.response_headers)
@@ -40,8 +40,8 @@ class ActiveRule:
         """Return whether a request body of this size exceeds the rule's limit."""
         return 0 < self.rule.body_bytes_max < body_bytes
 
-    def edit_request(self, request: RequestHead, forwarded: ForwardingInfo, approved: Fields) -> None:
-        """Edit a request's path and headers in place. `approved` holds the headers from auth services.
+    def edit_request(self, request: RequestHead, forwarded: ForwardingInfo, auth_fields: Fields) -> None:
+        """Edit a request's path and headers in place. `auth_fields` holds the headers from auth services.
 
         Raises `IngressGeneratedResponse`.
         """
@@ -55,13 +55,13 @@ class ActiveRule:
             request.fields = self._request_edits.apply(request.fields)
             request.authority = self._request_edits.host or request.authority
         if self.rule.auth_services:
-            request.fields = self._auth_headers.apply(request.fields) + approved
+            request.fields = self._auth_header_removal.apply(request.fields) + auth_fields
         if self.rule.compresses:
             request.fields = restore_entity_tags(request.fields)
 
     def edit_trailers(self, trailers: Fields) -> Fields:
         """Remove the request trailers that the rule controls as headers, because some servers merge the two."""
-        return self._auth_headers.remove_edited(self._request_edits.remove_edited(trailers))
+        return self._auth_header_removal.remove_edited(self._request_edits.remove_edited(trailers))
 
     def edit_response(
         self, head: ResponseHead, request: RequestHead, client: ClientInfo, task: TaskId

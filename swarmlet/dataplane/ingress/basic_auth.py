@@ -20,7 +20,7 @@ WAITING_MAX = 50
 PASSWORD_BYTES_MAX = 72
 """bcrypt's input limit."""
 _THREADS = ThreadPoolExecutor(4, "bcrypt")
-"""In the event loop's default threads, many routes could delay the updates of the firewall."""
+"""Separate threads for bcrypt. In the event loop's default pool, password checks could delay firewall updates."""
 
 
 class BasicAuth:
@@ -55,6 +55,7 @@ class BasicAuth:
             raise IngressGeneratedResponse(401, "a user name and password are required", self._challenge_header)
 
     async def _verify_header(self, authorization: bytes) -> bool:
+        """Return whether an Authorization header has valid Basic credentials. Raises `IngressGeneratedResponse`."""
         scheme, _, encoded = authorization.partition(b" ")
         try:
             name, colon, password = b64decode(encoded.strip(), validate=True).partition(b":")
@@ -74,6 +75,7 @@ class BasicAuth:
 
 
 def _verify_password(users: Mapping[str, str], name: str, password: bytes) -> bool:
+    """Check a user's password against its bcrypt hash. Blocks for as long as the hash takes."""
     import bcrypt
 
     # An unknown name is checked against another user's hash, so that timing does not reveal which names exist.

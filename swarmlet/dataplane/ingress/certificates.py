@@ -22,6 +22,7 @@ PROTOCOLS = ["h2", "http/1.1"]
 """ALPN protocols offered to clients, in order of preference."""
 CONTEXTS_MAX = 1_000
 """Size of the LRU cache of TLS contexts. Each takes 20 KB."""
+# The TLS content type of handshake records, and the handshake type of a ClientHello (RFC 8446).
 HANDSHAKE = 22
 CLIENT_HELLO = 1
 _ACME_ALPN_BYTES = bytes([len(ALPN)]) + ALPN.encode()
@@ -43,7 +44,7 @@ class Certificates:
     """The ingress's TLS certificates, selected by SNI."""
 
     def __init__(self) -> None:
-        self.told: dict[str, HostCertificate] = {}
+        self.by_host: dict[str, HostCertificate] = {}
         """Certificates by host, written as in ingress rules."""
         self.challenges = AcmeChallenges()
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -60,12 +61,12 @@ class Certificates:
         None removes a host's certificate. With `is_whole`, hosts that are not listed are removed too.
         """
         if is_whole:
-            changes = {**dict.fromkeys(self.told), **changes}
+            changes = {**dict.fromkeys(self.by_host), **changes}
         for host, certificate in changes.items():
             self._contexts.pop(host, None)
-            self.told.pop(host, None)
+            self.by_host.pop(host, None)
             if certificate is not None:
-                self.told[host] = HostCertificate(*certificate)
+                self.by_host[host] = HostCertificate(*certificate)
 
     def set_protocols(self, protocols: list[str]) -> None:
         """Set the ALPN protocols that new connections are offered."""
@@ -74,10 +75,14 @@ class Certificates:
             self._contexts = {}
 
     def set_challenges(
-        self, texts: Mapping[str, str], certificates: Mapping[str, bytes], thumbprints: Mapping[str, str] = {}
+        self,
+        key_authorizations: Mapping[str, str],
+        certificates: Mapping[str, bytes],
+        thumbprints: Mapping[str, str] = {},
     ) -> None:
         """Replace the pending ACME challenges (see `AcmeChallenges`)."""
-        self.challenges = challenges = AcmeChallenges(texts, certificates, thumbprints)
+        challenges = AcmeChallenges(key_authorizations, certificates, thumbprints)
+        self.challenges = challenges
         self._acme_connections.clear()
         context: Any = self.context  # private CPython attribute, meant for debugging
         context._msg_callback = self._inspect_client_hello if challenges.certificates else None
@@ -89,7 +94,7 @@ class Certificates:
             return None
 
         # Inserting the context again keeps the least recently used one first.
-        context = self._contexts.pop(host, None) or _build_context(self.told[host].pem, self._protocols)
+        context = self._contexts.pop(host, None) or _build_context(self.by_host[host].pem, self._protocols)
         self._contexts[host] = context
         if len(self._contexts) > CONTEXTS_MAX:
             del self._contexts[next(iter(self._contexts))]
@@ -98,17 +103,24 @@ class Certificates:
     def is_trusted(self, name: str) -> bool:
         """Return whether clients can be redirected to HTTPS for this name without a certificate warning."""
         host = self._match_host(name)
-        return host is not None and self.told[host].is_trusted
+        return host is not None and self.by_host[host].is_trusted
 
     def _match_host(self, name: str) -> str | None:
         """Return the host or wildcard whose certificate serves this name."""
         parent = "*." + name.partition(".")[2]
-        return next((host for host in (name, parent, ANY_HOST) if host in self.told), None)
+        return next((host for host in (name, parent, ANY_HOST) if host in self.by_host), None)
 
     def _inspect_client_hello(
-        self, connection: ssl.SSLObject, direction: str, _version: int, content: int, message: int, data: bytes
+        self,
+        connection: ssl.SSLObject,
+        direction: str,
+        _version: int,
+        content_type: int,
+        message_type: int,
+        data: bytes,
     ) -> None:
-        if (direction, content, message) != ("read", HANDSHAKE, CLIENT_HELLO):
+        """Note whether a ClientHello offers the ACME protocol. OpenSSL calls this for every TLS message."""
+        if (direction, content_type, message_type) != ("read", HANDSHAKE, CLIENT_HELLO):
             return
         if _ACME_ALPN_BYTES in data:
             self._acme_connections.add(id(connection))
@@ -118,11 +130,12 @@ class Certificates:
     def _select_certificate(
         self, connection: ssl.SSLObject, server_name: str | None, _context: ssl.SSLContext
     ) -> int | None:
+        """Switch a connection to the certificate for its server name (the SNI callback), or return a TLS alert."""
         name = (server_name or "").lower().rstrip(".")
         try:
             if id(connection) in self._acme_connections:
-                proof = self.challenges.certificates.get(name)
-                chosen = None if proof is None else _build_context(proof, [ALPN])
+                challenge_certificate = self.challenges.certificates.get(name)
+                chosen = None if challenge_certificate is None else _build_context(challenge_certificate, [ALPN])
             else:
                 chosen = self.context_for_host(name)
         except ssl.SSLError as error:

@@ -34,7 +34,8 @@ class AcmeChallenges(NamedTuple):
         if not path.startswith(PATH):
             return None
         token = path.removeprefix(PATH).decode("ascii", "replace")
-        text = self.texts.get(token)
-        if text is None and TOKEN.fullmatch(token) and (thumbprint := self.thumbprints.get(host.decode())):
-            text = f"{token}.{thumbprint}"
-        return None if text is None else text.encode()
+        key_authorization = self.texts.get(token)
+        # This node may not have received the token yet, so it computes the response for any well-formed token.
+        if key_authorization is None and TOKEN.fullmatch(token) and (thumbprint := self.thumbprints.get(host.decode())):
+            key_authorization = f"{token}.{thumbprint}"
+        return None if key_authorization is None else key_authorization.encode()

@@ -13,9 +13,10 @@ COMPRESSIBLE_TYPE = re.compile(
 )
 ACCEPTS_GZIP = re.compile(rb"(?:^|,) ?gzip(?! ?; ?q=0(?:\.0{0,3})? ?(?:,|$)) ?(?:[,;]|$)")
 GZIP_WINDOW_BITS = 16 + 14
+"""zlib's `wbits`: 16 selects the gzip format, and 14 a window of 16 kB."""
 MEMORY_LEVEL = 6
 COMPRESSOR_BYTES = 104 << 10
-"""The state of one response with these settings."""
+"""The memory that zlib needs for one response with these settings."""
 ETAG_END = b'-ingress-gzip"'
 """Marks the strong entity tag of a compressed response. A weak tag would never satisfy `If-Match`."""
 PRECONDITION_HEADERS = frozenset({b"if", b"if-match", b"if-none-match"})
@@ -52,6 +53,7 @@ def restore_entity_tags(fields: Fields) -> Fields:
 def start_compression(request: RequestHead, head: ResponseHead, budget: CpuBudget) -> Compressor | None:
     """Adapt a response's headers in place and return its encoder, or return None if it stays as it is."""
     headers = {name.lower(): value.lower() for name, value in head.fields}
+    # Leave a response alone if it is small, of an unsuitable type, already encoded, partial or must not be changed.
     if (
         not has_body(request.method, head.status)
         or 0 <= head.body_bytes < BODY_BYTES_MIN
@@ -66,7 +68,8 @@ def start_compression(request: RequestHead, head: ResponseHead, budget: CpuBudge
     if not ACCEPTS_GZIP.search(request.get(b"accept-encoding").lower()) or budget.is_exhausted(time.monotonic()):
         return None
 
-    # Byte ranges and strong validators refer to the original bytes.
+    # Byte ranges and strong entity tags refer to the uncompressed bytes, so ranges are no longer offered and the tag
+    # gets a suffix.
     fields = []
     for name, value in head.fields:
         lowered = name.lower()

@@ -45,20 +45,25 @@ class ConnectionPool(Protocol):
 class TaskConnection(HttpConnection, ABC):
     """A connection to a task that carries one request at a time and is pooled between requests."""
 
-    def __init__(self, pool: ConnectionPool, load: EndpointLoad, grant: DescriptorReservation, greeting: bytes) -> None:
-        """Create a connection that first sends `greeting`, a PROXY protocol header for a single client."""
+    def __init__(
+        self, pool: ConnectionPool, load: EndpointLoad, reservation: DescriptorReservation, proxy_header: bytes
+    ) -> None:
+        """Create a connection that first sends `proxy_header`, a PROXY protocol header for a single client."""
         super().__init__()
         self.load = load
         self.idle_since = 0.0
         self._pool = pool
-        self._proxy_header = greeting
-        self._grant: DescriptorReservation | None = grant
+        self._proxy_header = proxy_header
+        self._reservation: DescriptorReservation | None = reservation
         self.is_authenticated = False
-        """True once a client has logged in the connection itself. No other client may use it then."""
+        """True once the connection has carried NTLM or Negotiate credentials, which tie it to that one client."""
         self.owner: Downstream | None = None
         """The client connection that may reuse an authenticated connection."""
         self.tls: TaskTls | None = None
-        """The settings of the handshake. Only requests that ask for the same name and verification may reuse it."""
+        """The TLS settings of this connection.
+
+        Only requests with the same server name and verification may reuse it.
+        """
         self._reader: SizedReader | None = None
 
     async def handshake(self, timeout_s: float) -> None:
@@ -85,9 +90,9 @@ class TaskConnection(HttpConnection, ABC):
 
     def release_descriptor(self) -> None:
         """Release the file descriptor reservation of a closed or failed connection."""
-        grant, self._grant = self._grant, None
-        if grant is not None:
-            grant.release()
+        reservation, self._reservation = self._reservation, None
+        if reservation is not None:
+            reservation.release()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Let the memory budget choose the size of reads, and send the PROXY protocol header, if there is one."""
@@ -98,13 +103,14 @@ class TaskConnection(HttpConnection, ABC):
             self.transport.write(self._proxy_header)
 
     def size_reads_for(self, account: MemoryAccount) -> None:
-        """Read the next response in small pieces while its client's account is tight."""
+        """Make the next response be read in small pieces whenever its client's memory account is short of memory."""
         if self._reader is not None:
             self._reader.gauge = account
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the descriptor reservation and remove the connection from its pool."""
-        self.transport = self._reader = None
+        self.transport = None
+        self._reader = None
         self.release_descriptor()
         self._pool.remove_connection(self)
         super().connection_lost(exc)

@@ -1,7 +1,7 @@
 """Limits on the CPU time that one stack's patterns and compression take from the shared data plane. No I/O."""
 
 BURST_S = 2.0
-"""A budget may be spent this far in advance."""
+"""How far the time at which a budget is full again may lie in the future before work is refused."""
 
 
 class CpuBudget:

@@ -18,11 +18,13 @@ from swarmlet.dataplane.proxy.tcp_listener import ProxyListener
 class RuleDispatcher:
     """An active rule with the pools of its backends (`exchange.Dispatcher`)."""
 
-    def __init__(self, rule: Rule, pools: Sequence[UpstreamPool], internal: Networks, budgets: StackBudgets) -> None:
+    def __init__(
+        self, rule: Rule, pools: Sequence[UpstreamPool], internal_networks: Networks, budgets: StackBudgets
+    ) -> None:
         """Activate a rule. `pools` has one pool for each of `rule.all_backends`."""
         self.rule = rule
         self._pools = pools[: len(rule.backends)]
-        self.active = ActiveRule(rule, internal, budgets)
+        self.active = ActiveRule(rule, internal_networks, budgets)
 
         auth_backends = rule.all_backends[len(rule.backends) :]
         auth_pools = pools[len(rule.backends) :]

@@ -55,14 +55,14 @@ AMBIGUOUS_ROUTE = "the path is ambiguous, and its readings match different route
 class Ingress:
     """The HTTP reverse proxy of one node, with its rules, certificates and connection pools."""
 
-    def __init__(self, setup: DataPlaneConfig, proxy: Proxy, account: DescriptorQuota) -> None:
-        """Create the ingress. Client and task connections are charged to the descriptor budget `account`."""
+    def __init__(self, setup: DataPlaneConfig, proxy: Proxy, descriptor_quota: DescriptorQuota) -> None:
+        """Create the ingress. Client and task connections are charged to the descriptor budget `descriptor_quota`."""
         self._setup = setup
         self._proxy = proxy
-        self.account = account
+        self.account = descriptor_quota
         self.certificates = Certificates()
-        internal = PRIVATE_NETWORKS if setup.internal_networks is None else setup.internal_networks
-        self._internal = [ip_network(network) for network in internal]
+        internal_networks = PRIVATE_NETWORKS if setup.internal_networks is None else setup.internal_networks
+        self._internal_networks = [ip_network(network) for network in internal_networks]
         self._budgets: WeakValueDictionary[str, StackBudgets] = WeakValueDictionary()
         self._passthrough = PassthroughRules()
         self.access_log = AccessLog(setup.access_log) if setup.access_log else None
@@ -71,12 +71,12 @@ class Ingress:
         self.upstreams: set[TaskConnection] = set()
         """Connections to tasks."""
         self._pool_resources = PoolResources(
-            proxy.tasks, self.scope, account, proxy.memory, proxy.counters, self.upstreams
+            proxy.tasks, self.scope, descriptor_quota, proxy.memory, proxy.counters, self.upstreams
         )
         trusted = [ip_network(network) for network in setup.trusted_proxies]
         self._context = ExchangeContext(self._match_rule, self._record_request, trusted, self.canaries, self.scope)
-        self._stamp: StateVersion | None = None
-        self._rules: dict[Rule, RuleDispatcher] = {}
+        self._version: StateVersion | None = None
+        self._dispatchers: dict[Rule, RuleDispatcher] = {}
         self._index: RuleIndex[RuleDispatcher] = RuleIndex(())
         self._pools: dict[PublishedAddress, UpstreamPool] = {}
         self._routes: RoutesByPort = {}
@@ -89,14 +89,15 @@ class Ingress:
 
     # Updates from the agent
 
-    def update_rules(self, stamp: StateVersion, is_certain: bool, reported: Iterable[tuple[Any, ...]]) -> None:
+    def update_rules(self, version: StateVersion, is_up_to_date: bool, packed_rules: Iterable[tuple[Any, ...]]) -> None:
         """Replace the ingress rules, unless the update is older than the current one."""
-        if not should_accept_version(self._stamp, stamp, is_certain):
+        if not should_accept_version(self._version, version, is_up_to_date):
             return
-        self._stamp = stamp
-        previous_dispatchers = self._rules
-        rules = [decode_rule(fields) for fields in reported]
+        self._version = version
+        previous_dispatchers = self._dispatchers
+        rules = [decode_rule(fields) for fields in packed_rules]
 
+        # Keep one connection pool for each service port that a rule refers to.
         service_by_backend: dict[PublishedAddress, ServiceId] = {}
         for rule in rules:
             for backend in rule.all_backends:
@@ -110,28 +111,35 @@ class Ingress:
             )
 
         # An unchanged rule keeps its dispatcher, and with it its metrics, rate limits and verified passwords.
-        self._rules = {rule: previous_dispatchers.get(rule) or self._build_dispatcher(rule) for rule in rules}
-        self._index = RuleIndex(self._rules.values())
-        self._passthrough.update(self._rules.values())
+        self._dispatchers = {rule: previous_dispatchers.get(rule) or self._build_dispatcher(rule) for rule in rules}
+        self._index = RuleIndex(self._dispatchers.values())
+        self._passthrough.update(self._dispatchers.values())
         self._proxy.set_ingress_ports(self._port_factories() if rules else {})
 
     @property
     def handover_state(self) -> tuple[Any, ...]:
         """The current rules as arguments for `update_rules`, for handover to a successor process."""
-        return (self._stamp, False, tuple(map(trim_default_fields, self._rules))) if self._stamp is not None else ()
+        return (
+            (self._version, False, tuple(map(trim_default_fields, self._dispatchers)))
+            if self._version is not None
+            else ()
+        )
 
     def _build_dispatcher(self, rule: Rule) -> RuleDispatcher:
         pools = [self._pools[backend_route_key(target.service, target.port)] for target in rule.all_backends]
-        return RuleDispatcher(rule, pools, self._internal, self._budgets.setdefault(rule.stack, StackBudgets()))
+        return RuleDispatcher(
+            rule, pools, self._internal_networks, self._budgets.setdefault(rule.stack, StackBudgets())
+        )
 
     def update_routes(self, routes: RoutesByPort) -> None:
         """Update the backend pools from the routing table, ignoring unrelated routes."""
-        before, self._routes = self._routes, routes
+        previous_routes, self._routes = self._routes, routes
         for published, pool in self._pools.items():
-            if (route := routes.get(published, NO_ROUTE)) is not before.get(published):
+            if (route := routes.get(published, NO_ROUTE)) is not previous_routes.get(published):
                 pool.update(route)
 
     def _port_factories(self) -> dict[PublishedAddress, Callable[[], TcpPort]]:
+        """Return a factory for each enabled port of the ingress, HTTP and HTTPS."""
         http = self._setup.http_port
         https = self._setup.https_port
         factories: dict[PublishedAddress, Callable[[], TcpPort]] = {}
@@ -153,8 +161,8 @@ class Ingress:
 
         Raises `IngressGeneratedResponse` for an ACME challenge, a redirect to HTTPS, or unless one rule matches.
         """
-        if (answer := self.certificates.challenges.http01_response(request.path, request.host)) is not None:
-            raise IngressGeneratedResponse(200, "", body=answer)
+        if (challenge_response := self.certificates.challenges.http01_response(request.path, request.host)) is not None:
+            raise IngressGeneratedResponse(200, "", body=challenge_response)
 
         path = normalize_path(request.path)
         dispatcher = self._index.find(request.host, path)
@@ -162,7 +170,8 @@ class Ingress:
             raise IngressGeneratedResponse(404, "no route matches this host and path")
 
         if path != request.path:
-            # A service that takes `/;x/public` literally must not get it through the rule for `/public`.
+            # Rules are matched against the normalized path, but a service may take the path literally. For such a
+            # service, `/;x/public` is not `/public`, so the request must not bypass the rule for its literal path.
             literal_match = self._index.find(request.host, decode_path(request.path))
             if literal_match is None:
                 is_ambiguous = dispatcher.rule.is_exact or dispatcher.rule.is_string_prefix
@@ -172,7 +181,8 @@ class Ingress:
                 raise IngressGeneratedResponse(400, AMBIGUOUS_ROUTE)
 
         if dispatcher.rule.is_string_prefix and dispatcher.rule.strips_path:
-            # Without the prefix, `/apiadmin` is the same request as `/api/admin`.
+            # Once the prefix `/api` is stripped, `/apiadmin` is the same request as `/api/admin`. It must not bypass
+            # a more restrictive rule for that path.
             prefix = dispatcher.rule.path.rstrip("/").encode()
             segmented_path = normalize_path(prefix + strip_path_prefix(request.path, prefix))
             segmented_match = self._index.find(request.host, segmented_path)
@@ -183,12 +193,18 @@ class Ingress:
             ):
                 raise IngressGeneratedResponse(400, AMBIGUOUS_ROUTE)
 
-        if not client.is_secure and self._setup.https_port and self._redirects(dispatcher.rule.plain, request.host):
+        if (
+            not client.is_secure
+            and self._setup.https_port
+            and self._should_redirect_to_https(dispatcher.rule.plain, request.host)
+        ):
             raise redirect_to_https(request, self._setup.https_port)
         return dispatcher
 
-    def _redirects(self, plain: str, host: bytes) -> bool:
-        return plain == "redirect" or (plain == "auto" and self.certificates.is_trusted(host.decode()))
+    def _should_redirect_to_https(self, plain_http_mode: str, host: bytes) -> bool:
+        return plain_http_mode == "redirect" or (
+            plain_http_mode == "auto" and self.certificates.is_trusted(host.decode())
+        )
 
     def _record_request(self, exchange: HttpExchange) -> None:
         """Record a finished request in the metrics and the access log."""
@@ -205,7 +221,7 @@ class Ingress:
         """Return the metrics of all routes that have served requests."""
         return [
             RouteMetrics(rule.host, rule.path, rule.service, *dispatcher.active.metrics.snapshot)
-            for rule, dispatcher in self._rules.items()
+            for rule, dispatcher in self._dispatchers.items()
             if dispatcher.active.metrics.seconds
         ]
 
@@ -218,6 +234,7 @@ class Ingress:
             pool.tick(now)
 
     def _check_http2_library(self) -> None:
+        """Try to load libnghttp2, and offer HTTP/2 to clients only if that succeeds."""
         try:
             load_library()
         except LibraryUnavailable as error:

@@ -51,9 +51,9 @@ SWITCHING_PROTOCOLS = 101
 FINAL_STATUS_MIN = 200
 NEVER = float("inf")
 EXCHANGE_BYTES = 10 << 10
-"""The objects of one request, including its stream and the task that connects it."""
-STEPS_MAX = 256
-"""With more background steps than this, an attempt to connect ends with its client."""
+"""The estimated memory of the Python objects of one request, including its stream and its asyncio task."""
+BACKGROUND_STEPS_MAX = 256
+"""With more background asyncio tasks than this, a connection attempt is cancelled when its client disconnects."""
 
 Authorizer = Callable[["HttpExchange", ForwardingInfo], Awaitable[Fields]]
 """Asks an auth service to approve a request, and returns the headers to copy. Raises `IngressGeneratedResponse`."""
@@ -171,22 +171,22 @@ class HttpExchange:
 
     __slots__ = (
         "_auth_cookies",
-        "_body_bytes",
         "_buffered_body",
         "_compressor",
         "_connecting",
         "_context",
-        "_deadline",
         "_dispatcher",
         "_downstream",
         "_has_sent_body",
         "_head_bytes",
-        "_is_complete",
+        "_is_request_complete",
         "_peer",
+        "_request_body_bytes",
+        "_response_deadline",
         "_sent_at",
         "_subrequest",
         "_trailers",
-        "_tried",
+        "_tried_endpoints",
         "_upstream",
         "account",
         "client",
@@ -212,7 +212,10 @@ class HttpExchange:
         request: RequestHead,
         account: MemoryAccount,
     ) -> None:
-        """Create an exchange. `peer` is the directly connected client or proxy, and `account` is its connection's."""
+        """Create an exchange.
+
+        `peer` is the directly connected client or proxy. `account` tracks the memory of the client's connection.
+        """
         self.account = account
         self._head_bytes = 0
         """The memory of the request's head, once it has been measured."""
@@ -222,6 +225,7 @@ class HttpExchange:
         self._peer = peer
         self.request = request
         self.client = peer
+        """The original client, which differs from `peer` if the request came through a trusted proxy."""
         self.request_id = ""
         self.rule: ActiveRule | None = None
         self._dispatcher: Dispatcher
@@ -229,30 +233,34 @@ class HttpExchange:
         self.service = ""
         """Display name of the service that handles the request."""
         self.task: TaskId | None = None
-        # The status sent to the client, and whether the exchange has finished.
         self.status = 0
+        """The latest status sent to the client, or 0 before any response."""
         self.is_finished = False
         self.reply: IngressGeneratedResponse | None = None
         """The response, if the ingress has generated it."""
         self._upstream: Upstream | None = None
-        self._tried: tuple[EndpointLoad, ...] = ()
+        self._tried_endpoints: tuple[EndpointLoad, ...] = ()
         """Endpoints that closed the connection without a response."""
         self._buffered_body = bytearray()
         """Request body buffered until a task is connected."""
         self._trailers: Fields = []
-        self._is_complete = self._has_sent_body = False
-        """Progress of the request."""
+        self._is_request_complete = False
+        self._has_sent_body = False
+        """True once part of the request body has gone to a task, which usually rules out a retry."""
         self.path = request.path
         """The original path, before any prefix is stripped."""
-        self._body_bytes = self.sent_bytes = 0
-        """Sizes of the request body and the response body so far."""
+        self._request_body_bytes = 0
+        self.sent_bytes = 0
+        """The size of the response body so far."""
         self.took_s = 0.0
         """Time until the response started."""
         self.started_at = time.monotonic()
-        self._deadline = NEVER
+        self._response_deadline = NEVER
         self._sent_at = NEVER
+        """When the complete request was sent to the task."""
         self._compressor: Compressor | None = None
         self._subrequest: HttpExchange | None = None
+        """The latest request to an auth service on behalf of this request."""
         self._auth_cookies: Fields = []
         """`Set-Cookie` headers with which auth services have renewed the client's session."""
 
@@ -299,14 +307,16 @@ class HttpExchange:
         """Match the request to a rule, enforce its policies, and forward or reject the request."""
         request = self.request
         context = self._context
-        forwarded = resolve_forwarding(self._peer, request.authority, request.apart, context.trusted_proxies)
+        forwarded = resolve_forwarding(self._peer, request.authority, request.control_headers, context.trusted_proxies)
         self.client = forwarded.client
         self.request_id = forwarded.request_id
         try:
-            self._dispatcher = dispatcher = context.match_rule(request, forwarded.client)
-            self.rule = rule = dispatcher.active
+            dispatcher = context.match_rule(request, forwarded.client)
+            self._dispatcher = dispatcher
+            rule = dispatcher.active
+            self.rule = rule
             rule.policies.enforce(forwarded.client, request, self.started_at)
-            if rule.exceeds_body_limit(self._body_bytes):
+            if rule.exceeds_body_limit(self._request_body_bytes):
                 raise body_too_large_reply(rule.rule)
             if context.http2_problem and self.wants_http2:
                 raise IngressGeneratedResponse(502, "this node lacks the library for HTTP/2: see 'swarmlet status'")
@@ -319,10 +329,11 @@ class HttpExchange:
 
     def on_request_body(self, data: bytes) -> None:
         """Forward a chunk of the request body, or buffer it until a task is connected."""
-        self._body_bytes += len(data)
+        self._request_body_bytes += len(data)
+        # The limit does not apply after an upgrade, when the data is no longer a request body.
         if (
             self.rule is not None
-            and self.rule.exceeds_body_limit(self._body_bytes)
+            and self.rule.exceeds_body_limit(self._request_body_bytes)
             and self.status != SWITCHING_PROTOCOLS
         ):
             self.send_local_reply(body_too_large_reply(self.rule.rule))
@@ -340,10 +351,10 @@ class HttpExchange:
 
     def end_request(self, trailers: Fields) -> None:
         """Mark the request as complete and forward its trailers."""
-        self._is_complete = True
+        self._is_request_complete = True
         self._trailers = trailers
         if self._upstream is not None:
-            self._end_upstream(self._upstream)
+            self._end_upstream_request(self._upstream)
 
     def set_response_backpressure(self, is_full: bool) -> None:
         """Pause or resume reading the response, depending on whether the client's buffer is full."""
@@ -357,7 +368,8 @@ class HttpExchange:
             return
         if self._subrequest is not None:
             self._subrequest.send_local_reply(IngressGeneratedResponse(400, "the client has disconnected"))
-        # A long poll looks the same, and must not cost sticky clients their task.
+        # A client that gives up waiting suggests a hung task. But an abandoned long poll looks the same, so the task is
+        # not penalized if that would move sticky clients to another task.
         if self.rule is not None and not self._dispatcher.is_sticky:
             self._avoid_silent_task(time.monotonic(), ABANDONED_AFTER_S)
         upstream, self._upstream = self._upstream, None
@@ -366,49 +378,57 @@ class HttpExchange:
         self.took_s = self.took_s or time.monotonic() - self.started_at
         self._finish()
         if upstream is not None:
-            _close_or_reset(upstream, is_proper=self.status == SWITCHING_PROTOCOLS and error is None)
+            _close_or_reset(upstream, is_clean=self.status == SWITCHING_PROTOCOLS and error is None)
 
-        # A background step can keep this exchange for seconds, during which no account pays for it.
-        self.request.path = self.request.query = self.path = b""
+        # A background step can keep this exchange alive for seconds, while no memory account covers it any more.
+        # The request's data is therefore dropped now.
+        self.request.path = b""
+        self.request.query = b""
+        self.path = b""
         self.request.fields = []
-        self.request.apart = {}
+        self.request.control_headers = {}
         self._trailers = []
-        # Otherwise the attempt goes on, because its result tells the load balancer about the task.
-        if connecting is not None and len(self._context.scope) > STEPS_MAX:
+        # A pending connection attempt normally continues, because its result tells the load balancer about the task. It
+        # is cancelled only if too many background steps have piled up.
+        if connecting is not None and len(self._context.scope) > BACKGROUND_STEPS_MAX:
             connecting.cancel()
 
     def detach_client(self) -> None:
-        """Forget a closed client side. In a cycle, their memory would wait for the garbage collector."""
+        """Forget a closed client side, so that no reference cycle keeps it and this exchange in memory."""
         self._downstream = _NO_CLIENT
 
     def tick(self, now: float) -> None:
         """Retry the request or respond with 504 if the response deadline has passed. Call about once a second."""
-        if now <= self._deadline or self.rule is None:
+        if now <= self._response_deadline or self.rule is None:
             return
 
+        # A safe request is retried once on another task if its task has stopped responding to all requests.
         upstream = self._upstream
-        is_silent = self._avoid_silent_task(now, 0.0)
-        is_repeatable = self.request.method in SAFE_METHODS and not (self._has_sent_body or self._tried)
+        is_task_unresponsive = self._avoid_silent_task(now, wait_s=0.0)
+        is_repeatable = self.request.method in SAFE_METHODS and not (self._has_sent_body or self._tried_endpoints)
         if (
             upstream is not None
-            and is_silent
+            and is_task_unresponsive
             and is_repeatable
             and self._dispatcher.has_usable_task(self.client.address)
         ):
             self._context.canaries.count(self.task, 504, now - self._sent_at)
             self._upstream = None
             self.task = None
-            self._tried = (upstream.load,)
-            self._deadline = NEVER
+            self._tried_endpoints = (upstream.load,)
+            self._response_deadline = NEVER
             upstream.reset()
-            self._dispatcher.dispatch(self, self._tried)
+            self._dispatcher.dispatch(self, self._tried_endpoints)
             return
 
         reason = RESPONSE_TIMED_OUT.format(service=self.service, limit=f"{self.rule.rule.response_timeout_s:g}")
         self.send_local_reply(IngressGeneratedResponse(504, reason))
 
     def _avoid_silent_task(self, now: float, wait_s: float) -> bool:
-        """Penalize the task if it has had this request for `wait_s` and has responded to no request meanwhile."""
+        """Penalize the task if it has had this request for `wait_s` and has responded to no request meanwhile.
+
+        Returns whether the task is unresponsive in this sense.
+        """
         if self._upstream is None or self.status or now < self._sent_at + wait_s:
             return False
         return self._upstream.load.penalize_silence(self._sent_at, now)
@@ -421,7 +441,7 @@ class HttpExchange:
         head.date = head.date or http_date()
         if head.is_final:
             now = time.monotonic()
-            self._deadline = NEVER
+            self._response_deadline = NEVER
             self.took_s = now - self.started_at
             if self.rule is not None and self._upstream is not None:
                 load = self._upstream.load
@@ -459,12 +479,12 @@ class HttpExchange:
         """Pause or resume reading the request, depending on whether the task's buffer is full."""
         if self.status == SWITCHING_PROTOCOLS:
             _set_backpressure(self._downstream, is_full)  # the request is complete, but the upgraded stream continues
-        elif not self._is_complete and self.rule is not None:
+        elif not self._is_request_complete and self.rule is not None:
             # A task that neither reads the request nor responds must time out too.
             if is_full and self.status < FINAL_STATUS_MIN:
-                self._deadline = time.monotonic() + (self.rule.rule.response_timeout_s or NEVER)
+                self._response_deadline = time.monotonic() + (self.rule.rule.response_timeout_s or NEVER)
             else:
-                self._deadline = NEVER
+                self._response_deadline = NEVER
             _set_backpressure(self._downstream, is_full)
 
     def upstream_lost(self, error: Exception | None, unprocessed: bytes | None = None) -> None:
@@ -473,69 +493,72 @@ class HttpExchange:
         `unprocessed` is the body sent so far, if the task reported that it did not start processing the request.
         """
         assert self.rule is not None and self._upstream is not None
-        self._tried += (self._upstream.load,)
+        self._tried_endpoints += (self._upstream.load,)
         if self.status != SWITCHING_PROTOCOLS and unprocessed is None:  # count the failure even if a retry succeeds
             self._context.canaries.count(self.task, 502, 0.0)
             self.task = None
         self._upstream = None
 
+        # A retry is possible only if no response has started and sending the request again is harmless.
         is_repeatable = True
         if unprocessed is None:  # the task may have acted on the request
             is_repeatable = self.request.method in IDEMPOTENT_METHODS and not self._has_sent_body
         if self.status == SWITCHING_PROTOCOLS:
             self._finish()
-            _close_or_reset(self._downstream, is_proper=error is None)
-        elif self.status or not is_repeatable or len(self._tried) >= ATTEMPTS_MAX:
+            _close_or_reset(self._downstream, is_clean=error is None)
+        elif self.status or not is_repeatable or len(self._tried_endpoints) >= ATTEMPTS_MAX:
             reason = INVALID_RESPONSE if isinstance(error, InvalidUpstreamResponse) else NO_RESPONSE
             self.send_local_reply(IngressGeneratedResponse(502, reason.format(service=self.service, problem=error)))
         else:
             self._buffered_body += unprocessed or b""
-            self._dispatcher.dispatch(self, self._tried)
+            self._dispatcher.dispatch(self, self._tried_endpoints)
 
     # Dispatch
 
-    def spawn_connect(self, steps: Coroutine[object, None, None]) -> None:
+    def spawn_connect(self, coroutine: Coroutine[object, None, None]) -> None:
         """Connect to a task in the background, and send the client an error response if that fails."""
-        self._connecting = self.spawn_step(steps)
-        self._connecting.add_done_callback(lambda _: steps.close())  # it may be cancelled before it starts
+        self._connecting = self.spawn_step(coroutine)
+        self._connecting.add_done_callback(lambda _: coroutine.close())  # it may be cancelled before it starts
 
-    def spawn_step(self, steps: Coroutine[object, None, None]) -> asyncio.Task[None]:
+    def spawn_step(self, coroutine: Coroutine[object, None, None]) -> asyncio.Task[None]:
         """Run a slow step of the request in the background, and send the client an error response if it fails."""
 
-        async def answered() -> None:
+        async def run_and_report_errors() -> None:
             try:
-                await steps
+                await coroutine
             except IngressGeneratedResponse as reply:
                 self.send_local_reply(reply)
             except Exception:
                 log.exception("request_failed", request=self.request_id)
                 self.send_local_reply(IngressGeneratedResponse(500, "see this node's log for details"))
 
-        return self._context.scope.spawn(answered())
+        return self._context.scope.spawn(run_and_report_errors())
 
     async def _authenticate_and_forward(self, rule: ActiveRule, forwarded: ForwardingInfo) -> None:
         """Check the password and the auth services, then forward the request. Raises `IngressGeneratedResponse`."""
         if rule.basic_auth is not None:
             await rule.basic_auth.check(self.request)
-        approved: Fields = []
+        auth_fields: Fields = []
         for authorize in self._dispatcher.authorizers:
             if not self.is_finished:
                 for field in await authorize(self, forwarded):
                     if field[0].lower() == b"set-cookie":
                         self._auth_cookies.append(field)
                     else:
-                        approved.append(field)
+                        auth_fields.append(field)
         if not self.is_finished:
-            self._forward(rule, forwarded, approved)
+            self._forward(rule, forwarded, auth_fields)
 
-    def _forward(self, rule: ActiveRule, forwarded: ForwardingInfo, approved: Fields) -> None:
-        # Only after authentication, since the edits may remove the password.
-        rule.edit_request(self.request, forwarded, approved)
+    def _forward(self, rule: ActiveRule, forwarded: ForwardingInfo, auth_fields: Fields) -> None:
+        """Apply the rule's edits to the request, and send it to a backend."""
+        # The edits come after authentication, since they may remove the Authorization header.
+        rule.edit_request(self.request, forwarded, auth_fields)
         self._dispatcher.dispatch(self, ())
 
     def start_subrequest(self, dispatcher: Dispatcher, request: RequestHead, receiver: Downstream) -> "HttpExchange":
         """Send a request without a body on behalf of this one. It is aborted if the client disconnects."""
-        subrequest = self._subrequest = HttpExchange(self._context, receiver, self._peer, request, self.account)
+        subrequest = HttpExchange(self._context, receiver, self._peer, request, self.account)
+        self._subrequest = subrequest
         self.account.charge_later(EXCHANGE_BYTES)
         subrequest._dispatcher = dispatcher
         subrequest.rule = dispatcher.active
@@ -550,30 +573,31 @@ class HttpExchange:
         self._upstream = upstream
         self.service = service
         self.task = upstream.load.endpoint.task
-        if not self._is_complete:
+        if not self._is_request_complete:
             self._downstream.resume_reading()  # before writing, which may pause reading again
         upstream.send_request(self, self.request)
         if self._buffered_body:
             self._has_sent_body = True
             upstream.write(bytes(self._buffered_body))
             self._buffered_body.clear()
-        if self._is_complete:
-            self._end_upstream(upstream)
+        if self._is_request_complete:
+            self._end_upstream_request(upstream)
         else:
             upstream.flush()
 
-    def _end_upstream(self, upstream: Upstream) -> None:
+    def _end_upstream_request(self, upstream: Upstream) -> None:
+        """End the request to the task, and start the response timeout unless the response has begun."""
         if self.rule is not None and self.status < FINAL_STATUS_MIN and self.status != SWITCHING_PROTOCOLS:
             self._sent_at = time.monotonic()
-            self._deadline = self._sent_at + (self.rule.rule.response_timeout_s or NEVER)
+            self._response_deadline = self._sent_at + (self.rule.rule.response_timeout_s or NEVER)
         upstream.end(self.rule.edit_trailers(self._trailers) if self._trailers and self.rule is not None else [])
 
     def send_local_reply(self, reply: IngressGeneratedResponse) -> None:
         """Send a response generated by the ingress, or reset the client if the task's response has started."""
         if self.is_finished:
             return
-        has_begun = self.status >= FINAL_STATUS_MIN or self.status == SWITCHING_PROTOCOLS
-        if has_begun:
+        has_response_started = self.status >= FINAL_STATUS_MIN or self.status == SWITCHING_PROTOCOLS
+        if has_response_started:
             self._abort_upstream()
             self._downstream.reset()
             return
@@ -594,21 +618,23 @@ class HttpExchange:
         self._downstream.end([])
 
     def _abort_upstream(self) -> None:
+        """Finish the exchange and reset its connection or stream to the task, if there is one."""
         upstream, self._upstream = self._upstream, None
         self._finish()
         if upstream is not None:
             upstream.reset()
 
     def _finish(self) -> None:
+        """Mark the exchange as finished, and report it for the metrics and the access log."""
         self.is_finished = True
-        self._deadline = NEVER
+        self._response_deadline = NEVER
         self._buffered_body.clear()
         self._connecting = None
         self._context.on_finished(self)
 
 
-def _close_or_reset(side: ExchangeSide, is_proper: bool) -> None:
-    if is_proper:
+def _close_or_reset(side: ExchangeSide, is_clean: bool) -> None:
+    if is_clean:
         side.close()
     else:
         side.reset()

@@ -41,25 +41,31 @@ class ForwardAuthClient:
         self._service = auth.service
         self._dispatcher = dispatcher
         self._authority = f"{auth.service.partition('.')[2]}:{auth.port}".encode()
-        path, mark, query = auth.target.encode().partition(b"?")
+        path, question_mark, query = auth.target.encode().partition(b"?")
         self._path = path
-        self._query = mark + query
+        self._query = question_mark + query
         self._sent_names = {name.lower().encode() for name in auth.request_headers}
         self._copied_names = {name.lower().encode() for name in auth.response_headers}
 
     async def authorize(self, exchange: HttpExchange, forwarded: ForwardingInfo) -> Fields:
         """Request approval, and return the headers to copy from it. Raises `IngressGeneratedResponse`."""
+        # The auth service must approve every host and every interpretation of the path that the backend might use. The
+        # headers are copied from the approval of the request as it was sent.
         hosts = [exchange.request.host, *self._original_hosts]
-        first, *others = product(hosts, list_path_readings(exchange.request.path))
-        approved = await self._request_approval(exchange, forwarded, *first)
-        for other in others:
+        first_variant, *other_variants = product(hosts, list_path_readings(exchange.request.path))
+        auth_fields = await self._request_approval(exchange, forwarded, *first_variant)
+        for variant in other_variants:
             if not exchange.is_finished:
-                await self._request_approval(exchange, forwarded, *other)
-        return approved
+                await self._request_approval(exchange, forwarded, *variant)
+        return auth_fields
 
     async def _request_approval(
         self, exchange: HttpExchange, forwarded: ForwardingInfo, host: bytes, path: bytes
     ) -> Fields:
+        """Ask the auth service about one host and path, and return the headers to copy from its approval.
+
+        Raises `IngressGeneratedResponse` if the service refuses or fails.
+        """
         request = self._build_request(exchange.request, forwarded, host, path)
         response = _BufferedResponse()
         subrequest = exchange.start_subrequest(self._dispatcher, request, response)
@@ -81,6 +87,7 @@ class ForwardAuthClient:
         return [field for field in response.head.fields if field[0].lower() in self._copied_names]
 
     def _build_request(self, original: RequestHead, forwarded: ForwardingInfo, host: bytes, path: bytes) -> RequestHead:
+        """Build the GET request to the auth service, which describes the original request in its headers."""
         # Without a list of header names, the auth service gets all of the client's headers.
         client_fields = [
             field for field in original.fields if not self._sent_names or field[0].lower() in self._sent_names

@@ -17,9 +17,9 @@ from swarmlet.dataplane.protocol.callers import parse_client_ip
 
 Networks = Collection[IPv4Network | IPv6Network]
 
-_process = os.urandom(8).hex()
-_requests = count()
-REQUEST_ID_MAX = 128
+_REQUEST_ID_PREFIX = os.urandom(8).hex()
+_request_numbers = count()
+REQUEST_ID_LENGTH_MAX = 128
 CLIENT_ADDRESS_HEADERS = frozenset({b"forwarded", b"x-forwarded-for", b"x-real-ip"})
 
 
@@ -49,13 +49,15 @@ def is_in_networks(networks: Networks, address: str) -> bool:
     return any(ip in network for network in networks)
 
 
-def resolve_forwarding(peer: ClientInfo, authority: bytes, apart: ControlHeaders, trusted: Networks) -> ForwardingInfo:
+def resolve_forwarding(
+    peer: ClientInfo, authority: bytes, control_headers: ControlHeaders, trusted_proxies: Networks
+) -> ForwardingInfo:
     """Determine a request's client, ID and forwarding headers. `peer` is the directly connected party."""
-    if trusted and is_in_networks(trusted, peer.address):
-        return _resolve_via_proxy(peer, authority, apart, trusted)
-    if apart and not CLIENT_ADDRESS_HEADERS.isdisjoint(apart):
+    if trusted_proxies and is_in_networks(trusted_proxies, peer.address):
+        return _resolve_via_proxy(peer, authority, control_headers, trusted_proxies)
+    if control_headers and not CLIENT_ADDRESS_HEADERS.isdisjoint(control_headers):
         peer = peer._replace(is_behind_untrusted_proxy=True)
-    request_id = f"{_process}{next(_requests):08x}"
+    request_id = f"{_REQUEST_ID_PREFIX}{next(_request_numbers):08x}"
     return ForwardingInfo(
         peer, request_id, [*_forwarding_headers(peer, authority), (b"X-Request-Id", request_id.encode())]
     )
@@ -72,60 +74,67 @@ def _forwarding_headers(peer: ClientInfo, host: bytes) -> tuple[tuple[bytes, byt
         (b"X-Forwarded-Host", host),
         (b"X-Forwarded-Proto", proto),
         (b"X-Forwarded-Port", b"%d" % peer.port),
-        (b"Forwarded", _forwarded(address, host, proto)),
+        (b"Forwarded", _format_forwarded_element(address, host, proto)),
     )
 
 
-def _forwarded(address: bytes, host: bytes, proto: bytes) -> bytes:
+def _format_forwarded_element(address: bytes, host: bytes, proto: bytes) -> bytes:
     """Format one `Forwarded` element (RFC 7239, 4). Values with a colon must be quoted."""
     return b"for=%b;host=%b;proto=%b" % (_format_node(address), b'"%b"' % host if b":" in host else host, proto)
 
 
 def _format_node(address: bytes) -> bytes:
+    """Format an address for the `Forwarded` header, where IPv6 addresses need brackets and quotes."""
     return b'"[%b]"' % address if b":" in address else address
 
 
-def _resolve_via_proxy(proxy: ClientInfo, authority: bytes, apart: ControlHeaders, trusted: Networks) -> ForwardingInfo:
+def _resolve_via_proxy(
+    proxy: ClientInfo, authority: bytes, control_headers: ControlHeaders, trusted_proxies: Networks
+) -> ForwardingInfo:
     """Extend the forwarding headers from a trusted proxy. Each proxy appends the address of its peer."""
-    chain = _parse_forwarded_for(apart.get(b"x-forwarded-for", b"").decode("latin-1"))
-    address = _original_client(chain, trusted) or proxy.address
-    is_hidden = address != chain[0] if chain else not CLIENT_ADDRESS_HEADERS.isdisjoint(apart)
-    client = proxy._replace(address=address, is_behind_untrusted_proxy=is_hidden)
+    chain = _parse_forwarded_for(control_headers.get(b"x-forwarded-for", b"").decode("latin-1"))
+    address = _original_client(chain, trusted_proxies) or proxy.address
+    # The real client is unknown if the chain goes back beyond `address`, or if the headers name a client but hold no
+    # usable chain.
+    is_behind_untrusted_proxy = address != chain[0] if chain else not CLIENT_ADDRESS_HEADERS.isdisjoint(control_headers)
+    client = proxy._replace(address=address, is_behind_untrusted_proxy=is_behind_untrusted_proxy)
 
-    proto = apart.get(b"x-forwarded-proto", b"").lower()
+    # Adopt the scheme, port, host and request ID that the proxy reports, where they are valid.
+    proto = control_headers.get(b"x-forwarded-proto", b"").lower()
     if proto in (b"http", b"https"):
         client = client._replace(is_secure=proto == b"https", port=443 if proto == b"https" else 80)
-    port = apart.get(b"x-forwarded-port", b"")
+    port = control_headers.get(b"x-forwarded-port", b"")
     if port.isdigit() and len(port) <= len("65535"):
         client = client._replace(port=int(port))
 
-    host = apart.get(b"x-forwarded-host", b"")  # many proxies pass on the client's value unchecked
+    host = control_headers.get(b"x-forwarded-host", b"")  # many proxies pass on the client's value unchecked
     host = host if AUTHORITY.fullmatch(host) else authority
-    request_id = apart.get(b"x-request-id", b"").decode("latin-1")
-    if not request_id or len(request_id) > REQUEST_ID_MAX:
-        request_id = f"{_process}{next(_requests):08x}"
+    request_id = control_headers.get(b"x-request-id", b"").decode("latin-1")
+    if not request_id or len(request_id) > REQUEST_ID_LENGTH_MAX:
+        request_id = f"{_REQUEST_ID_PREFIX}{next(_request_numbers):08x}"
 
+    # Build the headers for the service, with the proxy appended to the chain of addresses.
     fields = dict(_forwarding_headers(client, host))
-    fields |= {name.title(): value for name, value in apart.items() if name in PROXY_ASSERTED_HEADERS}
+    fields |= {name.title(): value for name, value in control_headers.items() if name in PROXY_ASSERTED_HEADERS}
     fields[b"X-Forwarded-For"] = ", ".join([*chain, proxy.address]).encode()
-    earlier_hops = apart.get(b"forwarded")
+    earlier_hops = control_headers.get(b"forwarded")
     if not earlier_hops:
         earlier_hops = b", ".join([b"for=" + _format_node(address.encode()) for address in chain])
-    last_hop = _forwarded(proxy.address.encode(), authority, b"https" if proxy.is_secure else b"http")
+    last_hop = _format_forwarded_element(proxy.address.encode(), authority, b"https" if proxy.is_secure else b"http")
     fields[b"Forwarded"] = b", ".join(filter(None, (earlier_hops, last_hop)))
     return ForwardingInfo(client, request_id, [*fields.items(), (b"X-Request-Id", request_id.encode("latin-1"))])
 
 
-def _original_client(chain: list[str], trusted: Networks) -> str:
+def _original_client(chain: list[str], trusted_proxies: Networks) -> str:
     """Return the last address that is not a trusted proxy. Earlier entries could be forged."""
     for address in reversed(chain):
-        if not is_in_networks(trusted, address):
+        if not is_in_networks(trusted_proxies, address):
             return address
     return chain[0] if chain else ""
 
 
 def _parse_forwarded_for(header: str) -> list[str]:
-    """Parse X-Forwarded-For from the end, stopping at the first invalid entry, before which nothing is reliable."""
+    """Return the addresses in X-Forwarded-For that follow its last invalid entry. Earlier entries are unreliable."""
     addresses = list(takewhile(bool, (_parse_address(entry.strip()) for entry in reversed(header.split(",")))))
     return addresses[::-1]
 

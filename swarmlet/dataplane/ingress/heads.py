@@ -73,7 +73,7 @@ GRPC = b"application/grpc"
 CONNECTION_AUTH = re.compile(rb"(?i)\s*(ntlm|negotiate|kerberos)")
 
 FIELD_BYTES = 160
-"""The objects of one header, apart from its text. An empty header costs a client one byte in HTTP/2."""
+"""The memory of one header's Python objects, without its text. In HTTP/2, a client can send a header in one byte."""
 
 UNKNOWN_LENGTH = -1
 """The length of a body whose size is not known in advance."""
@@ -92,7 +92,8 @@ class RequestHead(Struct, gc=False):
     query: bytes
     """The query string with its question mark, or empty."""
     fields: Fields
-    apart: ControlHeaders
+    control_headers: ControlHeaders
+    """The headers that the ingress handles itself and does not forward as they are."""
     body_bytes: int = 0
     expects_continue: bool = False
     accepts_trailers: bool = False
@@ -110,12 +111,18 @@ class RequestHead(Struct, gc=False):
 
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the head holds."""
-        return len(self.path) + len(self.query) + measure_fields(self.fields) + measure_fields(self.apart.items())
+        return (
+            len(self.path)
+            + len(self.query)
+            + measure_fields(self.fields)
+            + measure_fields(self.control_headers.items())
+        )
 
     @property
     def authenticates_connection(self) -> bool:
         """True if the request has NTLM or Negotiate credentials, which log in its whole connection (RFC 4559, 6)."""
         for name, value in self.fields:
+            # The length of "authorization" is compared first, which avoids lowercasing every name.
             if len(name) == 13 and name.lower() == b"authorization" and CONNECTION_AUTH.match(value):
                 return True
         return False

@@ -32,38 +32,40 @@ class _HostRules(Generic[T]):
         self.exact: dict[bytes, T] = {}
         self.prefixes: dict[bytes, T] = {}
         """Entries by path prefix without a trailing slash. The root prefix is empty."""
-        self.longest = 0
-        self.strings: dict[int, dict[bytes, T]] = {}
+        self.longest_prefix_bytes = 0
+        self.string_prefixes: dict[int, dict[bytes, T]] = {}
         """Entries with a string prefix, by its length and the prefix."""
 
     def add(self, entry: T) -> None:
+        """Index an entry by its rule's path. Of two entries with the same path and kind of match, the first wins."""
         path = unquote_to_bytes(entry.rule.path)
         if entry.rule.is_exact:
             self.exact.setdefault(path, entry)
             return
         if entry.rule.is_string_prefix and path != b"/":
-            self.strings.setdefault(len(path), {}).setdefault(path, entry)
+            self.string_prefixes.setdefault(len(path), {}).setdefault(path, entry)
             return
         path = path.rstrip(b"/")
         self.prefixes.setdefault(path, entry)
-        self.longest = max(self.longest, len(path))
+        self.longest_prefix_bytes = max(self.longest_prefix_bytes, len(path))
 
     def find(self, path: bytes) -> T | None:
+        """Return the entry that matches a path exactly, or else the entry with the longest matching prefix."""
         entry = self.exact.get(path)
         if entry is not None:
             return entry
 
         # Find the longest prefix of whole segments, by removing segments from the end.
         full_path = path
-        if len(path) > self.longest:
+        if len(path) > self.longest_prefix_bytes:
             # Truncate at the last slash before which a prefix could end.
-            path = path[: path.rfind(b"/", 0, self.longest + 1)]
+            path = path[: path.rfind(b"/", 0, self.longest_prefix_bytes + 1)]
         while (entry := self.prefixes.get(path)) is None and path:
             path = path[: path.rfind(b"/")]
 
-        # A string prefix wins only if it is longer.
+        # A string prefix, which may end within a segment, wins only if it is longer than the match so far.
         matched_bytes = len(path)
-        for length, entries in self.strings.items():
+        for length, entries in self.string_prefixes.items():
             if length > matched_bytes and (longer := entries.get(full_path[:length])) is not None:
                 entry = longer
                 matched_bytes = length

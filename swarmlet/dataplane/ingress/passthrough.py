@@ -57,12 +57,13 @@ class ServerNameReader:
             await readable.wait()
         finally:
             loop.remove_reader(accepted.fileno())
+        # Peek until the ClientHello is complete, the client disconnects or the size limit is reached.
         hello = b""
         while True:
-            before, hello = hello, accepted.recv(HELLO_BYTES_MAX, socket.MSG_PEEK)
+            previous_hello, hello = hello, accepted.recv(HELLO_BYTES_MAX, socket.MSG_PEEK)
             if not 0 < len(hello) < HELLO_BYTES_MAX:
                 return self._parse(hello) or ""
-            if hello != before and (name := self._parse(hello)) is not None:
+            if hello != previous_hello and (name := self._parse(hello)) is not None:
                 return name
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -79,5 +80,6 @@ class ServerNameReader:
         return self._name
 
     def _record_name(self, _connection: ssl.SSLObject, name: str | None, _context: ssl.SSLContext) -> int:
+        """Store the server name and abort the handshake with an alert (the SNI callback)."""
         self._name = (name or "").lower().rstrip(".")
         return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME

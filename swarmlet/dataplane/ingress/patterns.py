@@ -27,7 +27,8 @@ _compile = lru_cache(maxsize=256)(Substitution)
 def redirect_by_pattern(rule: Rule, request: RequestHead, client: ClientInfo, budget: CpuBudget) -> None:
     """Raise `IngressGeneratedResponse` for the rule's first redirect that changes the request's URL.
 
-    A copy of a stack denies the requests that its original would redirect, and sends no client to its original.
+    If the rule belongs to a copy of a stack, `original_hosts` are the original stack's host names. The copy denies a
+    request that would be redirected under those names, and never redirects a client to them.
     """
     if redirect := _find_redirect(rule, _list_urls(request, client, request.host), budget):
         location, is_permanent = redirect
@@ -69,6 +70,7 @@ def _find_redirect(rule: Rule, urls: list[bytes], budget: CpuBudget) -> tuple[by
             location = _substitute(pattern, replacement, url, budget)
             if location is None:
                 continue
+            # A pattern that maps the URL to itself would cause a redirect loop, so the next pattern is tried.
             if location in (url, urls[0]):
                 break
             return location, is_permanent
@@ -81,6 +83,7 @@ def _parse_url_host(url: bytes) -> str:
 
 
 def _substitute(pattern: str, replacement: str, text: bytes, budget: CpuBudget) -> bytes | None:
+    """Apply a regular expression replacement and charge its CPU time. Return None if the pattern does not match."""
     now = time.monotonic()
     started_s = time.thread_time()
     if budget.is_exhausted(now):

@@ -32,21 +32,21 @@ T = TypeVar("T")
 class RequestPolicies:
     """The checks that one ingress rule applies before it forwards a request."""
 
-    def __init__(self, rule: Rule, internal: Networks, budget: CpuBudget) -> None:
-        """Create the checks. `internal` holds the internal networks, and `budget` pays for the rule's patterns."""
+    def __init__(self, rule: Rule, internal_networks: Networks, budget: CpuBudget) -> None:
+        """Create the checks. `budget` limits the CPU time of the rule's regular expressions."""
         self._rule = rule
-        self._internal = internal
+        self._internal_networks = internal_networks
         self._budget = budget
-        self._allowed = [ip_network(network, strict=False) for network in rule.allow_from]
-        self._rates = RateLimiter(rule.rate) if rule.rate is not None else None
+        self._allowed_networks = [ip_network(network, strict=False) for network in rule.allow_from]
+        self._rate_limiter = RateLimiter(rule.rate) if rule.rate is not None else None
 
     def check_client(self, address: str) -> None:
         """Raise `IngressGeneratedResponse` unless the rule admits a client address."""
         if self._rule.denial:
             raise IngressGeneratedResponse(403, self._rule.denial)
-        if self._allowed and not is_in_networks(self._allowed, address):
+        if self._allowed_networks and not is_in_networks(self._allowed_networks, address):
             raise IngressGeneratedResponse(403, "client address not allowed")
-        if self._rule.is_internal and not is_in_networks(self._internal, address):
+        if self._rule.is_internal and not is_in_networks(self._internal_networks, address):
             raise IngressGeneratedResponse(403, "client address not allowed")
 
     def enforce(self, client: ClientInfo, request: RequestHead, now: float) -> None:
@@ -60,15 +60,18 @@ class RequestPolicies:
             raise IngressGeneratedResponse(403, "the route is internal, and no trusted proxy names the client")
         if rule.is_passthrough:
             raise IngressGeneratedResponse(421, "TLS passthrough needs this host as SNI")
-        if self._rates is not None and (wait_s := self._rates.acquire_or_get_delay_s(client.address, now)) > 0:
+        if (
+            self._rate_limiter is not None
+            and (wait_s := self._rate_limiter.acquire_or_get_delay_s(client.address, now)) > 0
+        ):
             raise IngressGeneratedResponse(429, "too many requests", (b"Retry-After", b"%d" % (wait_s + 1)))
         if 0 < rule.body_bytes_max < request.body_bytes:
             raise body_too_large_reply(rule)
         if rule.regex_redirects:
             redirect_by_pattern(rule, request, client, self._budget)
         if rule.redirect:
-            rest = b"" if rule.is_exact else strip_path_prefix(request.path, rule.path.rstrip("/").encode())
-            raise permanent_redirect(rule.redirect.rstrip("/").encode() + rest + request.query)
+            remaining_path = b"" if rule.is_exact else strip_path_prefix(request.path, rule.path.rstrip("/").encode())
+            raise permanent_redirect(rule.redirect.rstrip("/").encode() + remaining_path + request.query)
 
 
 def body_too_large_reply(rule: Rule) -> IngressGeneratedResponse:
@@ -87,15 +90,15 @@ class RateLimiter:
 
     def __init__(self, rate: RateLimit) -> None:
         self._interval_s = 1 / rate.requests_per_s
-        self._ahead_max_s = max(rate.burst - 1, 0) * self._interval_s
+        self._burst_tolerance_s = max(rate.burst - 1, 0) * self._interval_s
         self._full_at: dict[str, float] = {}
 
     def acquire_or_get_delay_s(self, client: str, now: float) -> float:
         """Take a token for a client. Returns 0 on success, or else the seconds until the next token."""
         client = _rate_limit_key(client)
         full_at = max(self._full_at.pop(client, now), now)
-        wait_s = full_at - now - self._ahead_max_s
-        has_token = wait_s <= 1e-9
+        wait_s = full_at - now - self._burst_tolerance_s
+        has_token = wait_s <= 1e-9  # tolerates rounding errors
         self._full_at[client] = full_at + self._interval_s if has_token else full_at
         if len(self._full_at) > CLIENTS_MAX:  # the least recently seen clients come first
             for oldest in list(self._full_at)[: CLIENTS_MAX // 2]:
@@ -112,6 +115,7 @@ def _rate_limit_key(address: str) -> str:
 
 def order_backends_for_client(backends: Sequence[T], shares: Sequence[int], client: str) -> list[T]:
     """Order backends with the client's weighted choice first. The choice is stable while the shares are unchanged."""
+    # Hash the client to a point within the sum of all shares, and find the backend whose share contains it.
     ticket = crc32(client.encode()) % sum(shares)
     index = 0
     while ticket >= shares[index]:

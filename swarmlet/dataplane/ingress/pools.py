@@ -37,7 +37,7 @@ from swarmlet.model.ids import Address, stack_of
 
 IDLE_CONNECTIONS_MAX = 64
 """Idle connections per task."""
-OWNED_CONNECTIONS_MAX = 256
+AUTHENTICATED_CONNECTIONS_MAX = 256
 WARNING_INTERVAL_S = 10.0
 POOL_IDLE_TIMEOUT_S = 4.0
 NON_IDEMPOTENT_IDLE_MAX_S = 1.0
@@ -59,16 +59,16 @@ class PoolResources(Struct, frozen=True):
 class UpstreamPool:
     """The load balancer and idle HTTP connections for one service port."""
 
-    def __init__(self, shared: PoolResources, service: str, route: Route, first_turn: int) -> None:
+    def __init__(self, resources: PoolResources, service: str, route: Route, rotation_offset: int) -> None:
         """Create a pool. `service` is the display name."""
-        self._shared = shared
+        self._resources = resources
         self.service = service
-        self._endpoints = EndpointConnector(route, first_turn, shared.tasks)
+        self._endpoints = EndpointConnector(route, rotation_offset, resources.tasks)
         self._idle: dict[tuple[EndpointLoad, type[TaskConnection]], list[TaskConnection]] = {}
         """Idle connections by endpoint and protocol, most recently used last."""
-        self._owned: dict[Downstream | None, TaskConnection] = {}
-        """Idle authenticated connections by their owner."""
-        self._relay: ProxyListener | None = None
+        self._idle_authenticated: dict[Downstream | None, TaskConnection] = {}
+        """Idle connections with an NTLM or Negotiate login, by the client connection that may reuse them."""
+        self._passthrough_relay: ProxyListener | None = None
         self._next_warning_at = 0.0
 
     @property
@@ -79,7 +79,7 @@ class UpstreamPool:
     @property
     def is_active(self) -> bool:
         """True if any request is in flight."""
-        is_relaying = self._relay is not None and self._relay.client_count > 0
+        is_relaying = self._passthrough_relay is not None and self._passthrough_relay.client_count > 0
         return is_relaying or any(load.active for load in self._endpoints.balancer.endpoint_loads())
 
     @property
@@ -89,19 +89,19 @@ class UpstreamPool:
 
     def tcp_relay(self) -> ProxyListener:
         """Return the TCP proxy to this service port, for TLS passthrough."""
-        if self._relay is None:
-            shared = self._shared
-            self._relay = ProxyListener(
-                self.route, 0, shared.tasks, shared.scope, shared.account, shared.memory, shared.counters
+        if self._passthrough_relay is None:
+            resources = self._resources
+            self._passthrough_relay = ProxyListener(
+                self.route, 0, resources.tasks, resources.scope, resources.account, resources.memory, resources.counters
             )
-        return self._relay
+        return self._passthrough_relay
 
     def update(self, route: Route) -> None:
         """Apply a new route, and close idle connections to removed endpoints."""
         self._endpoints.update(route)
-        if self._relay is not None:
-            self._relay.update(route)
-        self._close_owned(lambda connection: connection.load not in self._endpoints.balancer)
+        if self._passthrough_relay is not None:
+            self._passthrough_relay.update(route)
+        self._close_authenticated(lambda connection: connection.load not in self._endpoints.balancer)
         for key in [(load, kind) for load, kind in self._idle if load not in self._endpoints.balancer]:
             for connection in self._idle.pop(key):
                 connection.close()
@@ -111,11 +111,11 @@ class UpstreamPool:
         for idle_connections in self._idle.values():
             while idle_connections and idle_connections[0].idle_since + POOL_IDLE_TIMEOUT_S < now:
                 idle_connections.pop(0).close()
-        self._close_owned(lambda connection: connection.idle_since + POOL_IDLE_TIMEOUT_S < now)
+        self._close_authenticated(lambda connection: connection.idle_since + POOL_IDLE_TIMEOUT_S < now)
 
-    def _close_owned(self, is_obsolete: Callable[[TaskConnection], bool]) -> None:
-        for owner in [owner for owner, connection in self._owned.items() if is_obsolete(connection)]:
-            self._owned.pop(owner).close()
+    def _close_authenticated(self, is_obsolete: Callable[[TaskConnection], bool]) -> None:
+        for owner in [owner for owner, connection in self._idle_authenticated.items() if is_obsolete(connection)]:
+            self._idle_authenticated.pop(owner).close()
 
     def find_sticky_endpoint(self, tokens: Collection[bytes]) -> EndpointLoad | None:
         """Return the usable endpoint that a sticky session cookie refers to, if any."""
@@ -129,28 +129,35 @@ class UpstreamPool:
 
         Endpoints in `tried` are avoided, and `load` is tried first.
         """
-        if self._owned and (owned := self._owned.pop(exchange.client_connection, None)) is not None:
-            is_suitable = type(owned) is _connection_class(exchange) and owned.tls == exchange.task_tls
-            if is_suitable and owned.is_open and not owned.has_unread_input:
-                self._send(exchange, owned)
+        # NTLM and Negotiate authenticate a connection, so their client must get the same connection again.
+        if (
+            self._idle_authenticated
+            and (authenticated := self._idle_authenticated.pop(exchange.client_connection, None)) is not None
+        ):
+            is_suitable = type(authenticated) is _connection_class(exchange) and authenticated.tls == exchange.task_tls
+            if is_suitable and authenticated.is_open and not authenticated.has_unread_input:
+                self._send(exchange, authenticated)
                 return
-            owned.close()
+            authenticated.close()
 
         now = asyncio.get_running_loop().time()
         if load is None:
-            choose = self._endpoints.balancer.select_endpoint
+            select_endpoint = self._endpoints.balancer.select_endpoint
             client = exchange.client.address
             # An endpoint that has already been tried is still better than none.
-            load = choose(now, tried, client, has_waited=False) or choose(now, (), client, has_waited=False)
+            load = select_endpoint(now, tried, client, has_waited=False) or select_endpoint(
+                now, (), client, has_waited=False
+            )
         idle_connection = self._take_idle(load, exchange, now) if load is not None else None
         if idle_connection is None:
             exchange.spawn_connect(self._connect(exchange, tried, load))
             return
         if self.route.scales_to_zero:
-            self._shared.tasks.on_use(self.route.service)
+            self._resources.tasks.on_use(self.route.service)
         self._send(exchange, idle_connection)
 
     def _send(self, exchange: HttpExchange, connection: TaskConnection) -> None:
+        """Send a request on a connection, and tie the connection to the client if the request authenticates it."""
         if exchange.request.authenticates_connection:
             connection.is_authenticated = True
             connection.owner = exchange.client_connection
@@ -158,7 +165,9 @@ class UpstreamPool:
         exchange.send(connection.upstream(), self.service)
 
     def _take_idle(self, load: EndpointLoad, exchange: HttpExchange, now: float) -> TaskConnection | None:
-        # A task may close an idle connection just as a request is sent, which only a retry could make up for.
+        """Remove and return the most recently used idle connection that suits the request, if there is one."""
+        # A task may close an idle connection just as a request is sent. A non-idempotent request cannot be retried
+        # then, so it uses only connections that were busy very recently.
         is_repeatable = exchange.request.method in IDEMPOTENT_METHODS
         limit_s = POOL_IDLE_TIMEOUT_S if is_repeatable else NON_IDEMPOTENT_IDLE_MAX_S
         idle = self._idle.get((load, _connection_class(exchange)), [])
@@ -178,12 +187,14 @@ class UpstreamPool:
     async def _connect(
         self, exchange: HttpExchange, tried: Collection[EndpointLoad], first: EndpointLoad | None
     ) -> None:
+        """Open a new connection to a task and send the request on it. Raises `IngressGeneratedResponse`."""
         connections: list[TaskConnection] = []
 
         async def attempt(load: EndpointLoad, timeout_s: float) -> Exception | None:
             result = await self._open_connection(load, exchange, timeout_s)
             if isinstance(result, UnverifiedBackend):
-                # Neither retried nor penalized, because a client may have chosen a host that no task is certified for.
+                # The client chooses the host name, and may pick one that no task has a certificate for. The task is
+                # therefore not penalized, and no other task is tried.
                 exchange.service = self.service
                 exchange.task = load.endpoint.task
                 raise result
@@ -208,14 +219,15 @@ class UpstreamPool:
     async def _open_connection(
         self, load: EndpointLoad, exchange: HttpExchange, timeout_s: float
     ) -> TaskConnection | Exception:
-        grant = self._shared.account.reserve(1, asyncio.get_running_loop().time(), stack_of(self.service))
-        if grant is None:
+        """Connect to one endpoint and perform any TLS handshake. Return the connection, or the error on failure."""
+        reservation = self._resources.account.reserve(1, asyncio.get_running_loop().time(), stack_of(self.service))
+        if reservation is None:
             return OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        upstream = _connection_class(exchange)(self, load, grant, _build_proxy_header(load, exchange))
+        upstream = _connection_class(exchange)(self, load, reservation, _build_proxy_header(load, exchange))
         upstream.tls = exchange.task_tls
         load.active += 1  # count from the attempt on, so that concurrent requests spread out
         try:
-            await self._shared.tasks.connect(load.endpoint, upstream, "", timeout_s)
+            await self._resources.tasks.connect(load.endpoint, upstream, "", timeout_s)
             await upstream.handshake(timeout_s)
         except BaseException as error:
             upstream.release_descriptor()
@@ -226,7 +238,7 @@ class UpstreamPool:
             load.active -= 1
         if not upstream.is_open:
             return ConnectionResetError("it closed the connection immediately")
-        self._shared.upstreams.add(upstream)
+        self._resources.upstreams.add(upstream)
         return upstream
 
     # Calls from connections
@@ -237,8 +249,8 @@ class UpstreamPool:
         upstream.idle_since = asyncio.get_running_loop().time()
         if upstream.load not in self._endpoints.balancer:
             upstream.close()
-        elif upstream.owner is not None and len(self._owned) < OWNED_CONNECTIONS_MAX:
-            self._owned[upstream.owner] = upstream
+        elif upstream.owner is not None and len(self._idle_authenticated) < AUTHENTICATED_CONNECTIONS_MAX:
+            self._idle_authenticated[upstream.owner] = upstream
         elif upstream.is_single_client or len(idle_connections) >= IDLE_CONNECTIONS_MAX:
             upstream.close()
         else:
@@ -246,7 +258,7 @@ class UpstreamPool:
 
     def remove_connection(self, upstream: TaskConnection) -> None:
         """Remove a closed connection from the pool."""
-        self._shared.upstreams.discard(upstream)
+        self._resources.upstreams.discard(upstream)
         idle_connections = self._idle.get((upstream.load, type(upstream)), [])
         if upstream in idle_connections:
             idle_connections.remove(upstream)
@@ -275,5 +287,5 @@ def _build_proxy_header(load: EndpointLoad, exchange: HttpExchange) -> bytes:
     if load.endpoint.target_port not in load.endpoint.proxy_protocol_ports:
         return b""
     client = exchange.client
-    family = "::" if ":" in client.address else "0.0.0.0"
-    return encode_proxy_header(Address(client.address, 0), Address(family, client.port))
+    unspecified_host = "::" if ":" in client.address else "0.0.0.0"
+    return encode_proxy_header(Address(client.address, 0), Address(unspecified_host, client.port))

@@ -32,15 +32,15 @@ from swarmlet.dataplane.proxy.tcp_listener import ProxyCounters, ProxyListener, 
 
 TICK_S = 1.0
 RESERVED_FRACTION = 0.25
-"""The part of the descriptors not held by stacks that clients leave for connections to tasks."""
+"""The fraction of the available file descriptors that new clients must leave free for connections to tasks."""
 
 HttpClient = Http1Downstream | Http2Downstream
 
 log = structlog.get_logger()
 
 
-class _Arrival:
-    """A client until its HTTP protocol is connected (`MemoryHolder`)."""
+class _ConnectingClient:
+    """Represents a client in the memory budget (`MemoryHolder`) until its HTTP protocol is connected."""
 
     def __init__(self, accepted: socket.socket) -> None:
         self.accepted = accepted
@@ -64,7 +64,7 @@ class IngressPort(TcpPort):
 
     def __init__(
         self,
-        account: DescriptorQuota,
+        descriptor_quota: DescriptorQuota,
         memory: MemoryBudget,
         counters: ProxyCounters,
         context: ExchangeContext,
@@ -72,7 +72,7 @@ class IngressPort(TcpPort):
         tls: ssl.SSLContext | None,
     ) -> None:
         """Create the port. `tls` is the TLS context, or None for plain HTTP."""
-        super().__init__(account, counters)
+        super().__init__(descriptor_quota, counters)
         self._context = context
         self._passthrough = passthrough
         self._tls = tls
@@ -92,20 +92,23 @@ class IngressPort(TcpPort):
 
     def serve_client(self, accepted: socket.socket) -> None:
         """Serve an accepted client, or reset it if the descriptor budget is exhausted."""
-        grant = self._reserve_descriptors(accepted, 1, left=int(self._account.limit_for("") * RESERVED_FRACTION))
-        if grant is not None:
-            arrival = _Arrival(accepted)
-            client = Http1Downstream(self, self._context, self._memory.open_account(arrival))
-            self._clients[client] = grant
-            self._context.scope.spawn(self._serve(client, arrival))
+        reservation = self._reserve_descriptors(
+            accepted, 1, spare_descriptors=int(self._descriptor_quota.limit_for("") * RESERVED_FRACTION)
+        )
+        if reservation is not None:
+            connecting = _ConnectingClient(accepted)
+            client = Http1Downstream(self, self._context, self._memory.open_account(connecting))
+            self._clients[client] = reservation
+            self._context.scope.spawn(self._serve(client, connecting))
             client.account.charge(2 * CONNECTION_BYTES)
 
-    async def _serve(self, client: Http1Downstream, arrival: _Arrival) -> None:
+    async def _serve(self, client: Http1Downstream, connecting: _ConnectingClient) -> None:
         """Set up a client connection, and clean up if that fails."""
-        accepted = arrival.accepted
+        accepted = connecting.accepted
         try:
-            if self._tls is None or not (self._passthrough and await self._pass_through(accepted)):
-                await self._connect(client, arrival)
+            is_passed_through = self._tls is not None and self._passthrough and await self._pass_through(accepted)
+            if not is_passed_through:
+                await self._connect(client, connecting)
         except OSError:  # failed TLS handshakes are routine with scanners and old clients
             self._counters.failed += 1
         finally:
@@ -128,47 +131,51 @@ class IngressPort(TcpPort):
             relay.serve_client(socket.socket(fileno=accepted.detach()))
         return True
 
-    async def _connect(self, client: Http1Downstream, arrival: _Arrival) -> None:
+    async def _connect(self, client: Http1Downstream, connecting: _ConnectingClient) -> None:
         """Attach the socket to its protocol and perform the TLS handshake. Raises `OSError`."""
         if self._tls is None:
-            await self._loop.connect_accepted_socket(lambda: client, arrival.accepted)
+            await self._loop.connect_accepted_socket(lambda: client, connecting.accepted)
             return
-        arrival.tls = TlsTransport(
+        connecting.tls = TlsTransport(
             client, self._tls, is_server=True, shutdown_timeout_s=limits.TLS_SHUTDOWN_TIMEOUT_S, account=client.account
         )
         client.account.charge(HANDSHAKE_BYTES)
-        await arrival.tls.accept(arrival.accepted, limits.HANDSHAKE_TIMEOUT_S)
+        await connecting.tls.accept(connecting.accepted, limits.HANDSHAKE_TIMEOUT_S)
 
     def switch_to_http2(self, client: Http1Downstream, peer: ClientInfo) -> Http2Downstream:
         """Hand a connection over to the HTTP/2 protocol before its first request."""
         assert client.transport is not None
-        switched = Http2Downstream(self, self._context, peer, client.account)
-        self._clients[switched] = self._clients.pop(client)
-        client.transport.set_protocol(switched)
-        switched.connection_made(client.transport)
-        return switched
+        http2_client = Http2Downstream(self, self._context, peer, client.account)
+        self._clients[http2_client] = self._clients.pop(client)
+        client.transport.set_protocol(http2_client)
+        http2_client.connection_made(client.transport)
+        return http2_client
 
     def reserve_stream(self, *, is_first: bool) -> DescriptorReservation | None:
         """Reserve budget for an HTTP/2 stream, or return None if there is none left.
 
         A client's first stream has priority over new clients, which have priority over additional streams.
         """
-        left_part = RESERVED_FRACTION / 2 if is_first else RESERVED_FRACTION * 2
-        if self._account.limit - self._account.used > self._account.limit_for("") * left_part:
-            return self._account.reserve(1, self._loop.time())
-        self._account.record_refusal(self._loop.time())
+        spare_fraction = RESERVED_FRACTION / 2 if is_first else RESERVED_FRACTION * 2
+        if (
+            self._descriptor_quota.limit - self._descriptor_quota.used
+            > self._descriptor_quota.limit_for("") * spare_fraction
+        ):
+            return self._descriptor_quota.reserve(1, self._loop.time())
+        self._descriptor_quota.record_refusal(self._loop.time())
         self._counters.over_limit += 1
         return None
 
     def remove_client(self, client: HttpClient) -> None:
         """Forget a disconnected client and release its descriptor and its account."""
-        grant = self._clients.pop(client, None)
-        if grant is not None:
+        reservation = self._clients.pop(client, None)
+        if reservation is not None:
             self._counters.active -= 1
-            grant.release()
+            reservation.release()
             client.account.close()
 
     async def _tick(self) -> None:
+        """Enforce the timeouts of all clients periodically, until the port has drained."""
         while not self.is_draining or self._clients:
             await asyncio.sleep(TICK_S)
             self._relays = {relay for relay in self._relays if relay.client_count}

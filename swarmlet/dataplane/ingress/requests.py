@@ -16,7 +16,7 @@ HTTP_1_1 = "1.1"
 
 
 def build_request_head(
-    method: bytes, version: str, target: bytes, fields: Fields, apart: ControlHeaders
+    method: bytes, version: str, target: bytes, fields: Fields, control_headers: ControlHeaders
 ) -> RequestHead:
     """Validate a parsed request and build its head. Raises `IngressGeneratedResponse`."""
     if version not in (HTTP_1_0, HTTP_1_1):
@@ -28,28 +28,31 @@ def build_request_head(
     if len(fields) > limits.FIELDS_MAX:
         raise IngressGeneratedResponse(431, f"at most {limits.FIELDS_MAX} headers are allowed")
 
-    host = apart.pop(b"host", None)
+    host = control_headers.pop(b"host", None)
     if host is None and version != HTTP_1_0:
         raise IngressGeneratedResponse(400, "missing Host header")
     authority, path, query = parse_request_target(method, target, host or b"")
-    head = RequestHead(method, parse_host(authority) if authority else b"", authority, path, query, fields, apart)
-    if apart:
-        _apply_control_headers(head, version, apart)
+    head = RequestHead(
+        method, parse_host(authority) if authority else b"", authority, path, query, fields, control_headers
+    )
+    if control_headers:
+        _apply_control_headers(head, version, control_headers)
     return head
 
 
-def closes_connection(version: str, apart: ControlHeaders) -> bool:
+def closes_connection(version: str, control_headers: ControlHeaders) -> bool:
     """Return whether the connection must close after the response (RFC 9112, 9.3)."""
-    options = apart.get(b"connection", b"").lower()
+    options = control_headers.get(b"connection", b"").lower()
     return b"close" in options or (version == HTTP_1_0 and b"keep-alive" not in options)
 
 
 def _apply_control_headers(head: RequestHead, version: str, control_headers: ControlHeaders) -> None:
-    coding = control_headers.get(b"transfer-encoding")
-    if coding is not None:
+    """Set a request's body length, expectation and upgrade from its headers. Raises `IngressGeneratedResponse`."""
+    transfer_encoding = control_headers.get(b"transfer-encoding")
+    if transfer_encoding is not None:
         if version == HTTP_1_0:
             raise IngressGeneratedResponse(400, "HTTP/1.0 has no Transfer-Encoding")
-        if coding.lower() != b"chunked":
+        if transfer_encoding.lower() != b"chunked":
             raise IngressGeneratedResponse(501, "only chunked Transfer-Encoding is supported")
         head.body_bytes = UNKNOWN_LENGTH
     elif b"content-length" in control_headers:

@@ -22,6 +22,7 @@ class RouteMetrics(NamedTuple):
     by_time: tuple[int, ...]
     """Non-cumulative request counts for each bucket of `LATENCY_BUCKETS_S`, followed by the overflow bucket."""
     seconds: float
+    """The sum of all requests' latencies."""
     certificate_problem: str = ""
     """The reason for the latest server error, if that was a task's certificate."""
 

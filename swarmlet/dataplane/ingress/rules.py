@@ -107,7 +107,10 @@ class Rule(NamedTuple):
     owner: str = ""
     """The service that declares a rule without backends."""
     original_hosts: tuple[str, ...] = ()
-    """In a copy of a stack: a request must also pass `regex_redirects` and `auth_services` under these host names."""
+    """If the stack is a copy of another stack: the original's host names.
+
+    A request must also pass `regex_redirects` and `auth_services` under these names.
+    """
 
     @property
     def stack(self) -> str:
@@ -116,7 +119,7 @@ class Rule(NamedTuple):
 
     @property
     def restricts_access(self) -> bool:
-        """Whether the rule keeps some requests from its service."""
+        """True if the rule may deny or redirect a request instead of forwarding it to its service."""
         checks = self.denial, self.allow_from, self.is_internal, self.users, self.auth_services
         return any((*checks, self.redirect, self.regex_redirects))
 

@@ -19,7 +19,7 @@ DOMAIN_NAME = re.compile(rb"(?=.{1,253}$)([\w-]{1,63}\.)*[a-z][\w-]{0,62}")
 URI = re.compile(rb"(?i:https?)://([^/?]*)(.*)", re.DOTALL)
 BAD_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})|%00")
 UNQUOTED = "/:@!$&'()*+,;="
-"""RFC 3986, 3.3."""
+"""The characters that a path may contain without percent-encoding, besides unreserved ones (RFC 3986, 3.3)."""
 AMBIGUOUS_PATH = re.compile(rb"[%;\\]|//|/\.")
 """Matches paths that services could interpret in different ways."""
 SLASH = re.compile(rb"[/\\]")
@@ -50,6 +50,7 @@ def parse_request_target(method: bytes, target: bytes, host: bytes) -> tuple[byt
 
     Raises `IngressGeneratedResponse`.
     """
+    # A target that is not a path must be `*` or an absolute URI, whose host replaces the Host header.
     if target[:1] != b"/":
         if target == b"*" and method == b"OPTIONS":
             return host, target, b""
@@ -60,14 +61,15 @@ def parse_request_target(method: bytes, target: bytes, host: bytes) -> tuple[byt
         target = match[2]
         if target[:1] != b"/":
             target = b"/" + target
+    # Bytes above ASCII are tolerated by encoding them. Other invalid characters are rejected.
     if INVALID_IN_TARGET.search(target):
         target = encode_non_ascii(target)
         if INVALID_IN_TARGET.search(target):
             raise IngressGeneratedResponse(400, "invalid path")
-    path, mark, query = target.partition(b"?")
+    path, question_mark, query = target.partition(b"?")
     if b"%" in path and not BAD_ESCAPE.search(path):  # `%%36%31` must not become a valid escape
         path = decode_unreserved(path)
-    return host, _collapse_leading_slashes(path), mark + query
+    return host, _collapse_leading_slashes(path), question_mark + query
 
 
 def encode_non_ascii(target: bytes) -> bytes:
@@ -86,11 +88,12 @@ def normalize_path(path: bytes) -> bytes:
         return path
     if BAD_ESCAPE.search(path):
         raise IngressGeneratedResponse(400, "the path has invalid percent-encoding")
-    names = [part.partition(b";")[0] for part in SLASH.split(unquote_to_bytes(path))]
-    if b".." in names:
+    # Decode the escapes, split at both kinds of slash, and drop path parameters such as `;x`.
+    raw_segments = [part.partition(b";")[0] for part in SLASH.split(unquote_to_bytes(path))]
+    if b".." in raw_segments:
         raise IngressGeneratedResponse(400, "the path has an ambiguous .. segment")
-    segments = [name for name in names if name not in (b"", b".")]
-    is_directory = names[-1] in (b"", b".")
+    segments = [name for name in raw_segments if name not in (b"", b".")]
+    is_directory = raw_segments[-1] in (b"", b".")
     return b"/" + b"/".join(segments) + (b"/" if is_directory and segments else b"")
 
 

@@ -22,51 +22,53 @@ Family = Literal["ip", "ip6"]
 
 
 def render_egress_rules(
-    policy: EgressPolicy, subnet: str, tasks: Mapping[str, ServiceEntry], port: int, datagrams: int, ip: Family = "ip"
+    policy: EgressPolicy, subnet: str, tasks: Mapping[str, ServiceEntry], port: int, udp_port: int, ip: Family = "ip"
 ) -> str:
     """Render the egress policy as an nftables table body of the family `ip`, or "" if the node has no containers.
 
-    `tasks` is keyed by IPv4 address, which may be outside `subnet`. `port` and `datagrams` are the data plane's TCP
-    and UDP ports, or 0 if closed.
+    `tasks` is keyed by IPv4 address, which may be outside `subnet`. `port` and `udp_port` are the data plane's TCP and
+    UDP ports, or 0 if closed.
     """
-    by_task = {
+    egress_by_task_ip = {
         address: policy.for_service(service.id)
         for address, service in sorted(tasks.items())
         if not address.startswith("127.")
     }
-    if not subnet and not by_task:
+    if not subnet and not egress_by_task_ip:
         return ""
 
-    kind = "ipv4_addr" if ip == "ip" else "ipv6_addr"
+    address_type = "ipv4_addr" if ip == "ip" else "ipv6_addr"
     icmp = "icmp" if ip == "ip" else "ipv6-icmp"
-    in_family: Callable[[str], str] = str if ip == "ip" else task_ipv6
-    sources = [in_family(subnet), "@tasks"] if subnet else ["@tasks"]
+    to_family_address: Callable[[str], str] = str if ip == "ip" else task_ipv6
+    sources = [to_family_address(subnet), "@tasks"] if subnet else ["@tasks"]
     metadata = nft_anonymous_set(network for network in METADATA_NETWORKS if _family(network) == ip)
 
     # Tasks with the same open ports share their rules.
     tasks_by_ports: dict[tuple[AllowedNodePort, ...], list[str]] = {}
-    for address, egress in by_task.items():
-        tasks_by_ports.setdefault(egress.open_ports, []).append(in_family(address))
+    for address, egress in egress_by_task_ip.items():
+        tasks_by_ports.setdefault(egress.open_ports, []).append(to_family_address(address))
     metadata_exceptions: list[str] = []
     node_exceptions: list[str] = []
     for ports, addresses in tasks_by_ports.items():
         from_tasks = f"{ip} saddr {nft_anonymous_set(addresses)}"
         metadata_ports = [entry for entry in ports if is_metadata_address(entry.host)]
-        metadata_exceptions += [f"{from_tasks} {match} accept" for match in _matches(ip, metadata_ports)]
-        node_exceptions += [f"{from_tasks} {match} accept" for match in _matches(ip, ports)]
+        metadata_exceptions += [f"{from_tasks} {match} accept" for match in _render_port_matches(ip, metadata_ports)]
+        node_exceptions += [f"{from_tasks} {match} accept" for match in _render_port_matches(ip, ports)]
 
     lines = [
-        nft_named_set("tasks", kind, [*map(in_family, by_task)]),
-        nft_named_set("nodes", kind, [address for address in policy.nodes if _family(address) == ip]),
+        nft_named_set("tasks", address_type, [*map(to_family_address, egress_by_task_ip)]),
+        nft_named_set("nodes", address_type, [address for address in policy.nodes if _family(address) == ip]),
         nft_named_set("agent_ports", "inet_service", [*map(str, policy.agent_ports)]),
+        # Published ports are open to all tasks, unless another program on this node listens there.
         "chain to_public {",
-        *(f"{match} return" for match in _matches(ip, policy.taken)),
-        *(f"{match} accept" for match in _matches(ip, policy.public)),
+        *(f"{match} return" for match in _render_port_matches(ip, policy.taken)),
+        *(f"{match} accept" for match in _render_port_matches(ip, policy.public)),
         "}\nchain refuse {",
         # An unidentified container's service may be allowed, and TCP retries a dropped packet.
         f"{ip} saddr != @tasks drop",
         "meta l4proto tcp reject with tcp reset",
         "reject\n}",
+        # The cloud's metadata addresses are closed, except for DNS and the ports opened to a service.
         "chain to_metadata {",
         f"meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept",
         *metadata_exceptions,
@@ -81,6 +83,7 @@ def render_egress_rules(
         "jump to_public",
         *node_exceptions,
         "goto refuse\n}",
+        # The hooks send the tasks' packets for this node, other nodes and metadata addresses to the chains above.
         "chain entering {\ntype filter hook input priority -190;",
         *(f"{ip} saddr {source} goto to_node" for source in sources),
         "}\nchain passing {\ntype filter hook forward priority -190;",
@@ -92,7 +95,7 @@ def render_egress_rules(
     ]
     if ip == "ip":
         lines.append(nft_named_set("fixed", "ipv4_addr . ipv4_addr", list_static_ip_pairs(policy, tasks)))
-        lines += _redirects(list_static_ips(policy), subnet, {TCP: port, UDP: datagrams})
+        lines += _render_static_ip_redirects(list_static_ips(policy), subnet, {TCP: port, UDP: udp_port})
     return "\n".join(lines)
 
 
@@ -117,9 +120,9 @@ def _family(address: str) -> Family:
     return "ip6" if ":" in address else "ip"
 
 
-def _matches(ip: Family, ports: Iterable[AllowedNodePort]) -> Iterator[str]:
+def _render_port_matches(ip: Family, ports: Iterable[AllowedNodePort]) -> Iterator[str]:
     """Yield nftables match expressions for allowed ports, grouped by host."""
-    numbered: dict[str, set[str]] = {}
+    ports_by_host_match: dict[str, set[str]] = {}
     for entry in ports:
         if entry.host not in (ANY_NODE, OWN_NODE) and _family(entry.host) != ip:
             continue
@@ -128,13 +131,14 @@ def _matches(ip: Family, ports: Iterable[AllowedNodePort]) -> Iterator[str]:
             yield f"{host} meta l4proto {{ tcp, udp }} th dport != @agent_ports"
         else:
             protocols = [entry.protocol] if entry.protocol else [TCP, UDP]
-            numbered.setdefault(host, set()).update(f"{protocol} . {entry.port}" for protocol in protocols)
-    for host, elements in numbered.items():
+            ports_by_host_match.setdefault(host, set()).update(f"{protocol} . {entry.port}" for protocol in protocols)
+    for host, elements in ports_by_host_match.items():
         yield f"{host} meta l4proto . th dport {nft_anonymous_set(sorted(elements))}"
 
 
-def _redirects(fixed: Collection[str], subnet: str, ports: Mapping[str, int]) -> Iterator[str]:
-    if not fixed:
+def _render_static_ip_redirects(static_ips: Collection[str], subnet: str, ports: Mapping[str, int]) -> Iterator[str]:
+    """Yield the chain that redirects packets for static IPs to the data plane. `ports` has its port by protocol."""
+    if not static_ips:
         return
     yield "chain arriving {\ntype nat hook prerouting priority -115;"
     for protocol, port in ports.items():
@@ -142,5 +146,5 @@ def _redirects(fixed: Collection[str], subnet: str, ports: Mapping[str, int]) ->
             yield f"ip saddr . ip daddr @fixed meta l4proto {protocol} redirect to :{port}"
     yield "ip saddr . ip daddr @fixed drop"  # an external host may have the same address
     if subnet:
-        yield f"ip saddr {subnet} ip saddr != @tasks ip daddr {nft_anonymous_set(fixed)} drop"
+        yield f"ip saddr {subnet} ip saddr != @tasks ip daddr {nft_anonymous_set(static_ips)} drop"
     yield "}"

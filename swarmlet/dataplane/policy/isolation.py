@@ -22,8 +22,11 @@ from swarmlet.model.ids import ServiceId
 from swarmlet.model.task_addresses import ISOLATED_MAC_PREFIX, TASK_BRIDGE_PREFIX, TASK_IPV6_RANGE
 
 ISOLATED_MACS = f"{ISOLATED_MAC_PREFIX}:00:00:00:00-{ISOLATED_MAC_PREFIX}:ff:ff:ff:ff"
-PROBES = "ip saddr & 0.0.0.255 == 0.0.0.0"
-"""Links are probed between the first addresses of two subnets, which no task has (`links.packets`)."""
+LINK_PROBE_SOURCE = "ip saddr & 0.0.0.255 == 0.0.0.0"
+"""Matches the probes that test links between nodes (`links.packets`).
+
+They use a subnet's address 0, which no task has.
+"""
 GROUP_ADDRESSES = "{ 224.0.0.0/4, 255.255.255.255 }"
 EXPECTED_REPLIES_SET = """\
 set asked {
@@ -37,7 +40,7 @@ size 65535;
 
 def render_isolation_rules(
     subnet: str,
-    others: Iterable[IPv4Network],
+    other_networks: Iterable[IPv4Network],
     tasks: Mapping[str, ServiceEntry],
     callers: Mapping[ServiceId, tuple[AllowedCaller, ...]],
     *,
@@ -46,49 +49,55 @@ def render_isolation_rules(
 ) -> str:
     """Render the container isolation rules as an nftables table body, for the `bridge` or `ip` family.
 
-    `subnet` is the task subnet, and `others` are networks that tasks share with other containers. At least one is
-    required. `tasks` is keyed by IP, `callers` holds each service's `allow_from`, and `ranges` are the addresses that
-    lead to tasks through this host.
+    `subnet` is the task subnet, and `other_networks` are networks that tasks share with other containers. At least one
+    is required. `tasks` is keyed by IP, `callers` holds each service's `allow_from`, and `ranges` are the addresses
+    that lead to tasks through this host.
     """
-    members: dict[str, list[str]] = {}
+    task_ips_by_network: dict[str, list[str]] = {}
     for address, service in sorted(tasks.items()):
         for network in service.networks:
-            members.setdefault(network, []).append(address)
-    shared_networks = [addresses for _, addresses in sorted(members.items()) if len(addresses) > 1]
+            task_ips_by_network.setdefault(network, []).append(address)
+    shared_networks = [addresses for _, addresses in sorted(task_ips_by_network.items()) if len(addresses) > 1]
     subnets = [subnet] if subnet else []
-    local_networks = nft_anonymous_set([*subnets, *map(str, sorted(others))])
-    restricted = sorted(address for address, service in tasks.items() if service.id in callers)
+    local_networks = nft_anonymous_set([*subnets, *map(str, sorted(other_networks))])
+    restricted_task_ips = sorted(address for address, service in tasks.items() if service.id in callers)
     sources = [*subnets, "@tasks"]
 
     lines = [nft_named_set("tasks", "ipv4_addr", sorted(tasks))]
     for number, addresses in enumerate(shared_networks):
         lines.append(nft_named_set(f"network{number}", "ipv4_addr", addresses))
     if is_bridged:
-        lines += _bridge_preamble(local_networks, sources, restricted)
+        lines += _bridge_preamble(local_networks, sources, restricted_task_ips)
     else:
         lines += _host_preamble(local_networks, sources, tasks, ranges)
 
     # The first matching rule decides, so `allow_from` precedes the rules that admit all members of a network.
-    for id_, allowed in sorted(callers.items()):
-        lines += _allow_from_rules(id_, allowed, tasks)
+    for service_id, allowed in sorted(callers.items()):
+        lines += _allow_from_rules(service_id, allowed, tasks)
     for number in range(len(shared_networks)):
         lines.append(f"ip saddr @network{number} ip daddr @network{number} goto let_in")
 
     # Dropping the whole subnet also covers containers that have not been identified yet.
     if subnet:
-        lines.append(f"{PROBES} ip daddr {subnet.partition('/')[0]} accept")
+        lines.append(f"{LINK_PROBE_SOURCE} ip daddr {subnet.partition('/')[0]} accept")
         lines += [f"ip saddr {subnet} drop", f"ip daddr {subnet} drop"]
     lines += ["ip saddr @tasks drop", "ip daddr @tasks drop", "}"]
     return "\n".join(lines)
 
 
-def _bridge_preamble(local_networks: str, sources: Collection[str], restricted: Collection[str]) -> Iterator[str]:
-    """Yield the start of the bridge rules. `restricted` lists tasks whose `allow_from` would block UDP replies."""
+def _bridge_preamble(
+    local_networks: str, sources: Collection[str], restricted_task_ips: Collection[str]
+) -> Iterator[str]:
+    """Yield the start of the bridge rules.
+
+    `restricted_task_ips` are the tasks whose `allow_from` would block the replies to their own UDP requests.
+    """
     yield EXPECTED_REPLIES_SET
     yield "chain let_in {"
-    if restricted:
-        way_back = "ip daddr . udp dport . ip saddr . udp sport"
-        yield f"ip protocol udp ip saddr {nft_anonymous_set(restricted)} update @asked {{ {way_back} }}"
+    # The bridge tracks no connections, so record the reply that each admitted datagram of such a task expects.
+    if restricted_task_ips:
+        reply_tuple = "ip daddr . udp dport . ip saddr . udp sport"
+        yield f"ip protocol udp ip saddr {nft_anonymous_set(restricted_task_ips)} update @asked {{ {reply_tuple} }}"
     yield "accept\n}"
     yield "chain passing {\ntype filter hook forward priority -200;"
     yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in sources)
@@ -103,16 +112,19 @@ def _host_preamble(
 ) -> Iterator[str]:
     """Yield the start of the rules for routed traffic."""
     isolated = sorted(address for address, service in tasks.items() if service.isolated)
+    # Drop packets that claim a task's address but arrive on an interface with no route back to that address.
     yield "chain spoofed {\ntype filter hook prerouting priority -300;"
     for source in sources:
         yield f'iifname != "{TASK_BRIDGE_PREFIX}*" iif != "lo" ip saddr {source} fib saddr . iif oif missing drop'
 
+    # The chain `shut_in` drops the packets of isolated containers, which have no external network access.
     yield "}\nchain shut_in {"
     if isolated:
         yield f"ip saddr {nft_anonymous_set(isolated)} drop"
     # Match only this host's containers: a neighbor's or router's MAC address may have the same prefix by chance.
     yield f"ether saddr {ISOLATED_MACS} ip saddr {local_networks} ip saddr != @tasks drop\n}}"
 
+    # An isolated container may reach the host only through an address in `ranges`, which leads to a task.
     yield "chain entering {\ntype filter hook input priority -200;"
     yield "ct state established,related accept"
     if ranges:
@@ -122,7 +134,8 @@ def _host_preamble(
     yield "chain let_in { accept; }"
     yield "chain passing {\ntype filter hook forward priority -200;"
     yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in sources)
-    # Check every packet from a calling task, so that a flow cannot outlive its permission or reach an IP's next owner.
+    # Only replies are accepted early. Every packet from a calling task is checked, so that a connection cannot outlive
+    # its permission or reach the next container that gets the same IP.
     yield "ct direction reply accept"
     yield "ct state related accept"
     yield f"ip saddr != {local_networks} ct state established accept"
@@ -131,10 +144,10 @@ def _host_preamble(
 
 
 def _allow_from_rules(
-    id_: ServiceId, callers: Iterable[AllowedCaller], tasks: Mapping[str, ServiceEntry]
+    service_id: ServiceId, callers: Iterable[AllowedCaller], tasks: Mapping[str, ServiceEntry]
 ) -> Iterator[str]:
     """Yield the rules that enforce one service's `allow_from`."""
-    service_tasks = {address: service for address, service in tasks.items() if service.id == id_}
+    service_tasks = {address: service for address, service in tasks.items() if service.id == service_id}
     if not service_tasks:
         return
     to_service = f"ip daddr {nft_anonymous_set(sorted(service_tasks))}"
@@ -148,6 +161,7 @@ def _allow_from_rules(
         if sources:
             ports = f"th dport {nft_anonymous_set(map(str, caller.ports))}" if caller.ports else ""
             yield f"{to_service} ip saddr {nft_anonymous_set(sources)} {ports} goto let_in"
+    # Drop new connections and datagrams from all other callers.
     yield f"{to_service} tcp flags & (syn | ack) == syn drop"
     yield f"{to_service} ip protocol != tcp drop"
 

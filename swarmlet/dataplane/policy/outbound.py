@@ -21,8 +21,8 @@ def render_ipv6_rules(subnet: str, tasks: Mapping[str, ServiceEntry], *, is_open
     `subnet` and the keys of `tasks` are IPv4.
     """
     bridge = bridge_name(subnet)
-    own = task_ipv6(subnet)
-    # The proxy takes a client with such an address for an IPv4 client (`unmap_ipv4`).
+    task_subnet = task_ipv6(subnet)
+    # The proxy treats clients in these ranges as IPv4 clients (`unmap_ipv4`), so outsiders must not use them.
     spoofed = f'iifname != "{TASK_BRIDGE_PREFIX}*" iif != "lo" ip6 saddr {{ {TASK_IPV6_RANGE}, ::ffff:0:0/96 }} drop'
     if not is_open:
         return f'chain arriving {{ type filter hook prerouting priority -300; {spoofed}; iifname "{bridge}" drop; }}'
@@ -33,34 +33,34 @@ def render_ipv6_rules(subnet: str, tasks: Mapping[str, ServiceEntry], *, is_open
     type filter hook prerouting priority -300;
     {spoofed}
     iifname != "{bridge}" accept
-    ip6 saddr != {own} drop
+    ip6 saddr != {task_subnet} drop
     ip6 saddr @isolated drop
     ether saddr {ISOLATED_MACS} drop
     icmpv6 type {{ nd-router-advert, nd-redirect }} drop
   }}
   chain answers {{
     type filter hook prerouting priority -90;
-    ip6 saddr {own} socket transparent 1 meta mark set {MARK:#x}
+    ip6 saddr {task_subnet} socket transparent 1 meta mark set {MARK:#x}
   }}
   chain passing {{
     type filter hook forward priority -200;
-    ip6 saddr {own} ip6 daddr {TASK_IPV6_RANGE} reject
-    ip6 daddr {own} ct direction reply accept
-    ip6 daddr {own} drop
+    ip6 saddr {task_subnet} ip6 daddr {TASK_IPV6_RANGE} reject
+    ip6 daddr {task_subnet} ct direction reply accept
+    ip6 daddr {task_subnet} drop
   }}
   chain leaving {{
     type nat hook postrouting priority 100;
-    ip6 saddr {own} masquerade
+    ip6 saddr {task_subnet} masquerade
   }}
 """
 
 
 def render_path_rules(subnet: str) -> str:
-    """Render the table body (family `inet`) that holds tasks' TCP connections to the host's routes.
+    """Render the table body (family `inet`) that adapts tasks' TCP connections to the host's routes.
 
     Segments are clamped to the route's current MTU, which needs no ICMP from the path. Without a route, a connection
-    fails at once, so that the program tries its other address family. The kernel rate-limits its ICMP errors and
-    would leave most attempts to time out, so all but an occasional one are reset.
+    fails at once, so that the program tries its other address family. The kernel rate-limits its own ICMP errors, which
+    would leave most attempts to time out, so the attempts beyond that rate get a TCP reset.
     """
     bridge = bridge_name(subnet)
     clamp = "tcp flags & syn == syn tcp option maxseg size set rt mtu"

@@ -28,18 +28,21 @@ class RelayPolicyChecker:
 
     def __init__(self, table: RoutingTable) -> None:
         self._table = table
-        self._stamp: StateVersion | None = None
+        self._version: StateVersion | None = None
         self._services: dict[str, ServiceEntry] = {}
         self._clients: Mapping[str, ServiceId] = {}
-        self._routes: tuple[object, dict[TaskId, Route]] = None, {}
-        """Cache of the service IP route for each local task, with the table it was built from."""
-        self._stacks: tuple[object, dict[TaskId, str]] = None, {}
+        self._routes_cache: tuple[object, dict[TaskId, Route]] = None, {}
+        """The routes that the cache was built from, and the service IP route of each local task."""
+        self._stacks_cache: tuple[object, dict[TaskId, str]] = None, {}
+        """The routes that the cache was built from, and the stack of each task."""
 
-    def update_services(self, stamp: StateVersion, is_certain: bool, services: tuple[tuple[Any, ...], ...]) -> None:
+    def update_services(
+        self, version: StateVersion, is_up_to_date: bool, services: tuple[tuple[Any, ...], ...]
+    ) -> None:
         """Replace the service directory, unless the update is older than the current one."""
-        if should_accept_version(self._stamp, stamp, is_certain):
+        if should_accept_version(self._version, version, is_up_to_date):
             self._services = {fields[0]: ServiceEntry(*fields) for fields in services}
-            self._stamp = stamp
+            self._version = version
 
     def update_local_tasks(self, clients: Mapping[str, ServiceId], is_whole: bool) -> None:
         """Merge or, with `is_whole`, replace the mapping of local task IPs to services."""
@@ -52,7 +55,12 @@ class RelayPolicyChecker:
     def is_allowed(self, request: RelayHeader, client: str) -> bool:
         """Return whether network policy allows a relay from the IP address `client`."""
         caller = self._services.get(request.caller)
-        if caller is None or (route := self._route_of(request.task)) is None or route.service not in self._services:
+        # If this node does not know one of the two services yet, the source node's decision stands.
+        if (
+            caller is None
+            or (route := self._find_service_ip_route(request.task)) is None
+            or route.service not in self._services
+        ):
             return True
         callers = callers_for_ports(route.callers, request.target_port)
         if not ServiceDirectory.may_reach(caller, self._services[route.service]):
@@ -62,22 +70,23 @@ class RelayPolicyChecker:
     def stack_of_task(self, task: TaskId) -> str:
         """Return the stack of a routed task on any node, or ""."""
         routes = self._table.routes
-        if self._stacks[0] is not routes:
+        if self._stacks_cache[0] is not routes:
             by_task: dict[TaskId, str] = {}
             for published, route in routes.items():
                 if published != LOCAL_TASKS_KEY:
                     for endpoint in route.endpoints:
                         by_task[endpoint.task] = stack_of(route.service)
-            self._stacks = routes, by_task
-        return self._stacks[1].get(task, "")
+            self._stacks_cache = routes, by_task
+        return self._stacks_cache[1].get(task, "")
 
-    def _route_of(self, task: TaskId) -> Route | None:
+    def _find_service_ip_route(self, task: TaskId) -> Route | None:
+        """Return the route of the service IP that leads to a local task, or None if there is none."""
         routes = self._table.routes
-        if self._routes[0] is not routes:
+        if self._routes_cache[0] is not routes:
             by_task: dict[TaskId, Route] = {}
             for published, route in routes.items():
                 is_service_ip = published.port == ANY_PORT and published != LOCAL_TASKS_KEY
                 if is_service_ip:
                     by_task |= {endpoint.task: route for endpoint in route.endpoints if endpoint.local_address}
-            self._routes = routes, by_task
-        return self._routes[1].get(task)
+            self._routes_cache = routes, by_task
+        return self._routes_cache[1].get(task)

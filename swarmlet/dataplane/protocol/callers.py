@@ -36,7 +36,10 @@ def matches_caller(caller: AllowedCaller, ip: IPv4Address | IPv6Address, client:
 
 
 def unmap_ipv4(host: str) -> str:
-    """Return the IPv4 address of a client that has one: dual-stack sockets add a prefix, and so does `task_ipv6`."""
+    """Return the IPv4 address that is embedded in an IPv6 address, or else `host` unchanged.
+
+    Dual-stack sockets report IPv4 clients as `::ffff:A.B.C.D`. A task's IPv6 address ends in its IPv4 address.
+    """
     if host.startswith(TASK_IPV6_PREFIX) and (address := IPv6Address(host)) in TASK_IPV6_RANGE:
         task = IPv4Address(address.packed[-4:])
         return host if task.is_loopback else str(task)
@@ -49,9 +52,10 @@ def parse_client_ip(host: str) -> IPv4Address | IPv6Address:
 
 
 def pseudo_ipv4(client: str) -> str:
-    """Return the address that stands for an IPv6 client at a task that is reached over IPv4.
+    """Return the IPv4 address that represents an IPv6 client to a task that is reached over IPv4.
 
-    It is the same on all nodes for a whole /64, which one client controls, so that bans and rate limits work.
+    One client controls a whole /64, so all of it maps to the same address on all nodes. Bans and rate limits by IP
+    address therefore keep working.
     """
     digest = blake2b(IPv6Address(client).packed[:8], digest_size=4).digest()
     return str(PSEUDO_IPV4_RANGE[int.from_bytes(digest) % PSEUDO_IPV4_RANGE.num_addresses])

@@ -21,7 +21,7 @@ from swarmlet.model.ids import ServiceId
 DOMAIN = "swarmlet.internal"
 """RFC 9476 and ICANN reserve `.internal` for private use."""
 
-NODES = "node"
+NODE_SUFFIX = "node"
 ALL_TASKS = "tasks"
 COMPOSE_CONTAINER = re.compile(r"(.+)([-_])([0-9]+)")
 """`STACK-SERVICE-1`, or `STACK_SERVICE_1` before Compose 2."""
@@ -52,7 +52,7 @@ class ServiceEntry(NamedTuple):
     hostname: str = ""
     """The lowercase host name of its tasks. If it is a template, each endpoint has the expanded name."""
     unlisted_networks: tuple[str, ...] = ()
-    """The networks in which only its full name resolves to it."""
+    """The networks in which the service's short name and aliases do not resolve, but only its qualified name."""
 
     @property
     def names(self) -> tuple[str, str]:
@@ -80,9 +80,10 @@ class ServiceDirectory:
         `services` is None until the agent has sent them. `clients` maps local task IPs to services, `nodes` maps node
         names to addresses, and `ranges` lists the IP ranges that the cluster allocates from.
         """
-        self._nodes = {f"{name.lower()}.{NODES}": address for name, address in (nodes or {}).items()}
+        self._nodes = {f"{name.lower()}.{NODE_SUFFIX}": address for name, address in (nodes or {}).items()}
         self._services = {service.id: service for service in services or ()}
         self._has_names = services is None or bool(self._services)
+        """False if the agent has sent an empty list of services, which means that service discovery is not in use."""
         self._by_address = {service.address: service for service in self._services.values()}
         self._by_name = {service.names: service for service in self._services.values()}
         self._clients = clients or {}
@@ -107,11 +108,11 @@ class ServiceDirectory:
                     self._by_network_name.setdefault((network, service.hostname), []).append(service)
 
         self._host_name_prefixes: list[tuple[str, ServiceEntry]] = []
-        """The services whose tasks have host names of their own, each with the start of those names."""
+        """The services whose tasks each have a different host name, with the prefix that those names share."""
         for service in ordered:
             if not service.hostname:
                 self._host_name_prefixes.append((host_name_prefix(service.names[1]), service))
-            elif "{{" in service.hostname:
+            elif "{{" in service.hostname:  # a template, which is expanded for each task
                 self._host_name_prefixes.append((service.hostname.partition("{{")[0], service))
 
     def service_of_task_ip(self, address: str) -> ServiceEntry | None:
@@ -126,7 +127,11 @@ class ServiceDirectory:
     @property
     def services_by_task_ip(self) -> dict[str, ServiceEntry]:
         """The services of all known local tasks, by task IP."""
-        return {address: self._services[id_] for address, id_ in self._clients.items() if id_ in self._services}
+        return {
+            address: self._services[service_id]
+            for address, service_id in self._clients.items()
+            if service_id in self._services
+        }
 
     def service_by_ip(self, address: str) -> ServiceEntry | None:
         """Return the service with this service IP, if any."""
@@ -151,29 +156,34 @@ class ServiceDirectory:
     ) -> tuple[str, ServiceEntry | None]:
         """Resolve a name of tasks to a selector (`ALL_TASKS`, a slot or a task ID) and a service, which may be None."""
         name = _normalize_name(name)
+        # `tasks.SERVICE` or `SLOT.SERVICE`.
         prefix, _, rest = name.partition(".")
         if (prefix == ALL_TASKS or prefix.isdecimal()) and (service := self.resolve_service(rest, client)):
             return prefix, service
 
-        short_names = [short for _, short in _strip_networks(name, client)]
-        for short in (name, *short_names):
-            if container := COMPOSE_CONTAINER.fullmatch(short):
+        # The name of one container, optionally followed by `.NETWORK`. Compose's container names are tried first.
+        short_names = [short_name for _, short_name in _strip_networks(name, client)]
+        for short_name in (name, *short_names):
+            if container := COMPOSE_CONTAINER.fullmatch(short_name):
                 joined_name, separator, slot = container.groups()
                 for service in self._joined_candidates(joined_name, separator, client):
                     if self.may_reach(client, service):
                         return slot, service
 
-            # A task ID does not reveal its service, while other host names start with a known prefix.
+            # A task ID does not reveal its service, so all services are searched. Other host names start with a prefix
+            # that narrows the search.
             candidates: Iterable[ServiceEntry] = self._services.values()
-            if not TASK_ID.fullmatch(short):
-                matching = (service for prefix, service in self._host_name_prefixes if short.startswith(prefix))
+            if not TASK_ID.fullmatch(short_name):
+                matching = (service for prefix, service in self._host_name_prefixes if short_name.startswith(prefix))
                 candidates = _own_stack_first(matching, client)
             for service in candidates:
                 if not self.may_reach(client, service):
                     continue
                 for endpoint in list_task_endpoints(service, routes):
                     swarm_name = f"{'_'.join(service.names)}.{endpoint.slot}.{endpoint.task}"
-                    if short in (endpoint.task, swarm_name) or (endpoint.hostname and short == endpoint.hostname):
+                    if short_name in (endpoint.task, swarm_name) or (
+                        endpoint.hostname and short_name == endpoint.hostname
+                    ):
                         return endpoint.task, service
         return "", None
 
@@ -187,14 +197,15 @@ class ServiceDirectory:
         return client is None or not client.networks.keys().isdisjoint(service.networks)
 
     def _candidates(self, name: str, client: ServiceEntry | None) -> Iterator[ServiceEntry]:
-        """Yield the services that a name may refer to, in the order that the module's docstring gives."""
+        """Yield the services that a name may refer to, in order of precedence."""
+        # First the client's links and its own stack. Neighbors are services with this name on a shared network.
         neighbors: list[ServiceEntry] = []
         if client is not None:
-            linked = {alias.lower(): id_ for alias, id_ in client.links.items()}.get(name)
-            if linked in self._services:
-                yield self._services[linked]
-            if (own := self._by_name.get((client.names[0], name))) is not None:
-                yield own
+            linked_id = {alias.lower(): service_id for alias, service_id in client.links.items()}.get(name)
+            if linked_id in self._services:
+                yield self._services[linked_id]
+            if (own_stack_service := self._by_name.get((client.names[0], name))) is not None:
+                yield own_stack_service
             for network in sorted(client.networks):
                 neighbors += self._by_network_name.get((network, name), ())
             yield from (candidate for candidate in neighbors if candidate.names[0] == client.names[0])
@@ -206,15 +217,19 @@ class ServiceDirectory:
         yield from self._joined_candidates(name, "_", client)
         yield from neighbors
 
-        for network, short in _strip_networks(name, client):
-            yield from _own_stack_first(self._by_network_name.get((network, short), ()), client)
-            for candidate in self._joined_candidates(short, "_", client):
+        # Finally, names that end in `.NETWORK`.
+        for network, short_name in _strip_networks(name, client):
+            yield from _own_stack_first(self._by_network_name.get((network, short_name), ()), client)
+            for candidate in self._joined_candidates(short_name, "_", client):
                 if network in candidate.networks:
                     yield candidate
 
     def _joined_candidates(self, name: str, separator: str, client: ServiceEntry | None) -> list[ServiceEntry]:
-        joined = (service for service in self._by_joined_name.get(name, ()) if separator.join(service.names) == name)
-        return _own_stack_first(joined, client)
+        """Return the services whose `STACK<separator>SERVICE` equals the name, those of the client's stack first."""
+        matching_services = (
+            service for service in self._by_joined_name.get(name, ()) if separator.join(service.names) == name
+        )
+        return _own_stack_first(matching_services, client)
 
 
 def list_task_endpoints(service: ServiceEntry, routes: RoutesByPort, selector: str = ALL_TASKS) -> list[RoutedEndpoint]:

@@ -52,7 +52,7 @@ class EgressPolicy(NamedTuple):
     services: Mapping[ServiceId, ServiceEgress] = {}
     """Settings of the services that have tasks on this node."""
     taken: tuple[AllowedNodePort, ...] = ()
-    """The exceptions from `public`."""
+    """The public ports that stay closed on this node, because another program listens on them."""
 
     @classmethod
     def unpack(cls, plain: tuple[Any, ...]) -> "EgressPolicy":

@@ -24,14 +24,17 @@ class LifecycleStage(StrEnum):
 class DataPlaneLifecycle:
     """The state machine that decides when a data plane process drains and exits."""
 
-    def __init__(self, away_max_s: float, now: float) -> None:
+    def __init__(self, agent_timeout_s: float, now: float) -> None:
         self.stage = LifecycleStage.SERVING
-        self._agent_timeout_s = away_max_s
+        self._agent_timeout_s = agent_timeout_s
         self._agent_seen_at = now
         self._draining_since = now
 
     def tick(self, now: float, *, has_agent: bool, can_be_found: bool, connections: int) -> LifecycleStage:
-        """Advance the lifecycle and return the current stage. Call periodically."""
+        """Advance the lifecycle and return the current stage. Call periodically.
+
+        `can_be_found` says whether a restarted agent could still reach this process through its control socket.
+        """
         if has_agent:
             self._agent_seen_at = now
         elif not can_be_found or now - self._agent_seen_at > self._agent_timeout_s:

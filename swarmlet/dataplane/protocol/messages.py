@@ -106,7 +106,7 @@ class RelayPeer(NamedTuple):
     """Empty if it cannot be dialled."""
     port: int
     offers: int = 0
-    """How many unused connections to keep open for it, because this node accepts none."""
+    """How many spare connections to keep open to the peer for its use, because this node accepts no connections."""
 
 
 class DataPlaneConfig(NamedTuple):
@@ -162,9 +162,9 @@ class StartupState(NamedTuple):
     listeners: tuple[tuple[str, int, int], ...] = ()
     """Inherited listening sockets as (host, port, descriptor)."""
     ready: int = -1
-    """A descriptor to which the process writes a byte once the takeover is complete."""
+    """For a successor process: the descriptor to which it writes a byte once it has taken over. Otherwise -1."""
     helps: tuple[int, int] | None = None
-    """For a worker process: the sockets on which it receives control messages and clients."""
+    """For a worker process: the sockets on which it receives control messages and clients. None in the main process."""
     names: tuple[tuple[Any, ...], ...] = ()
     """The predecessor's service directory and task IPs."""
     shared: tuple[tuple[str, int], ...] = ()

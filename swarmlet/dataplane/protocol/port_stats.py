@@ -75,7 +75,7 @@ def _sum_ports(first: PortStats, second: PortStats) -> PortStats:
     for endpoint in second.endpoints:
         key = endpoint.task, endpoint.node, endpoint.target_port
         previous = endpoints.get(key)
-        endpoints[key] = endpoint if previous is None else _sum(previous, endpoint)
+        endpoints[key] = endpoint if previous is None else _sum_endpoints(previous, endpoint)
     return first._replace(
         active=first.active + second.active,
         endpoints=tuple(endpoints.values()),
@@ -83,11 +83,12 @@ def _sum_ports(first: PortStats, second: PortStats) -> PortStats:
     )
 
 
-def _sum(first: EndpointStats, second: EndpointStats) -> EndpointStats:
+def _sum_endpoints(first: EndpointStats, second: EndpointStats) -> EndpointStats:
     return first._replace(
         active=first.active + second.active,
         connected=first.connected + second.connected,
         failed=first.failed + second.failed,
+        # The average connect time is taken from the process that has more samples.
         connect_ms=max(first, second, key=lambda endpoint: endpoint.connected).connect_ms,
         state=first.state or second.state,
     )

@@ -102,6 +102,7 @@ class Route(NamedTuple):
     scales_to_zero: bool = False
     """True if the service scales to zero when idle. The first client then waits for a task."""
     choice: BalancingOptions = DEFAULT_BALANCING
+    """The load balancing options and connection limits."""
 
 
 NO_ROUTE = Route(ServiceId(""), ())
@@ -140,12 +141,12 @@ class StateVersion(NamedTuple):
     revision: int
 
 
-def should_accept_version(current: StateVersion | None, received: StateVersion, is_certain: bool) -> bool:
+def should_accept_version(current: StateVersion | None, received: StateVersion, is_up_to_date: bool) -> bool:
     """Return whether a received version may replace the current one.
 
-    `is_certain` means that the sender has confirmed it has all committed state.
+    `is_up_to_date` means that the sender has confirmed it has all committed state.
     """
-    if current is None or is_certain:
+    if current is None or is_up_to_date:
         return True
     # A restarted agent replays its log, and must not roll the tables back.
     return received.lineage == current.lineage and received.revision >= current.revision
@@ -169,20 +170,22 @@ class RoutingUpdate(NamedTuple):
     @classmethod
     def unpack(cls, packed: bytes) -> "RoutingUpdate":
         """Deserialize an update."""
-        (lineage, revision), is_certain, is_whole, routes = msgpack.unpackb(packed, use_list=False)
+        (lineage, revision), is_up_to_date, is_full, routes = msgpack.unpackb(packed, use_list=False)
         decoded = {PublishedAddress(*published): route and _decode_route(*route) for published, route in routes}
-        return cls(StateVersion(lineage, revision), is_certain, is_whole, decoded)
+        return cls(StateVersion(lineage, revision), is_up_to_date, is_full, decoded)
 
 
 def trim_default_fields(record: Any) -> tuple[Any, ...]:
     """Return a named tuple without its trailing default values, so that an unused new field is never sent."""
     fields = tuple(record)
+    # A field without a default is compared with the whole tuple, which never equals it, so the loop ends there.
     while fields and record._field_defaults.get(record._fields[len(fields) - 1], fields) == fields[-1]:
         fields = fields[:-1]
     return fields
 
 
 def _encode_route(route: Route | None) -> tuple[Any, ...] | None:
+    """Convert a route to nested tuples without trailing defaults. None stands for a removed route."""
     if route is None:
         return None
     service, _, *others = trim_default_fields(route)
@@ -202,7 +205,7 @@ def route_for_port(route: Route, port: int) -> Route:
 
 
 def callers_for_ports(callers: tuple[AllowedCaller, ...] | None, *ports: int) -> tuple[AllowedCaller, ...] | None:
-    """Return the `allow_from` entries that apply to any of these container ports."""
+    """Return the `allow_from` entries that apply to any of these container ports. None (unrestricted) stays None."""
     return callers and tuple(
         caller._replace(ports=()) for caller in callers if not caller.ports or not {*ports}.isdisjoint(caller.ports)
     )
@@ -213,14 +216,14 @@ def _decode_route(
     endpoints: tuple[Any, ...],
     unheard: tuple[TaskId, ...] = (),
     callers: tuple[Any, ...] | None = None,
-    sleeps: bool = False,
-    choice: tuple[Any, ...] = (),
+    scales_to_zero: bool = False,
+    balancing_options: tuple[Any, ...] = (),
 ) -> Route:
     decoded = []
     for node, task, port, local_address, *other_fields in endpoints:
         decoded.append(RoutedEndpoint(node, task, port, local_address and Address(*local_address), *other_fields))
     allowed = callers and tuple(AllowedCaller(*fields) for fields in callers)
-    return Route(service, tuple(decoded), unheard, allowed, sleeps, BalancingOptions(*choice))
+    return Route(service, tuple(decoded), unheard, allowed, scales_to_zero, BalancingOptions(*balancing_options))
 
 
 class RoutingTable:
@@ -251,7 +254,7 @@ class RoutingTable:
 
         # `routes` is copied, because caches notice a change by its identity.
         routes = {} if update.is_full else dict(self.routes)
-        owners = {} if update.is_full else self.service_ip_by_task_ip
+        service_ip_by_task_ip = {} if update.is_full else self.service_ip_by_task_ip
         for published, route in update.routes.items():
             previous_task_ips = _task_ips(routes.get(published))
             if route is None:
@@ -259,15 +262,15 @@ class RoutingTable:
             else:
                 routes[published] = _keep_unreported_endpoints(self.routes.get(published), route)
             current_task_ips = dict.fromkeys(_task_ips(routes.get(published)), published)
-            owners |= current_task_ips
-            # Another service may have taken over a task IP already.
+            service_ip_by_task_ip |= current_task_ips
+            # Forget the IPs of removed tasks, unless another service has taken over the IP already.
             for address in previous_task_ips:
-                if address not in current_task_ips and owners.get(address) == published:
-                    del owners[address]
+                if address not in current_task_ips and service_ip_by_task_ip.get(address) == published:
+                    del service_ip_by_task_ip[address]
 
         self.stamp = update.stamp
         self.routes = routes
-        self.service_ip_by_task_ip = owners
+        self.service_ip_by_task_ip = service_ip_by_task_ip
         return True
 
     def as_update(self) -> RoutingUpdate:
@@ -283,6 +286,10 @@ def _task_ips(route: Route | None) -> list[str]:
 
 
 def _keep_unreported_endpoints(previous: Route | None, received: Route) -> Route:
+    """Return the received route plus the previous endpoints of tasks whose nodes have not reported yet.
+
+    Those endpoints are marked as unconfirmed, so that they are used only as a last resort.
+    """
     if previous is None or not received.unheard:
         return received
     unreported = [

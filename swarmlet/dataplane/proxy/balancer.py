@@ -54,7 +54,7 @@ class EndpointLoad:
         "penalized_until",
         "refused_since",
         "responded_at",
-        "silences",
+        "silence_penalties",
         "took_s",
     )
 
@@ -62,49 +62,56 @@ class EndpointLoad:
         self.endpoint = endpoint
         self.key: EndpointKey = (endpoint.node, endpoint.task, endpoint.target_port)
         self.active = 0
-        self.connected = self.failed = self.consecutive_failures = 0
-        """Counts of successful connections, failures, and consecutive failures."""
+        """The number of connections or requests that currently use the endpoint."""
+        self.connected = 0
+        """The total of successful connections."""
+        self.failed = 0
+        self.consecutive_failures = 0
         self.took_s = 0.0
         """Moving average of the connect time."""
         self.penalized_until = float("-inf")
         self.refused_since = float("inf")
-        """Start of the current series of refused connections."""
+        """When the current series of refused connections began, or infinity if there is none."""
         self.added_at = float("-inf")
         """When the endpoint joined an existing route, for slow start."""
         self.credit = 0.0
         """Deficit counter: grows by the relative weight on each turn, and a connection costs 1."""
         self.last_selected = 0
         """Sequence number of the last selection."""
-        # When the last HTTP response began, and how often the endpoint has been penalized for silence since.
         self.responded_at = float("-inf")
-        self.silences = 0
+        """When the endpoint's last HTTP response began."""
+        self.silence_penalties = 0
+        """How often the endpoint has been penalized for not responding since its last HTTP response."""
 
     def record_response(self, now: float) -> None:
         """Record an HTTP response, which ends a penalty for silence."""
         self.responded_at = now
-        if self.silences:
-            self.silences = 0
+        if self.silence_penalties:
+            self.silence_penalties = 0
             self.penalized_until = float("-inf")
 
     def penalize_silence(self, since: float, now: float) -> bool:
-        """Avoid the endpoint if it has sent no HTTP response since a given time, and return whether that is so."""
+        """Penalize the endpoint if it has sent no HTTP response since the time `since`. Return True if it sent none."""
         if self.responded_at >= since:
             return False
         if self.penalized_until <= now:
-            self.silences += 1
-            self.penalized_until = now + SILENCE_BACKOFF.delay_s(self.silences)
+            self.silence_penalties += 1
+            self.penalized_until = now + SILENCE_BACKOFF.delay_s(self.silence_penalties)
         return True
 
 
 class Balancer:
     """The load balancer for one route."""
 
-    def __init__(self, first_turn: int = 0) -> None:
-        """Create a balancer. `first_turn` differs per node, so that proxies start with different endpoints."""
-        self._first_turn = first_turn
+    def __init__(self, rotation_offset: int = 0) -> None:
+        """Create a balancer. `rotation_offset` differs per node, so that proxies start with different endpoints."""
+        self._rotation_offset = rotation_offset
         self._loads: dict[EndpointKey, EndpointLoad] = {}
-        self._selections = self._connected_to_removed = 0
-        self._choice = DEFAULT_BALANCING
+        self._selections = 0
+        """A counter from which `EndpointLoad.last_selected` is taken."""
+        self._connected_to_removed = 0
+        """The total of successful connections to endpoints that have since been removed."""
+        self._options = DEFAULT_BALANCING
         # `_is_initialized` is set by the first update. Endpoints that appear later get slow start.
         self._is_initialized = False
 
@@ -126,10 +133,10 @@ class Balancer:
         return any(not (load.endpoint.is_unconfirmed or load.endpoint.is_unready) for load in self._loads.values())
 
     def update(
-        self, endpoints: Sequence[RoutedEndpoint], now: float = 0.0, choice: BalancingOptions = DEFAULT_BALANCING
+        self, endpoints: Sequence[RoutedEndpoint], now: float = 0.0, options: BalancingOptions = DEFAULT_BALANCING
     ) -> None:
         """Replace the endpoints and balancing options, keeping the state of unchanged endpoints."""
-        self._choice = choice
+        self._options = options
         loads = {load.key: load for load in map(EndpointLoad, endpoints)}
         for position, (key, load) in enumerate(loads.items()):
             existing = self._loads.get(key)
@@ -142,10 +149,12 @@ class Balancer:
                 existing.endpoint = load.endpoint
                 loads[key] = existing
             elif not self._selections:
-                # Each node starts at another endpoint. The numbers are negative, so they precede all selections.
-                load.last_selected = (position - self._first_turn) % len(loads) - len(loads)
+                # Before the first selection, rotate the order so that each node starts at a different endpoint. The
+                # numbers are negative, so they sort before those of all later selections.
+                load.last_selected = (position - self._rotation_offset) % len(loads) - len(loads)
             else:
-                # Queue it last among ties. Least connections gives it its share immediately anyway.
+                # A new endpoint goes last among equally loaded ones. It has no connections, so it still gets its share
+                # immediately.
                 load.last_selected = self._selections
             if existing is None and self._is_initialized:
                 load.added_at = now
@@ -160,15 +169,15 @@ class Balancer:
 
     def usable_endpoints(self, now: float) -> Iterator[EndpointLoad]:
         """Return the ready endpoints that are not penalized or unconfirmed, however far they are."""
-        return (load for load in self._loads.values() if not _state(load, now))
+        return (load for load in self._loads.values() if not _avoidance_reason(load, now))
 
     def select_endpoint(
         self, now: float, tried: Collection[EndpointLoad], client: str = "", *, has_waited: bool = True
     ) -> EndpointLoad | None:
         """Select an endpoint that is not in `tried`, or return None.
 
-        The caller must increment `active` while it uses the endpoint. `client` is the client's address. With
-        `has_waited`, an unready endpoint is selected if none is ready.
+        The caller must increment `active` while it uses the endpoint. `client` is the client's address. `has_waited`
+        means that the client has already waited for a ready endpoint, and gets an unready one if none is ready.
         """
         candidates = [load for load in self._loads.values() if load not in tried]
         if any(load.endpoint.is_unready for load in candidates):
@@ -177,15 +186,15 @@ class Balancer:
         if not candidates:
             return None
         self._selections += 1
-        if self._choice == DEFAULT_BALANCING:
+        if self._options == DEFAULT_BALANCING:
             chosen = min(candidates, key=lambda load: (*_drawbacks(load, now), load.active, load.last_selected))
         else:
-            chosen = self._select_with_options(candidates, now, client if self._choice.is_sticky else "")
+            chosen = self._select_with_options(candidates, now, client if self._options.is_sticky else "")
         chosen.last_selected = self._selections
         return chosen
 
     def _select_with_options(self, candidates: Collection[EndpointLoad], now: float, client: str) -> EndpointLoad:
-        """Select an endpoint under non-default options. A non-empty `client` always gets the same one."""
+        """Select an endpoint under non-default options. If `client` is an address, it always gets the same endpoint."""
         fewest_drawbacks = min(_drawbacks(load, now) for load in candidates)
         best = [load for load in candidates if _drawbacks(load, now) == fewest_drawbacks]
         if not client:
@@ -196,7 +205,7 @@ class Balancer:
         """Select by weighted load. Lighter endpoints earn a fraction of a connection on each turn."""
         weights = {load: self._weight(load, now) for load in loads}
         max_weight = max(weights.values())
-        uses_connection_counts = not self._choice.is_round_robin
+        uses_connection_counts = not self._options.is_round_robin
         least_loaded_first = sorted(
             loads, key=lambda load: (load.active / weights[load] if uses_connection_counts else 0, load.last_selected)
         )
@@ -212,8 +221,9 @@ class Balancer:
         return chosen
 
     def _weight(self, load: EndpointLoad, now: float) -> float:
+        """Return an endpoint's weight, which grows linearly from `WEIGHT_MIN` of its full value during slow start."""
         age_s = now - load.added_at
-        slow_start_s = self._choice.slow_start_s
+        slow_start_s = self._options.slow_start_s
         return load.endpoint.weight * (1.0 if age_s >= slow_start_s else max(age_s / slow_start_s, WEIGHT_MIN))
 
     def is_port_closed(self, now: float, wall_time: float) -> bool:
@@ -250,7 +260,7 @@ class Balancer:
                 load.connected,
                 load.failed,
                 round(load.took_s * 1000, 2),
-                _state(load, now),
+                _avoidance_reason(load, now),
             )
             for load in self._loads.values()
         )
@@ -262,10 +272,12 @@ def has_finished_starting(endpoint: RoutedEndpoint, wall_time: float) -> bool:
 
 
 def _drawbacks(load: EndpointLoad, now: float) -> tuple[bool, bool, bool]:
+    """Return a sort key that puts penalized endpoints last, after unconfirmed ones, after far ones."""
     return load.penalized_until > now, load.endpoint.is_unconfirmed, load.endpoint.is_far
 
 
-def _state(load: EndpointLoad, now: float) -> str:
+def _avoidance_reason(load: EndpointLoad, now: float) -> str:
+    """Return why the load balancer avoids an endpoint, as shown to users, or "" if it does not."""
     if load.penalized_until > now:
         return "passed over"
     if load.endpoint.is_unconfirmed:
@@ -275,5 +287,5 @@ def _state(load: EndpointLoad, now: float) -> str:
 
 def _rendezvous_score(client: str, load: EndpointLoad) -> float:
     """Hash a client and an endpoint to an exponentially distributed score. The lowest score gets the client."""
-    drawn = int.from_bytes(blake2b(f"{client} {load.endpoint.task}".encode(), digest_size=8).digest())
-    return -math.log((drawn + 1) / (1 << 64))
+    digest = int.from_bytes(blake2b(f"{client} {load.endpoint.task}".encode(), digest_size=8).digest())
+    return -math.log((digest + 1) / (1 << 64))

@@ -36,16 +36,18 @@ class TaskNetworkLog:
 
     def __init__(self) -> None:
         self._lookups: dict[str, dict[bytes, tuple[float, bytes, str]]] = {}
+        """(time, response, service) by task IP and then by query, without the query's two-byte ID."""
         self._refusals: dict[str, dict[tuple[str, int, Reason], tuple[float, int]]] = {}
+        """(time of the last refusal, count) by task IP and then by (destination, port, reason)."""
 
     def record_lookup(self, address: str, question: bytes, answer: bytes, service: str = "") -> None:
         """Record a task's DNS query and its response."""
         stored_answer = answer if len(answer) <= MESSAGE_BYTES_MAX else answer[:HEADER_BYTES]
         _store_record(self._lookups, address, question[2:MESSAGE_BYTES_MAX], (time.time(), stored_answer, service))
 
-    def record_refusal(self, address: str, to: str, port: int, reason: Reason, change: int = 1) -> None:
+    def record_refusal(self, address: str, destination: str, port: int, reason: Reason, change: int = 1) -> None:
         """Record a refused connection, or revert one with a negative `change`."""
-        key = to, port, reason
+        key = destination, port, reason
         refused_at, refusal_count = self._refusals.get(address, {}).get(key, (0.0, 0))
         if change > 0:
             refused_at = time.time()
@@ -54,9 +56,9 @@ class TaskNetworkLog:
     def records_since(self, address: str, since: float) -> CallRecords:
         """Return the lookups and refusals of an address since a Unix timestamp."""
         refusals = (
-            {"at": at, "to": to, "port": port, "reason": reason, "count": times}
-            for (to, port, reason), (at, times) in self._refusals.get(address, {}).items()
-            if at >= since and times
+            {"at": at, "to": destination, "port": port, "reason": reason, "count": refusal_count}
+            for (destination, port, reason), (at, refusal_count) in self._refusals.get(address, {}).items()
+            if at >= since and refusal_count
         )
         latest = {(lookup["name"], lookup["type"]): lookup for lookup in self._parse_lookups(address, since)}
         return tuple(latest.values()), tuple(refusals)
@@ -66,13 +68,14 @@ class TaskNetworkLog:
         self._refusals.pop(address, None)
 
     def _parse_lookups(self, address: str, since: float) -> Iterator[dict[str, Any]]:
+        """Yield a task's stored DNS lookups since a Unix timestamp, decoded into the fields of `DnsLookup`."""
         from dnslib import QTYPE, RCODE, DNSError, DNSRecord  # imported lazily, since the agent does not need it
 
         for question, (at, answer, service) in self._lookups.get(address, {}).items():
             if at < since:
                 continue
             try:
-                query = DNSRecord.parse(b"\0\0" + question).q
+                query = DNSRecord.parse(b"\0\0" + question).q  # a dummy replaces the ID, which was not stored
                 records = DNSRecord.parse(answer).rr if len(answer) > HEADER_BYTES else []
                 addresses = [
                     str(record.rdata) for record in records if record.rtype in (QTYPE.A, QTYPE.AAAA, QTYPE.SRV)
@@ -93,7 +96,7 @@ class TaskNetworkLogClient:
     """The agent's client for fetching tasks' DNS lookups and refused connections from the data plane."""
 
     def __init__(self, process: Callable[[], asyncio.StreamWriter | None]) -> None:
-        self._process = process
+        self._get_connection = process
         self._numbers = count()
         self._waiting: dict[int, asyncio.Future[CallRecords]] = {}
 
@@ -102,7 +105,7 @@ class TaskNetworkLogClient:
 
         The caller sets the timeout.
         """
-        if (process := self._process()) is None:
+        if (process := self._get_connection()) is None:
             return None
         number = next(self._numbers)
         self._waiting[number] = asyncio.get_running_loop().create_future()
@@ -112,13 +115,14 @@ class TaskNetworkLogClient:
         finally:
             del self._waiting[number]
 
-    def on_response(self, number: int, notes: CallRecords) -> None:
+    def on_response(self, number: int, records: CallRecords) -> None:
         """Complete the pending request with this number."""
         if (waiting := self._waiting.get(number)) is not None and not waiting.done():
-            waiting.set_result(notes)
+            waiting.set_result(records)
 
 
 def _store_record(by_address: dict[str, dict[KeyT, ValueT]], address: str, key: KeyT, value: ValueT) -> None:
+    """Store a record for a task IP, and evict the least recently updated record and IP beyond the limits."""
     # Inserting an entry again moves it to the end, so the first one is the least recently updated.
     records = by_address[address] = by_address.pop(address, {})
     records.pop(key, None)

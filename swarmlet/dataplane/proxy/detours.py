@@ -23,8 +23,8 @@ INTERMEDIATES_MAX = 3
 class RelayDetours:
     """Tracks which nodes are not directly reachable, and through which nodes to relay instead."""
 
-    def __init__(self, own: NodeId, rng: Random) -> None:
-        self._own = own
+    def __init__(self, own_node: NodeId, rng: Random) -> None:
+        self._own_node = own_node
         self._rng = rng
         self._failures: dict[NodeId, tuple[int, float]] = {}
         """Consecutive failure count and time of the last failure, by node."""
@@ -37,9 +37,9 @@ class RelayDetours:
         return count >= FAILURES_MIN and now < failed_at + DIRECT_RETRY_BACKOFF.delay_s(count - FAILURES_MIN + 1)
 
     def record_direct_attempt(self, node: NodeId, now: float) -> None:
-        """Record a retry of the direct path to a node.
+        """Record that one client retries the direct path to a node.
 
-        Other clients use an intermediate node until its result is known.
+        This restarts the backoff, so that other clients keep using an intermediate node until the result is known.
         """
         count, _ = self._failures.get(node, (0, now))
         if count >= FAILURES_MIN:
@@ -51,18 +51,18 @@ class RelayDetours:
         if now >= failed_at + FAILURE_WINDOW_S:
             self._failures[node] = count + 1, now
 
-    def record_success(self, node: NodeId, third: NodeId | None = None) -> None:
-        """Record a successful connection, either direct or through the node `third`."""
-        if third is None:
+    def record_success(self, node: NodeId, intermediate: NodeId | None = None) -> None:
+        """Record a successful connection, either direct or through the node `intermediate`."""
+        if intermediate is None:
             self._failures.pop(node, None)
         else:
-            self._last_intermediate[node] = third
+            self._last_intermediate[node] = intermediate
 
     def select_intermediates(
-        self, node: NodeId, nodes: Iterable[NodeId], living: Collection[NodeId], now: float
+        self, node: NodeId, nodes: Iterable[NodeId], live_nodes: Collection[NodeId], now: float
     ) -> list[NodeId]:
         """Return the intermediate nodes to try: the last one that worked, then live nodes, then the rest."""
-        candidates = (peer for peer in nodes if peer not in (node, self._own) and not self.needs_detour(peer, now))
+        candidates = (peer for peer in nodes if peer not in (node, self._own_node) and not self.needs_detour(peer, now))
         last = self._last_intermediate.get(node)
-        ordered = sorted(candidates, key=lambda peer: (peer != last, peer not in living, self._rng.random()))
+        ordered = sorted(candidates, key=lambda peer: (peer != last, peer not in live_nodes, self._rng.random()))
         return ordered[:INTERMEDIATES_MAX]

@@ -50,12 +50,12 @@ def compute_attempt_timeout_s(endpoint: RoutedEndpoint) -> float:
 class EndpointConnector:
     """Connects clients to a route's endpoints, with load balancing and retries."""
 
-    def __init__(self, route: Route, first_turn: int, tasks: TaskConnector, port: int = 0) -> None:
+    def __init__(self, route: Route, rotation_offset: int, tasks: TaskConnector, port: int = 0) -> None:
         """Create a connector. If `port` is set, refusals are recorded as calls to that port."""
         self._tasks = tasks
         self._port = port
         self._loop = asyncio.get_running_loop()  # cached, because each lookup costs a system call
-        self.balancer = Balancer(first_turn)
+        self.balancer = Balancer(rotation_offset)
         self._changed = asyncio.Event()
         self.update(route)
 
@@ -77,7 +77,8 @@ class EndpointConnector:
     ) -> bool:
         """Try endpoints, starting with `first`, until one connects or the client disconnects.
 
-        `client` is the client's address. Returns False on timeout, or if the port is known to be closed.
+        `client` is the client's address, and `is_needed` returns whether it is still connected. Endpoints in
+        `passed_over` are skipped in the first round. Returns False on timeout, or if the port is known to be closed.
         """
         ready_deadline = self._loop.time() + READY_WAIT_S
         deadline = self._loop.time() + (WAKE_TIMEOUT_S if self.route.scales_to_zero else CONNECT_TIMEOUT_S)
@@ -97,6 +98,7 @@ class EndpointConnector:
                 if recorded_reason is None and not self.route.scales_to_zero:
                     recorded_reason = "unreachable" if tried else "no_tasks"
                     self.record_refusal(client, recorded_reason)
+                # Give up early on a closed port, unless a task whose node has not reported yet might listen there.
                 if not self.route.unheard and self.balancer.is_port_closed(now, time.time()):
                     return False
                 await self._wait_for_change()
@@ -108,7 +110,7 @@ class EndpointConnector:
             if error is None:
                 self.balancer.record_success(chosen, time.perf_counter() - started_at)
                 if recorded_reason is not None:
-                    self.record_refusal(client, recorded_reason, -1)
+                    self.record_refusal(client, recorded_reason, change=-1)  # the client was served after all
                 return True
 
             tried.add(chosen)
@@ -118,7 +120,7 @@ class EndpointConnector:
         return True  # the client has disconnected
 
     def record_refusal(self, client: str, reason: Reason, change: int = 1) -> None:
-        """Record a refused connection from a local task. External clients must not evict these records."""
+        """Record a refused connection, but only for a local task, so that external clients cannot fill the log."""
         if self._port and self._tasks.caller_at(client):
             self._tasks.on_refused(client, self.route.service, self._port, reason, change)
 

@@ -17,6 +17,7 @@ class _Failure(NamedTuple):
     at: float
     is_reset: bool
     connections: int
+    """How many clients the port had had when this failure occurred, whether they were connected or not."""
 
 
 class FailureLog:
@@ -24,12 +25,12 @@ class FailureLog:
 
     def __init__(self) -> None:
         self._failures: deque[_Failure] = deque(maxlen=FAILURES_KEPT)
-        self._unserved = 0
+        self._unserved_count = 0
 
     def record(self, now: float, connected: int, *, is_reset: bool = False) -> None:
         """Record a client that was not connected to a task, or a connection that the task reset."""
-        self._unserved += not is_reset
-        self._failures.append(_Failure(now, is_reset, connected + self._unserved))
+        self._unserved_count += not is_reset
+        self._failures.append(_Failure(now, is_reset, connected + self._unserved_count))
 
     def summarize(self, now: float, connected: int) -> PortFailures:
         """Return the recent failures."""
@@ -38,8 +39,9 @@ class FailureLog:
             return PortFailures()
 
         resets = sum(failure.is_reset for failure in recent)
-        total = connected + self._unserved
+        total = connected + self._unserved_count
         connections_since = total - recent[-1].connections
-        # Concurrent failures share a count.
+        # Count the connections from the oldest recent failure on. Concurrent failures may have stored the same count,
+        # so the result is at least the number of failures plus the connections after them.
         connections = max(total - recent[0].connections + 1, len(recent) + connections_since)
         return PortFailures(len(recent) - resets, resets, connections, connections_since, recent[-1].at)

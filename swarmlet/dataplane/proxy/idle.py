@@ -15,7 +15,7 @@ class IdleTimer:
 
     def __init__(self, client: HasDescriptor, idle_s: float, on_idle: Callable[[], None]) -> None:
         self._client = client
-        self._idle_s = idle_s
+        self._timeout_s = idle_s
         self._on_idle = on_idle
         self._timer = asyncio.get_running_loop().call_later(idle_s, self._check)
 
@@ -24,10 +24,11 @@ class IdleTimer:
         self._timer.cancel()
 
     def _check(self) -> None:
+        """Call `on_idle` if the timeout has passed since the last data, or else wait for the remaining time."""
         if self._client.fileno() < 0:
             return  # closed, but the owner has not been notified yet
-        left_s = self._idle_s - measure_silence_s(self._client)
-        if left_s > 0:
-            self._timer = asyncio.get_running_loop().call_later(left_s, self._check)
+        remaining_s = self._timeout_s - measure_silence_s(self._client)
+        if remaining_s > 0:
+            self._timer = asyncio.get_running_loop().call_later(remaining_s, self._check)
         else:
             self._on_idle()

@@ -49,9 +49,10 @@ class LocalTaskConnector:
         self._subnet_prefix = ""
         """Address prefix of the tasks that can see client IPs, or empty if none can."""
         self._has_ipv6 = False
-        self._tasks = range(0)
+        self._task_ip_range = range(0)
         """The cluster's task IP range, as integers."""
-        self._as_node_until = 0.0
+        self._preservation_disabled_until = 0.0
+        """Until this time, connections come from the node's address, because a firewall seems to drop the others."""
         self._consecutive_fallbacks = 0
         self._answered_at = float("-inf")
         """When a source-preserving connection last succeeded."""
@@ -63,10 +64,10 @@ class LocalTaskConnector:
         """
         self._subnet_prefix = ""
         with suppress(OSError):  # the kernel cannot be queried right now
-            if subnet and containers and time.monotonic() >= self._as_node_until and has_return_route():
+            if subnet and containers and time.monotonic() >= self._preservation_disabled_until and has_return_route():
                 self._subnet_prefix = subnet.removesuffix("0/24")
                 network = IPv4Network(containers)
-                self._tasks = range(int(network[0]), int(network[-1]))
+                self._task_ip_range = range(int(network[0]), int(network[-1]))
                 self._has_ipv6 = has_ipv6_route() and has_return_route(socket.AF_INET6)
 
     async def connect(self, address: Address, protocol: asyncio.Protocol, client: str = "") -> None:
@@ -74,6 +75,7 @@ class LocalTaskConnector:
 
         Raises `OSError`.
         """
+        # If an IPv6 client cannot be connected over IPv6, it is connected over IPv4 like any other client.
         if ":" in client and (sock := await self._connect_over_ipv6(address, client)) is not None:
             await attach_socket(sock, protocol)
             return
@@ -83,6 +85,7 @@ class LocalTaskConnector:
             # process when the descriptor number is reused immediately (libuv/libuv#5130).
             await self._loop.create_connection(lambda: protocol, address.host, address.port)
             return
+        # Connect from the client's address. If that gets no response, try the node's address.
         try:
             async with asyncio.timeout(TRANSPARENT_TIMEOUT_S):
                 await _connect_socket(sock, address)
@@ -130,12 +133,13 @@ class LocalTaskConnector:
             sock.close()
             raise
 
+        # Only the node's address worked. If that happens repeatedly, stop using client addresses for a while.
         now = time.monotonic()
         if now >= self._answered_at + RECENT_SUCCESS_S:
             self._consecutive_fallbacks += 1
         if self._consecutive_fallbacks >= CONSECUTIVE_FALLBACKS_MAX and self._subnet_prefix:
             self._subnet_prefix = ""
-            self._as_node_until = now + FALLBACK_PERIOD_S
+            self._preservation_disabled_until = now + FALLBACK_PERIOD_S
             self._consecutive_fallbacks = 0
             log.warning(
                 "client_ip_not_preserved",
@@ -159,6 +163,7 @@ class LocalTaskConnector:
         return sock
 
     def _can_preserve(self, client: str, address: Address) -> bool:
+        """Return whether a connection to `address` can use the client's IP as its source."""
         is_task = bool(self._subnet_prefix) and address.host.startswith(self._subnet_prefix)
         return is_task and client not in ("", "::1", address.host) and not client.startswith("127.")
 
@@ -172,7 +177,9 @@ class LocalTaskConnector:
             sock.setblocking(False)
             sock.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
             sock.setsockopt(socket.SOL_IP, IP_BIND_ADDRESS_NO_PORT, 1)
-            is_task = int.from_bytes(socket.inet_aton(client)) in self._tasks
+            # A task's IP is replaced by an alias that nftables translates back, so that this socket cannot collide with
+            # the task's own connections through this host.
+            is_task = int.from_bytes(socket.inet_aton(client)) in self._task_ip_range
             sock.bind((task_ip_alias(client) if is_task else client, 0))
         except OSError:
             sock.close()
@@ -188,7 +195,7 @@ async def probe_port(address: Address) -> None:
     """
     with socket.socket(_family(address), socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # close with a reset
         with suppress(BlockingIOError):
             sock.connect(address)
         try:
@@ -222,6 +229,7 @@ async def _connect_socket(sock: socket.socket, address: Address) -> None:
 
 
 async def _wait_until_connected(sock: socket.socket) -> None:
+    """Wait for a non-blocking `connect` to finish. Raises `OSError` if it has failed."""
     loop = asyncio.get_running_loop()
     writable = asyncio.Event()
     loop.add_writer(sock, writable.set)

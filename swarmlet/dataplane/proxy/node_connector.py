@@ -24,23 +24,28 @@ Factory = Callable[[], asyncio.Protocol]
 class NodeConnector:
     """Opens relays to other nodes, using a detour if the direct path is down."""
 
-    def __init__(self, own: NodeId, living: Callable[[], Collection[NodeId]]) -> None:
-        """Create the connector. `living` returns the nodes that have serving tasks."""
-        self._detours = RelayDetours(own, Random())  # nosec B311 # no secret
-        self._living = living
+    def __init__(self, own_node: NodeId, list_live_nodes: Callable[[], Collection[NodeId]]) -> None:
+        """Create the connector. `list_live_nodes` returns the nodes that have serving tasks."""
+        self._detours = RelayDetours(own_node, Random())  # nosec B311 # no secret
+        self._list_live_nodes = list_live_nodes
         self.addresses: dict[NodeId, Address] = {}
         """Each node's relay address. Removed nodes stay in it, at a few bytes each."""
         self.open_direct_relay: OpenRelay
         """`PeerNetwork.open_relay` of the network that uses `addresses`."""
         self.has_path: Callable[[NodeId], bool] = lambda _node: True
-        """Its `can_relay_to`."""
+        """`PeerNetwork.can_relay_to` of the same network: whether a direct relay to a node is possible at all."""
 
     async def open_relay(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
         """Open a relay to a node, through an intermediate node if necessary. Raises `SwarmletError`."""
         deadline = time.monotonic() + timeout_s
-        if not self.has_path(node) or (self._detours.needs_detour(node, time.monotonic()) and node in self._living()):
+        if not self.has_path(node) or (
+            self._detours.needs_detour(node, time.monotonic()) and node in self._list_live_nodes()
+        ):
             dialable = (peer for peer, address in self.addresses.items() if address != NO_ADDRESS)
-            for intermediate in self._detours.select_intermediates(node, dialable, self._living(), time.monotonic()):
+            for intermediate in self._detours.select_intermediates(
+                node, dialable, self._list_live_nodes(), time.monotonic()
+            ):
+                # An attempt gets only 80% of the remaining time, which leaves some for the next attempt.
                 remaining_s = max(deadline - time.monotonic(), 0.0)
                 try:
                     transport = await self._open_direct(
@@ -65,10 +70,11 @@ class NodeConnector:
         return await self._open_direct(node, header, factory, timeout_s)
 
     async def _open_direct(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
+        """Open a relay without an intermediate node, and record whether the node was reachable."""
         try:
             transport = await self.open_direct_relay(node, header, factory, timeout_s)
         except RemoteError:
-            self._detours.record_success(node)
+            self._detours.record_success(node)  # the node has responded, so the path to it works
             raise
         except PeerUnavailable as error:  # not timeouts, which a hung task could cause
             if not is_resource_exhaustion(error):

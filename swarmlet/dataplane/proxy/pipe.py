@@ -21,9 +21,9 @@ from swarmlet.dataplane.proxy.sockets import enable_keepalive
 WRITE_BUFFER_BYTES = 32 << 10
 """The high-water mark of a write buffer, which one read may exceed. The kernel's buffer keeps the network busy."""
 CONNECTION_BYTES = 4 << 10
-"""The objects of an idle connection."""
+"""The estimated memory of the Python objects of an idle connection."""
 WRITE_OVERHEAD_BYTES = 768
-"""What uvloop keeps for each write that the kernel has not taken, however small it is."""
+"""The memory that uvloop uses for each write that the kernel has not accepted yet, however small the write is."""
 
 
 class WatchedConnection(asyncio.Protocol):
@@ -35,7 +35,7 @@ class WatchedConnection(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self._has_keepalive = False
         self._queued_bytes = 0
-        """The memory of the writes since the write buffer was last empty. A partly sent write is kept whole."""
+        """The memory of all writes since the write buffer was last empty. A partly sent write still counts in full."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport of the new connection, and limit its write buffer."""
@@ -94,7 +94,7 @@ class Pipe(WatchedConnection):
         "__weakref__",
         "_account",
         "_early_data",
-        "_ended",
+        "_has_received_eof",
         "_has_sized_reads",
         "_memory",
         "_on_lost",
@@ -109,23 +109,25 @@ class Pipe(WatchedConnection):
         on_lost: Callable[["Pipe"], None],
         memory: MemoryBudget,
         waits_for: "Pipe | None" = None,
-        greeting: bytes = b"",
+        proxy_header: bytes = b"",
     ) -> None:
         """Create one side. With `waits_for`, it joins that side as soon as it is connected.
 
-        `greeting` is written before any other data.
+        `proxy_header` is written before any other data.
         """
         super().__init__()
         self._on_lost = on_lost
         self._waits_for = waits_for
-        self._proxy_header = greeting
+        self._proxy_header = proxy_header
         self._other: Pipe | None = None
         self._early_data: list[bytes] = []
         """One or two reads that arrived before reading was paused, kept until the join."""
-        self._ended = self.was_reset = False
+        self._has_received_eof = False
+        self.was_reset = False
+        """True if the connection ended with an error before its peer had sent a FIN."""
         self._memory = memory
         self._account: MemoryAccount | None = None
-        """Open while this side is connected."""
+        """This side's account in the memory budget. It is open while this side is connected."""
         self._has_sized_reads = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -153,13 +155,14 @@ class Pipe(WatchedConnection):
                 self.transport.pause_reading()
         if self._memory.is_tight:
             self._size_reads_if_tight()
+        # The data is charged to the side in whose buffer it now waits.
         account = (other or self)._account
         if account is not None:
             account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
     def eof_received(self) -> bool:
         """Forward a half-close to the other side."""
-        self._ended = True
+        self._has_received_eof = True
         return self._other is None or self._forward_eof(self._other)
 
     def pause_writing(self) -> None:
@@ -181,7 +184,7 @@ class Pipe(WatchedConnection):
             self._account.close()
         if other is not None:
             if exc is not None:
-                self.was_reset = not self._ended  # after a FIN, a reset only rejects late data
+                self.was_reset = not self._has_received_eof  # after a FIN, a reset only rejects late data
                 reset_transport(other)
             else:
                 other.close()
@@ -200,7 +203,7 @@ class Pipe(WatchedConnection):
         return self.measure_silence_s() if self.has_unsent_data else 0.0
 
     def shed(self) -> None:
-        """Reset both sides, so that neither peer takes the end for a complete transfer."""
+        """Reset both sides to free memory. After a normal close, a peer might think that the transfer was complete."""
         self._early_data = []
         if self._other is not None:
             self._other.reset()
@@ -212,14 +215,15 @@ class Pipe(WatchedConnection):
         return None if transport is None or transport.is_closing() else transport
 
     def _size_reads_if_tight(self) -> None:
-        """Let the budget choose the size of reads. That costs two calls per read, so it waits for a shortage."""
+        """Let the memory budget limit the size of reads once memory is short. Doing so costs two calls per read."""
         if self._memory.is_tight and not self._has_sized_reads and self.transport is not None:
             self._has_sized_reads = True
             size_reads(self.transport, self._memory)
 
     def _forward_early_data(self, other: "Pipe") -> None:
-        early, self._early_data = self._early_data, []
-        for data in early:
+        """Write the data that arrived before the two sides were joined to the other side."""
+        early_data, self._early_data = self._early_data, []
+        for data in early_data:
             other.write_to_transport(data)
             if other._account is not None:
                 other._account.charge_later(len(data))
@@ -227,29 +231,29 @@ class Pipe(WatchedConnection):
     def _forward_eof(self, other: "Pipe") -> bool:
         """Forward EOF. Returns False if both directions have ended and this side must close too."""
         transport = self._other_transport()
-        if transport is not None and other._ended:
+        if transport is not None and other._has_received_eof:
             transport.close()  # flushes buffered data first
         elif transport is not None:
             transport.write_eof()
-        return not other._ended
+        return not other._has_received_eof
 
 
-def join_pipes(one: Pipe, two: Pipe) -> None:
+def join_pipes(first: Pipe, second: Pipe) -> None:
     """Start forwarding between two sides. If either is already closed, reset the other."""
-    if one.transport is None or two.transport is None:
-        one.reset()
-        two.reset()
+    if first.transport is None or second.transport is None:
+        first.reset()
+        second.reset()
         return
-    one._other = two
-    two._other = one
-    for transport in (one.transport, two.transport):
+    first._other = second
+    second._other = first
+    for transport in (first.transport, second.transport):
         if not transport.is_closing():
             transport.resume_reading()
     # Do this after resuming: early data may fill a buffer, and its sender must then stay paused.
-    one._forward_early_data(two)
-    two._forward_early_data(one)
-    for side, other in ((one, two), (two, one)):
-        if side._ended:
+    first._forward_early_data(second)
+    second._forward_early_data(first)
+    for side, other in ((first, second), (second, first)):
+        if side._has_received_eof:
             side._forward_eof(other)
 
 

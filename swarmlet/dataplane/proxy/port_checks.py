@@ -27,9 +27,9 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
 
 NEXT_PROBE_S = 0.25
-"""How long a silent task delays the probe of the next task."""
+"""How long to wait for a task that does not respond before the next task is probed too."""
 # How many ports are remembered. A forgotten port only changes how long its next refusal takes.
-OPENED_MAX = 4_096
+OPEN_PORTS_MAX = 4_096
 CLOSED_MAX = 256
 
 ValueT = TypeVar("ValueT")
@@ -41,14 +41,17 @@ class PortChecker:
     def __init__(self, find_route: Callable[[PublishedAddress], Route | None], tasks: TaskConnector) -> None:
         self._find_route = find_route
         self._tasks = tasks
-        self._opened: dict[PublishedAddress, None] = {}
-        self._closed: dict[PublishedAddress, Route] = {}
+        self._ports_seen_open: dict[PublishedAddress, None] = {}
+        """The ports on which a probe has succeeded, as an ordered set."""
+        self._refused_ports: dict[PublishedAddress, Route] = {}
         """The refused ports, each with its route at that time."""
         self._routes_changed = ChangeSignal()
 
     def on_routes_changed(self) -> None:
         """Forget the refusals of services that have changed, and wake the waiting checks."""
-        self._closed = {port: route for port, route in self._closed.items() if self._find_route(port) == route}
+        self._refused_ports = {
+            port: route for port, route in self._refused_ports.items() if self._find_route(port) == route
+        }
         self._routes_changed.notify()
 
     async def is_open(self, destination: Address, client: str) -> bool:
@@ -59,14 +62,16 @@ class PortChecker:
         with subscribe_to_signals(self._routes_changed) as changed:
             while (route := self._find_route(port)) is not None:
                 changed.clear()
-                refusing: list[RoutedEndpoint] = []
-                if route.scales_to_zero or await self._probe_tasks(route, client, refusing):
-                    self._closed.pop(port, None)
-                    _remember(self._opened, port, None, OPENED_MAX)
+                refusing_endpoints: list[RoutedEndpoint] = []
+                if route.scales_to_zero or await self._probe_tasks(route, client, refusing_endpoints):
+                    self._refused_ports.pop(port, None)
+                    _store_bounded(self._ports_seen_open, port, None, OPEN_PORTS_MAX)
                     if recorded_reason is not None:
+                        # The refusal that an earlier round recorded is reverted.
                         self._tasks.on_refused(client, route.service, port.port, recorded_reason, -1)
                     return True
 
+                # The refusal is recorded now, because the client may crash before this check gives up.
                 if recorded_reason is None:
                     recorded_reason = "unreachable" if route.endpoints else "no_tasks"
                     self._tasks.on_refused(client, route.service, port.port, recorded_reason, 1)
@@ -74,31 +79,36 @@ class PortChecker:
                 if changed.is_set() and self._find_route(port) != route:
                     if time.monotonic() - started_at >= CONNECT_TIMEOUT_S:
                         return False
-                elif time.monotonic() - started_at >= self._wait_limit_s(port, route, refusing):
-                    _remember(self._closed, port, route, CLOSED_MAX)
+                elif time.monotonic() - started_at >= self._wait_limit_s(port, route, refusing_endpoints):
+                    _store_bounded(self._refused_ports, port, route, CLOSED_MAX)
                     return False
                 await wait_for_event(changed, RETRY_INTERVAL_S)
         return False
 
-    def _wait_limit_s(self, port: PublishedAddress, route: Route, refusing: list[RoutedEndpoint]) -> float:
-        if port in self._closed:
-            return 0.0
-        is_settled = (
-            not route.unheard
-            and 0 < len(refusing) == len(route.endpoints)
-            and all(has_finished_starting(endpoint, time.time()) for endpoint in refusing)
-        )
-        return REFUSED_S if is_settled and port not in self._opened else CONNECT_TIMEOUT_S
+    def _wait_limit_s(self, port: PublishedAddress, route: Route, refusing_endpoints: list[RoutedEndpoint]) -> float:
+        """Return how long a client waits for a task to listen on a port before it is refused.
 
-    async def _probe_tasks(self, route: Route, client: str, refusing: list[RoutedEndpoint]) -> bool:
-        """Return whether a task that the proxy could select listens. Adds the tasks that refuse to `refusing`."""
+        The wait is short only if every task has long been ready and refuses, and the port was never seen open. In all
+        other cases a task may be about to open the port.
+        """
+        if port in self._refused_ports:
+            return 0.0
+        do_all_started_tasks_refuse = (
+            not route.unheard
+            and 0 < len(refusing_endpoints) == len(route.endpoints)
+            and all(has_finished_starting(endpoint, time.time()) for endpoint in refusing_endpoints)
+        )
+        return REFUSED_S if do_all_started_tasks_refuse and port not in self._ports_seen_open else CONNECT_TIMEOUT_S
+
+    async def _probe_tasks(self, route: Route, client: str, refusing_endpoints: list[RoutedEndpoint]) -> bool:
+        """Return whether a selectable task listens. Tasks that refuse are added to `refusing_endpoints`."""
 
         async def probe(endpoint: RoutedEndpoint) -> bool | None:
             try:
                 await self._tasks.probe(endpoint, client, compute_attempt_timeout_s(endpoint))
             except (OSError, SwarmletError) as error:
                 if isinstance(error, ConnectionRefusedError):
-                    refusing.append(endpoint)
+                    refusing_endpoints.append(endpoint)
                 return None
             return True
 
@@ -108,7 +118,10 @@ class PortChecker:
         return bool(await find_first_result(candidates, probe, delay_s))
 
 
-def _remember(ports: dict[PublishedAddress, ValueT], port: PublishedAddress, value: ValueT, count_max: int) -> None:
+def _store_bounded(
+    ports: dict[PublishedAddress, ValueT], port: PublishedAddress, value: ValueT, count_max: int
+) -> None:
+    """Store a port's value as the newest entry, and evict the oldest entry if there are more than `count_max`."""
     ports.pop(port, None)
     ports[port] = value
     if len(ports) > count_max:

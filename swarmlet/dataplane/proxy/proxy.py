@@ -68,40 +68,41 @@ class Proxy:
 
     def __init__(
         self,
-        local: NodeId,
+        local_node: NodeId,
         listen_host: str,
         open_relay: OpenRelay,
-        account: DescriptorQuota,
+        descriptor_quota: DescriptorQuota,
         inherited: Mapping[Address, socket.socket] | None = None,
         *,
         shared: Collection[Address] = (),
         memory: MemoryBudget | None = None,
     ) -> None:
-        """Create a proxy whose ports and clients are charged to the descriptor budget `account`.
+        """Create a proxy whose ports and clients take their file descriptors from `descriptor_quota`.
 
-        `inherited` holds the predecessor process's listening sockets, of which the first table reuses those it needs.
-        `shared` lists the predecessor's UDP ports. Without `memory`, the proxy has a memory budget of its own.
+        `inherited` holds the predecessor process's listening sockets. Those that the first routing table does not need
+        are closed. `shared` lists the predecessor's UDP ports. Without `memory`, the proxy has its own memory budget.
         """
         self._listen_host = listen_host
         self.tasks = TaskConnector(open_relay)
         self.port_checker = PortChecker(self._resolve_cluster_address, self.tasks)
-        self.balancer_offset = zlib.crc32(local.encode())
-        self._account = account
+        self.balancer_offset = zlib.crc32(local_node.encode())
+        """A number that differs between nodes, so that their load balancers start at different endpoints."""
+        self._descriptor_quota = descriptor_quota
         self.memory = memory or MemoryBudget()
         self._scope = TaskScope("proxy")
         self._routes: dict[PublishedAddress, Route] = {}
         """Includes the service IP ports that clients have used, which have no listening socket."""
-        self._published: RoutesByPort = {}
+        self._published_routes: RoutesByPort = {}
         self._ingress_ports: Mapping[PublishedAddress, Callable[[], TcpPort]] = {}
         """The ingress ports, each with a factory for its listener."""
         self._service_ip_routes: dict[str, Route] = {}
         """Routes by service IP."""
-        self._owners: Mapping[str, PublishedAddress] = {}
+        self._service_ip_by_task_ip: Mapping[str, PublishedAddress] = {}
         """The service IP for each task IP."""
-        self.client_at: Callable[[str], ServiceEntry | None] = lambda _address: None
+        self.client_at: Callable[[str], ServiceEntry | None] = lambda _bind_address: None
         """Returns the service of the local task with a given IP address."""
         self._inherited = dict(inherited or {})
-        self._shared = shared
+        self._shared_udp_ports = shared
         self._listeners: dict[PublishedAddress, Listener] = {}
         self._published_slots = SharedLimit(LISTENERS_MAX)
         self._service_ip_slots = SharedLimit(LISTENERS_MAX)
@@ -114,12 +115,14 @@ class Proxy:
         """The bind addresses for each published protocol and port."""
         self._looping_endpoints: dict[PublishedAddress, Address] = {}
         """Endpoints that point back at this proxy, by the published port that routes to them."""
-        self._forget_at = 0.0
-        self._retrying: asyncio.Task[None] | None = None
+        self._next_eviction_at = 0.0
+        self._retry_task: asyncio.Task[None] | None = None
         self._closed = False
         self.listens = True
         """False if another process listens and passes clients to `serve_client`."""
-        self.offload_client: Callable[[PublishedAddress, socket.socket], bool] = lambda _published, _client: False
+        self.offload_client: Callable[[PublishedAddress, socket.socket], bool] = lambda _published_routes, _client: (
+            False
+        )
         """Offers a client to a worker process, and returns whether that process took it."""
         self.counters = ProxyCounters()
 
@@ -128,30 +131,31 @@ class Proxy:
     ) -> None:
         """Reconcile the listeners with a routing table.
 
-        Only changed routes are processed, unless ports are added or removed or `is_whole` is set. For `owners`, see
-        `RoutingTable`.
+        Only changed routes are processed, unless ports are added or removed or `is_whole` is set. `owners` maps each
+        task IP to the service IP of its service.
         """
         if self._closed:
             return
-        self._owners = owners
+        self._service_ip_by_task_ip = owners
+        # A route without a port belongs to a service IP and covers all of its ports.
         self._service_ip_routes = {
             published.host_address: route for published, route in routes.items() if not published.port
         }
-        self._published = {published: route for published, route in routes.items() if published.port}
+        self._published_routes = {published: route for published, route in routes.items() if published.port}
         self._reconcile(is_whole)
         self.port_checker.on_routes_changed()
         for unused in self._inherited.values():
             unused.close()
         self._inherited.clear()
-        self._shared = ()
+        self._shared_udp_ports = ()
 
-    def set_ingress_ports(self, own: Mapping[PublishedAddress, Callable[[], TcpPort]]) -> None:
+    def set_ingress_ports(self, factories: Mapping[PublishedAddress, Callable[[], TcpPort]]) -> None:
         """Set the ingress ports, which are opened unless a service publishes them.
 
         Inherited sockets are kept until the first routing table arrives.
         """
         if not self._closed:
-            self._ingress_ports = own
+            self._ingress_ports = factories
             self._reconcile(is_whole=False)
 
     def serve_client(self, published: PublishedAddress, client: socket.socket) -> None:
@@ -168,16 +172,18 @@ class Proxy:
 
     def has_connection_limit(self, published: PublishedAddress) -> bool:
         """Return whether the service behind a port has a connection limit."""
-        owner = self._owners.get(published.host_address, published)
-        route = self._routes.get(published) or self._service_ip_routes.get(owner.host_address)
+        service_ip = self._service_ip_by_task_ip.get(published.host_address, published)
+        route = self._routes.get(published) or self._service_ip_routes.get(service_ip.host_address)
         return route is not None and route.choice.connections_max > 0
 
-    def forward_datagram(self, destination: Address, data: bytes, origin: DatagramOrigin, answer: SendReply) -> None:
+    def forward_datagram(
+        self, destination: Address, data: bytes, origin: DatagramOrigin, send_reply: SendReply
+    ) -> None:
         """Forward a datagram that was sent to a service IP."""
         published = PublishedAddress(*destination, UDP)
         forwarder = self._listeners.get(published)
         if forwarder is None and (route := self._add_service_ip_route(published)) is not None:
-            forwarder = self._listeners[published] = self._create_udp_forwarder(route, answer)
+            forwarder = self._listeners[published] = self._create_udp_forwarder(route, send_reply)
         if isinstance(forwarder, UdpForwarder):
             forwarder.forward_datagram(data, origin)
         else:
@@ -186,7 +192,7 @@ class Proxy:
     def _add_service_ip_route(self, published: PublishedAddress) -> Route | None:
         """Add the route for a service IP port on first use. Returns None if it is unknown or over the limit."""
         route = self._resolve_cluster_address(published)
-        if route is None or not self._make_room(stack_of(route.service)):
+        if route is None or not self._ensure_service_ip_slot(stack_of(route.service)):
             return None
         self._take_slot(published, self._service_ip_slots, stack_of(route.service))
         self._routes[published] = route
@@ -194,40 +200,43 @@ class Proxy:
 
     def _resolve_cluster_address(self, published: PublishedAddress) -> Route | None:
         """Return the route for a port of a service IP or task IP, or None for other addresses."""
-        owner = self._owners.get(published.host_address)
-        route = self._service_ip_routes.get(owner.host_address if owner else published.host_address)
+        service_ip = self._service_ip_by_task_ip.get(published.host_address)
+        route = self._service_ip_routes.get(service_ip.host_address if service_ip else published.host_address)
         if route is None:
             return None
-        if owner is not None:
+        if service_ip is not None:
             # A task IP leads to that task alone.
             endpoints = (endpoint for endpoint in route.endpoints if endpoint.own_address == published.host_address)
             route = route._replace(endpoints=tuple(endpoints))
         return route_for_port(route, published.port)
 
     def _take_slot(self, published: PublishedAddress, slots: SharedLimit, stack: str) -> None:
+        """Count a listener against its stack's share of a limit, until `_pop_listener` removes it."""
         slots.take(stack)
         self._slots[published] = slots, stack
 
     def _pop_listener(self, published: PublishedAddress) -> Listener:
+        """Remove and return a listener without closing it, and release its slot."""
         if published in self._slots:
             slots, stack = self._slots.pop(published)
             slots.give_back(stack)
         self.counters.ports -= 1
         return self._listeners.pop(published)
 
-    def _make_room(self, stack: str) -> bool:
+    def _ensure_service_ip_slot(self, stack: str) -> bool:
         """Return whether a stack may have another service IP listener, evicting idle ones if needed."""
         if self._service_ip_slots.has_room(stack):
             return True
         now = asyncio.get_running_loop().time()
-        if now >= self._forget_at:
-            self._forget_at = now + RETRY_INTERVAL_S  # a full scan takes milliseconds
+        if now >= self._next_eviction_at:
+            self._next_eviction_at = now + RETRY_INTERVAL_S  # a full scan takes milliseconds
             for published, listener in list(self._listeners.items()):
                 if not listener.client_count and self._resolve_cluster_address(published) is not None:
                     self._evict(published)
         return self._service_ip_slots.has_room(stack)
 
     def _evict(self, published: PublishedAddress) -> None:
+        """Close the listener of an idle service IP port. The next client creates it again."""
         self._pop_listener(published).abort()
         self._routes.pop(published, None)
 
@@ -236,8 +245,8 @@ class Proxy:
         problems = [PortProblem(published, reason) for published, reason in sorted(self._problems.items())]
         for published, address in sorted(self._looping_endpoints.items()):
             problems.append(PortProblem(published, f"its task listens on {address}, which is itself a published port"))
-        for published in sorted(self._ingress_ports.keys() & self._published.keys()):
-            service = self._published[published].service
+        for published in sorted(self._ingress_ports.keys() & self._published_routes.keys()):
+            service = self._published_routes[published].service
             problems.append(PortProblem(published, f"{service} publishes it, so the ingress can't use it"))
         return tuple(problems)
 
@@ -266,7 +275,7 @@ class Proxy:
         sockets = {}
         for published, listener in self._listeners.items():
             if isinstance(listener, TcpPort) and listener.listening_socket:
-                sockets[self._address(published)] = listener.listening_socket
+                sockets[self._bind_address(published)] = listener.listening_socket
         return sockets
 
     def share_udp_ports(self) -> list[Address]:
@@ -275,7 +284,7 @@ class Proxy:
         for published, listener in self._listeners.items():
             if isinstance(listener, DatagramListener):
                 listener.share_port()
-                addresses.append(self._address(published))
+                addresses.append(self._bind_address(published))
         return addresses
 
     @property
@@ -316,24 +325,27 @@ class Proxy:
         return any(_covers(host, address.host) for host in self._bind_hosts.get((protocol, address.port), ()))
 
     def _reconcile(self, is_whole: bool) -> None:
-        before = self._routes
+        """Open, update and drain listeners to match the routes. `is_whole` also rechecks the unchanged routes."""
+        previous_routes = self._routes
         # A service that publishes a port takes it from the ingress.
-        self._routes = {**dict.fromkeys(self._ingress_ports, INGRESS_ROUTE), **self._published}
+        self._routes = {**dict.fromkeys(self._ingress_ports, INGRESS_ROUTE), **self._published_routes}
         # The service IP ports that clients have used are not in the routing table.
         for published in self._listeners:
             if published not in self._routes and (route := self._resolve_cluster_address(published)) is not None:
                 self._routes[published] = route
         desired = self._routes
 
-        if desired.keys() == before.keys() and not is_whole:
-            # The set of ports is unchanged, so unchanged routes need no new check for loops.
-            changed_ports = (published for published, route in desired.items() if route is not before[published])
+        if desired.keys() == previous_routes.keys() and not is_whole:
+            # The set of ports is unchanged, so only changed routes and ports with problems need to be checked.
+            changed_ports = (
+                published for published, route in desired.items() if route is not previous_routes[published]
+            )
             for published in {*changed_ports, *self._problems, *self._looping_endpoints}:
                 self._reconcile_port(published)
         else:
             self._reconcile_all_ports()
-        if self._problems and self._retrying is None:
-            self._retrying = self._scope.spawn(self._retry())
+        if self._problems and self._retry_task is None:
+            self._retry_task = self._scope.spawn(self._retry_failed_ports())
 
     def _reconcile_all_ports(self) -> None:
         """Reconcile all ports with the routing table."""
@@ -344,6 +356,7 @@ class Proxy:
                 hosts = self._bind_hosts.setdefault((published.protocol, published.port), [])
                 hosts.append(published.host_address or self._listen_host)
 
+        # Dispose of the removed listeners whose last client has left.
         for listener in self._draining:
             if not listener.client_count:
                 listener.abort()
@@ -358,6 +371,7 @@ class Proxy:
             self._reconcile_port(published)
 
     def _drain_port(self, published: PublishedAddress) -> None:
+        """Stop accepting clients on a port, and keep its listener until the open connections have ended."""
         listener = self._pop_listener(published)
         listener.stop_accepting()
         self._draining.append(listener)
@@ -380,15 +394,16 @@ class Proxy:
             elif existing.route != route:
                 existing.update(route)
         except SwarmletError as error:
-            self._report(published, str(error))
+            self._record_problem(published, str(error))
         except Exception as error:
             log.exception("published_port_failed", port=str(published))
-            self._report(published, f"{type(error).__name__}: see the log for details")
+            self._record_problem(published, f"{type(error).__name__}: see the log for details")
         else:
             if self._problems.pop(published, None) is not None:
                 log.info("published_port_recovered", port=str(published))
 
     def _remove_loops(self, published: PublishedAddress, route: Route) -> Route:
+        """Return the route without endpoints that are published ports of this proxy, and record those as problems."""
         self._looping_endpoints.pop(published, None)
         usable_endpoints = []
         for endpoint in route.endpoints:
@@ -405,47 +420,55 @@ class Proxy:
         if not self._published_slots.has_room(_charged_stack(route)):
             raise TooManyPorts(f"its stack has used its share of the {LISTENERS_MAX} published ports: publish fewer")
         if published.protocol == UDP:
-            return self._datagram_listener(published, route)
-        grant = self._reserve_descriptor(route)
-        address = self._address(published)
+            return self._open_datagram_listener(published, route)
+        reservation = self._reserve_descriptor(route)
+        address = self._bind_address(published)
         try:
-            opened = self._inherited.pop(address, None) or open_listener(
+            bound_socket = self._inherited.pop(address, None) or open_listener(
                 address, leaves_ipv4_free=bool(published.host_address)
             )
         except CannotListen:
-            grant.release()
+            reservation.release()
             raise
         listener = self._create_tcp_port(published, route)
-        listener.listen(opened, grant, partial(self.offload_client, published), self.client_at)
+        listener.listen(bound_socket, reservation, partial(self.offload_client, published), self.client_at)
         return listener
 
     def _reserve_descriptor(self, route: Route) -> DescriptorReservation:
         """Reserve a descriptor for a listening socket. Raises `TooManyPorts`."""
-        grant = self._account.reserve(1, asyncio.get_running_loop().time(), _charged_stack(route))
-        if grant is None:
+        reservation = self._descriptor_quota.reserve(1, asyncio.get_running_loop().time(), _charged_stack(route))
+        if reservation is None:
             raise TooManyPorts("this process is out of file descriptors")
-        return grant
+        return reservation
 
-    def _datagram_listener(self, published: PublishedAddress, route: Route) -> DatagramListener:
+    def _open_datagram_listener(self, published: PublishedAddress, route: Route) -> DatagramListener:
         """Open a published UDP port. Raises `TooManyPorts` and `CannotListen`."""
-        grant = self._reserve_descriptor(route)
+        reservation = self._reserve_descriptor(route)
         try:
-            address = self._address(published)
-            opened = bind_udp_socket(
-                address, leaves_ipv4_free=bool(published.host_address), is_shared=address in self._shared
+            address = self._bind_address(published)
+            bound_socket = bind_udp_socket(
+                address, leaves_ipv4_free=bool(published.host_address), is_shared=address in self._shared_udp_ports
             )
         except CannotListen:
-            grant.release()
+            reservation.release()
             raise
-        return DatagramListener(opened, grant, partial(self._create_udp_forwarder, route), self.client_at)
+        return DatagramListener(bound_socket, reservation, partial(self._create_udp_forwarder, route), self.client_at)
 
-    def _create_udp_forwarder(self, route: Route, answer: SendReply) -> UdpForwarder:
+    def _create_udp_forwarder(self, route: Route, send_reply: SendReply) -> UdpForwarder:
         self.counters.ports += 1
         return UdpForwarder(
-            route, self.balancer_offset, answer, self.tasks, self._scope, self._account, self.memory, self.counters
+            route,
+            self.balancer_offset,
+            send_reply,
+            self.tasks,
+            self._scope,
+            self._descriptor_quota,
+            self.memory,
+            self.counters,
         )
 
     def _create_tcp_port(self, published: PublishedAddress, route: Route) -> TcpPort:
+        """Create the handler of a TCP port, which is the ingress or a proxy listener. It is not listening yet."""
         self.counters.ports += 1
         if route == INGRESS_ROUTE:
             return self._ingress_ports[published]()
@@ -454,29 +477,31 @@ class Proxy:
             self.balancer_offset,
             self.tasks,
             self._scope,
-            self._account,
+            self._descriptor_quota,
             self.memory,
             self.counters,
             port=published.port,
         )
 
-    def _address(self, published: PublishedAddress) -> Address:
+    def _bind_address(self, published: PublishedAddress) -> Address:
         return Address(published.host_address or self._listen_host, published.port)
 
-    def _report(self, published: PublishedAddress, problem: str) -> None:
+    def _record_problem(self, published: PublishedAddress, problem: str) -> None:
+        """Record why a port does not work, and log the reason if it has changed."""
         if self._problems.get(published) != problem:
             log.warning("published_port_not_listening", port=str(published), problem=problem)
         self._problems[published] = problem
 
-    async def _retry(self) -> None:
+    async def _retry_failed_ports(self) -> None:
         while self._problems and not self._closed:
             await asyncio.sleep(RETRY_INTERVAL_S)
             for published in list(self._problems):
                 self._reconcile_port(published)
-        self._retrying = None
+        self._retry_task = None
 
 
 def _charged_stack(route: Route) -> str:
+    """Return the stack whose share of the limits a route uses, or "" for the ingress, which belongs to no stack."""
     return "" if route == INGRESS_ROUTE else stack_of(route.service)
 
 

@@ -144,7 +144,7 @@ class RelayServer:
         self,
         local_endpoint: Callable[[TaskId, int, str], Address | None],
         budget: ConnectionBudget,
-        tasks_here: LocalTaskConnector | None = None,
+        local_connector: LocalTaskConnector | None = None,
         open_relay: OpenRelay | None = None,
     ) -> None:
         """Create the handler.
@@ -154,13 +154,13 @@ class RelayServer:
         """
         self._open_relay = open_relay
         self._local_endpoint = local_endpoint
-        self._local_connector = tasks_here or LocalTaskConnector()
-        self._account = budget.relays
+        self._local_connector = local_connector or LocalTaskConnector()
+        self._descriptor_quota = budget.relays
         self._memory = budget.memory
-        self._near_side = UdpRelayResources(self._local_connector, budget.datagrams, self._count_dropped_reply)
-        self._datagrams: WeakSet[UdpRelayServer] = WeakSet()
+        self._udp_resources = UdpRelayResources(self._local_connector, budget.datagrams, self._count_dropped_reply)
+        self._udp_relays: WeakSet[UdpRelayServer] = WeakSet()
         self._forwarded_udp_relays: WeakSet[Pipe] = WeakSet()
-        self._limits = CoarseTimeouts()
+        self._timeouts = CoarseTimeouts()
         self._pipes: dict[Pipe, DescriptorReservation] = {}
         self._closed = False
         self.accepted = 0
@@ -168,7 +168,9 @@ class RelayServer:
         self.replies_dropped = 0
         """Reply datagrams dropped because their relay's buffer was full."""
         self.admits: Callable[[RelayHeader, str], bool] = lambda _header, _client: True
+        """Returns whether the network policy allows a relay from a client IP."""
         self.guarded: Callable[[], tuple[RelayRestriction, ...]] = tuple
+        """Returns the restrictions on which nodes may open relays to which tasks. By default there are none."""
         self.stack_of_task: Callable[[TaskId], str] = lambda _task: ""
 
     @property
@@ -192,7 +194,7 @@ class RelayServer:
 
     def close_udp_relays(self) -> None:
         """Close all UDP relays, so that their clients move to the process with the current routing table."""
-        for udp_relay in list(self._datagrams):
+        for udp_relay in list(self._udp_relays):
             udp_relay.close()
         for forwarded_relay in list(self._forwarded_udp_relays):
             forwarded_relay.reset()
@@ -207,6 +209,7 @@ class RelayServer:
         await asyncio.sleep(0)
 
     async def _connect(self, sender: NodeId, header: bytes) -> asyncio.Protocol:
+        """Authorize a relay, connect it to a local task or the next node, and return the protocol for its end."""
         if (onward := decode_forwarded_header(header)) is not None:
             return await self._forward_relay(sender, *onward)
         request = self._decode_and_authorize(sender, header)
@@ -218,10 +221,12 @@ class RelayServer:
             raise RelayRefused(task, "this process is stopping")
 
         if protocol == UDP:
-            find = partial(self._local_endpoint, task, target_port, protocol)
+            find_address = partial(self._local_endpoint, task, target_port, protocol)
             admits = partial(self.admits, request)
-            udp_relay = UdpRelayServer(self._near_side, find, admits, request.idle_s, self.stack_of_task(task))
-            self._datagrams.add(udp_relay)
+            udp_relay = UdpRelayServer(
+                self._udp_resources, find_address, admits, request.idle_s, self.stack_of_task(task)
+            )
+            self._udp_relays.add(udp_relay)
             return udp_relay
 
         if not self.admits(request, client):
@@ -231,12 +236,12 @@ class RelayServer:
         task_pipe = self._reserve_pipe(task)
         try:
             if protocol == PROBE:
-                await self._limits.wait_for(CONNECT_TIMEOUT_S, probe_port(address))
-                self._lost(task_pipe)
+                await self._timeouts.wait_for(CONNECT_TIMEOUT_S, probe_port(address))
+                self._release_pipe(task_pipe)
                 return _EmptyRelay()
-            await self._limits.wait_for(CONNECT_TIMEOUT_S, self._local_connector.connect(address, task_pipe, client))
+            await self._timeouts.wait_for(CONNECT_TIMEOUT_S, self._local_connector.connect(address, task_pipe, client))
         except BaseException as error:
-            self._lost(task_pipe)
+            self._release_pipe(task_pipe)
             if isinstance(error, ConnectionRefusedError):
                 raise TaskNotListening(task, f"{address}: the task does not listen there") from error
             if isinstance(error, OSError):
@@ -245,6 +250,7 @@ class RelayServer:
         return Pipe(lambda _: None, self._memory, waits_for=task_pipe)
 
     def _decode_and_authorize(self, sender: NodeId, header: bytes) -> RelayHeader:
+        """Parse a relay header. Raises `RelaySourceDenied` if the sending node may not reach that task's port."""
         request = decode_header(header)
         for restriction in self.guarded():
             if (
@@ -260,11 +266,11 @@ class RelayServer:
 
     def _reserve_pipe(self, task: TaskId) -> Pipe:
         """Create a pipe with a descriptor reservation. Raises `RelayRefused`."""
-        grant = self._account.reserve(1, asyncio.get_running_loop().time(), self.stack_of_task(task))
-        if grant is None:
+        reservation = self._descriptor_quota.reserve(1, asyncio.get_running_loop().time(), self.stack_of_task(task))
+        if reservation is None:
             raise RelayRefused(task, "this node has no file descriptor left for another relay")
-        pipe = Pipe(self._lost, self._memory)
-        self._pipes[pipe] = grant
+        pipe = Pipe(self._release_pipe, self._memory)
+        self._pipes[pipe] = reservation
         return pipe
 
     async def _forward_relay(self, sender: NodeId, node: NodeId, header: bytes) -> asyncio.Protocol:
@@ -281,11 +287,12 @@ class RelayServer:
         try:
             await self._open_relay(node, header, lambda: onward_pipe, CONNECT_TIMEOUT_S)
         except BaseException:
-            self._lost(onward_pipe)
+            self._release_pipe(onward_pipe)
             raise
         return Pipe(lambda _: None, self._memory, waits_for=onward_pipe)
 
-    def _lost(self, local: Pipe) -> None:
-        grant = self._pipes.pop(local, None)
-        if grant is not None:
-            grant.release()
+    def _release_pipe(self, pipe: Pipe) -> None:
+        """Forget a pipe that has closed or failed to connect, and release its file descriptor reservation."""
+        reservation = self._pipes.pop(pipe, None)
+        if reservation is not None:
+            reservation.release()

@@ -21,10 +21,11 @@ class TaskConnector:
 
     def __init__(self, open_relay: OpenRelay) -> None:
         self._open_relay = open_relay
-        self._limits = CoarseTimeouts()
-        self._listening: set[RoutedEndpoint] = set()
+        self._timeouts = CoarseTimeouts()
+        self._known_listening: set[RoutedEndpoint] = set()
         """The distant endpoints that have accepted a probe, and have neither changed nor failed a connection since."""
         self.here = LocalTaskConnector()
+        """The connector to tasks on this node."""
         self.on_use: Callable[[ServiceId], None] = lambda _service: None
         """Called on each use of a scale-to-zero service."""
         self.on_refused: Callable[[str, str, int, Reason, int], None] = lambda *_refusal: None
@@ -41,12 +42,12 @@ class TaskConnector:
         a timeout, the protocol may have seen a connection open and close.
         """
         if endpoint.local_address is not None:
-            await self._limits.wait_for(timeout_s, self.here.connect(endpoint.local_address, protocol, client))
+            await self._timeouts.wait_for(timeout_s, self.here.connect(endpoint.local_address, protocol, client))
             return
         try:
-            await self._relay(endpoint, TCP, protocol, client, timeout_s)
+            await self._open_tcp_relay(endpoint, TCP, protocol, client, timeout_s)
         except (OSError, SwarmletError):
-            self._listening.discard(endpoint)
+            self._known_listening.discard(endpoint)
             raise
 
     async def probe(self, endpoint: RoutedEndpoint, client: str, timeout_s: float) -> None:
@@ -54,20 +55,21 @@ class TaskConnector:
 
         A distant endpoint is not probed again until a connection to it fails, since each probe costs a round trip.
         """
-        if endpoint in self._listening:
+        if endpoint in self._known_listening:
             return
         if endpoint.local_address is not None:
-            await self._limits.wait_for(timeout_s, probe_port(endpoint.local_address))
+            await self._timeouts.wait_for(timeout_s, probe_port(endpoint.local_address))
             return
-        await self._relay(endpoint, PROBE, asyncio.Protocol(), client, timeout_s)
+        await self._open_tcp_relay(endpoint, PROBE, asyncio.Protocol(), client, timeout_s)
         if endpoint.distance_ms:
-            if len(self._listening) >= LISTENING_MAX:
-                self._listening.clear()
-            self._listening.add(endpoint)
+            if len(self._known_listening) >= LISTENING_MAX:
+                self._known_listening.clear()
+            self._known_listening.add(endpoint)
 
-    async def _relay(
+    async def _open_tcp_relay(
         self, endpoint: RoutedEndpoint, kind: str, protocol: asyncio.Protocol, client: str, timeout_s: float
     ) -> None:
+        """Open a relay to a remote task for a connection or a probe, and attach `protocol` to it."""
         request = RelayHeader(endpoint.task, endpoint.target_port, kind, client, self._caller(endpoint, client))
         try:
             await self._open_relay(endpoint.node, encode_header(request), lambda: protocol, timeout_s)

@@ -76,33 +76,39 @@ class TcpPort(ABC):
 
     route: Route
 
-    def __init__(self, account: DescriptorQuota, counters: ProxyCounters) -> None:
-        """Create a port whose clients are charged to the descriptor budget `account`."""
-        self._account = account
+    def __init__(self, descriptor_quota: DescriptorQuota, counters: ProxyCounters) -> None:
+        """Create a port whose clients are charged to the descriptor budget `descriptor_quota`."""
+        self._descriptor_quota = descriptor_quota
         self._counters = counters
         self._loop = asyncio.get_running_loop()  # cached, because each lookup costs a system call
         self._acceptor: Acceptor | None = None
-        self._grant: DescriptorReservation | None = None
+        self._reservation: DescriptorReservation | None = None
         self.listening_socket: socket.socket | None = None
         """The listening socket, to be passed to a successor process."""
 
     def listen(
-        self, listener: socket.socket, grant: DescriptorReservation, hand_out: OffloadClient, client_at: ServiceLookup
+        self,
+        listener: socket.socket,
+        reservation: DescriptorReservation,
+        offload_client: OffloadClient,
+        client_at: ServiceLookup,
     ) -> None:
-        """Start accepting clients on a socket. `grant` is the socket's descriptor reservation."""
+        """Start accepting clients on a socket. `reservation` is the socket's descriptor reservation."""
         self.listening_socket = listener
-        self._grant = grant
+        self._reservation = reservation
 
         def on_accepted(accepted: socket.socket, source: tuple[str, int]) -> None:
-            if self.route.callers is not None and not self._may_call(accepted, unmap_ipv4(source[0]), client_at):
+            if self.route.callers is not None and not self._is_caller_allowed(
+                accepted, unmap_ipv4(source[0]), client_at
+            ):
                 self._counters.not_allowed += 1
                 reject_connection(accepted)
-            elif not hand_out(accepted):
+            elif not offload_client(accepted):
                 self.serve_client(accepted)
 
         self._acceptor = Acceptor(listener, on_accepted)
 
-    def _may_call(self, accepted: socket.socket, host: str, client_at: ServiceLookup) -> bool:
+    def _is_caller_allowed(self, accepted: socket.socket, host: str, client_at: ServiceLookup) -> bool:
         """Check a client against `allow_from`. The node itself is always allowed."""
         if host == unmap_ipv4(accepted.getsockname()[0]):
             return True
@@ -112,28 +118,31 @@ class TcpPort(ABC):
         """Stop listening. Open connections continue."""
         if self._acceptor is not None:
             self._acceptor.close()
-        if self._grant is not None:
-            self._grant.release()
-            self._grant = None
+        if self._reservation is not None:
+            self._reservation.release()
+            self._reservation = None
 
     def _reserve_descriptors(
-        self, accepted: socket.socket, descriptors: int, stack: str = "", left: int = 0
+        self, accepted: socket.socket, descriptors: int, stack: str = "", spare_descriptors: int = 0
     ) -> DescriptorReservation | None:
-        """Reserve descriptors for a client, leaving `left` for others, or reset it and return None."""
+        """Reserve file descriptors for a client, or reset the client and return None.
+
+        The client is admitted only if `spare_descriptors` more descriptors would still be available afterwards.
+        """
         now = self._loop.time()
-        held = descriptors * self.client_count
-        if self._account.has_capacity(descriptors + left, stack, held):
-            grant = self._account.reserve(descriptors, now, stack, held)
+        held_descriptors = descriptors * self.client_count
+        if self._descriptor_quota.has_capacity(descriptors + spare_descriptors, stack, held_descriptors):
+            reservation = self._descriptor_quota.reserve(descriptors, now, stack, held_descriptors)
         else:
-            self._account.record_refusal(now)
-            grant = None
-        if grant is None:
+            self._descriptor_quota.record_refusal(now)
+            reservation = None
+        if reservation is None:
             self._counters.over_limit += 1
             reject_connection(accepted)
             return None
         self._counters.accepted += 1
         self._counters.active += 1
-        return grant
+        return reservation
 
     @property
     @abstractmethod
@@ -167,22 +176,23 @@ class ProxyListener(TcpPort):
     def __init__(
         self,
         route: Route,
-        first_turn: int,
+        rotation_offset: int,
         tasks: TaskConnector,
         scope: TaskScope,
-        account: DescriptorQuota,
+        descriptor_quota: DescriptorQuota,
         memory: MemoryBudget,
         counters: ProxyCounters,
         *,
         port: int = 0,
     ) -> None:
-        super().__init__(account, counters)
+        super().__init__(descriptor_quota, counters)
         self._tasks = tasks
         self._scope = scope
         self._memory = memory
-        self._endpoints = EndpointConnector(route, first_turn, tasks, port)
+        self._endpoints = EndpointConnector(route, rotation_offset, tasks, port)
         self._clients: dict[Pipe, DescriptorReservation] = {}
         self._upstreams: dict[Pipe, tuple[EndpointLoad, DescriptorReservation]] = {}
+        """The connections to tasks, each with its endpoint and descriptor reservation."""
         self._idle_timers: dict[Pipe, IdleTimer] = {}
         self._failures = FailureLog()
         self.route = route
@@ -220,19 +230,20 @@ class ProxyListener(TcpPort):
 
     def serve_client(self, accepted: socket.socket) -> None:
         """Connect an accepted client to an endpoint, or reset it if a limit is reached."""
+        # A limit of 0 means no limit.
         if 0 < self.route.choice.connections_max <= self.client_count:
             self._endpoints.record_refusal(_client_address(accepted), "over_limit")
             self._record_failure()
             self._counters.over_limit += 1
             reject_connection(accepted)
             return
-        grant = self._reserve_descriptors(accepted, DESCRIPTORS_PER_CLIENT, stack_of(self.route.service))
-        if grant is None:
+        reservation = self._reserve_descriptors(accepted, DESCRIPTORS_PER_CLIENT, stack_of(self.route.service))
+        if reservation is None:
             self._record_failure()
             return
 
         client = Pipe(self._client_lost, self._memory)
-        self._clients[client] = grant
+        self._clients[client] = reservation
         serving = self._scope.spawn(self._serve(client, accepted, _client_address(accepted)))
         serving.add_done_callback(lambda _: self._close_if_unowned(client, accepted))
 
@@ -243,14 +254,16 @@ class ProxyListener(TcpPort):
             self._client_lost(client)
 
     def _client_lost(self, client: Pipe) -> None:
+        """Stop a disconnected client's idle timer and release its descriptor reservation."""
         if client in self._idle_timers:
             self._idle_timers.pop(client).cancel()
-        grant = self._clients.pop(client, None)
-        if grant is not None:
+        reservation = self._clients.pop(client, None)
+        if reservation is not None:
             self._counters.active -= 1
-            grant.release()
+            reservation.release()
 
     async def _serve(self, client: Pipe, accepted: socket.socket, client_ip: str) -> None:
+        """Attach a client's socket to the event loop and connect it to an endpoint. Reset it if that fails."""
         try:
             await self._loop.connect_accepted_socket(lambda: client, accepted)
             attempt = partial(self._connect, client, client_ip)
@@ -266,14 +279,14 @@ class ProxyListener(TcpPort):
 
     async def _connect(self, client: Pipe, client_ip: str, load: EndpointLoad, timeout_s: float) -> Exception | None:
         """Connect a client to one endpoint. On failure, returns the error with the client's data unread."""
-        grant = self._clients.get(client)
-        if grant is None:
+        reservation = self._clients.get(client)
+        if reservation is None:
             return None  # the client disconnected in this loop iteration
 
         endpoint = load.endpoint
-        greeting = _build_proxy_header(client) if endpoint.target_port in endpoint.proxy_protocol_ports else b""
-        upstream = Pipe(self._upstream_lost, self._memory, greeting=greeting)
-        self._upstreams[upstream] = load, grant.add_reference()
+        proxy_header = _build_proxy_header(client) if endpoint.target_port in endpoint.proxy_protocol_ports else b""
+        upstream = Pipe(self._upstream_lost, self._memory, proxy_header=proxy_header)
+        self._upstreams[upstream] = load, reservation.add_reference()
         load.active += 1
         try:
             await self._tasks.connect(endpoint, upstream, client_ip, timeout_s)
@@ -290,21 +303,24 @@ class ProxyListener(TcpPort):
 
         if self.route.choice.idle_s and client.transport is not None:
             accepted = client.transport.get_extra_info("socket")
-            self._idle_timers[client] = IdleTimer(accepted, self.route.choice.idle_s, partial(_reset, client, upstream))
+            self._idle_timers[client] = IdleTimer(
+                accepted, self.route.choice.idle_s, partial(_reset_both, client, upstream)
+            )
         join_pipes(client, upstream)
         self._counters.connected += 1
         return None
 
     def _upstream_lost(self, upstream: Pipe) -> None:
-        load, grant = self._upstreams.pop(upstream, (None, None))
-        if load is not None and grant is not None:
+        """Release the load count and reservation of a closed connection to a task, and record a reset by the task."""
+        load, reservation = self._upstreams.pop(upstream, (None, None))
+        if load is not None and reservation is not None:
             load.active -= 1
-            grant.release()
+            reservation.release()
             if upstream.was_reset:
                 self._record_failure(is_reset=True)
 
 
-def _reset(client: Pipe, upstream: Pipe) -> None:
+def _reset_both(client: Pipe, upstream: Pipe) -> None:
     client.reset()
     upstream.reset()
 

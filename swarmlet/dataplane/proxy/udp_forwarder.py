@@ -34,7 +34,7 @@ RELAY_OPEN_TIMEOUT_S = 3.0
 RETRY_DELAY_S = 0.2
 """Retry delay, the same as for TCP connections."""
 FLOW_BYTES = 3 << 10
-"""The objects of one flow."""
+"""The estimated memory of the Python objects of one flow."""
 WAITING_MAX = 1_000
 WAKE_TIMEOUT_S = 60.0
 SendReply = Callable[[bytes, DatagramOrigin], None]
@@ -54,24 +54,36 @@ class UdpFlow(Protocol):
 class DatagramClient:
     """The state of one UDP client: its endpoint and its last unanswered datagram."""
 
-    __slots__ = ("_end", "account", "flow", "grant", "is_retry_scheduled", "load", "origin", "tried", "unanswered")
+    __slots__ = (
+        "_remove",
+        "account",
+        "flow",
+        "is_retry_scheduled",
+        "load",
+        "origin",
+        "reservation",
+        "tried",
+        "unanswered",
+    )
 
     def __init__(
         self,
         origin: DatagramOrigin,
-        grant: DescriptorReservation,
+        reservation: DescriptorReservation,
         memory: MemoryBudget,
-        end: Callable[[DatagramOrigin], None],
+        remove: Callable[[DatagramOrigin], None],
     ) -> None:
-        """Create a client. `end` removes it from its forwarder."""
+        """Create a client. `remove` removes it from its forwarder."""
         self.origin = origin
-        self.grant = grant
+        self.reservation = reservation
         self.account = memory.open_account(self, allowance_bytes=2 * FLOW_BYTES)
-        self._end = end
+        self._remove = remove
         self.load: EndpointLoad | None = None
         self.flow: UdpFlow | None = None
         self.tried: set[EndpointLoad] = set()
+        """The endpoints to which the current datagram has already been offered."""
         self.unanswered: bytes | None = None
+        """The last datagram, kept for a retry until the task replies."""
         self.is_retry_scheduled = False
         """True while a retry is scheduled."""
 
@@ -85,7 +97,7 @@ class DatagramClient:
 
     def shed(self) -> None:
         """End the flow. The client's next datagram starts a new one."""
-        self._end(self.origin)
+        self._remove(self.origin)
 
 
 class UdpForwarder:
@@ -94,22 +106,22 @@ class UdpForwarder:
     def __init__(
         self,
         route: Route,
-        first_turn: int,
-        answer: SendReply,
+        rotation_offset: int,
+        send_reply: SendReply,
         tasks: TaskConnector,
         scope: TaskScope,
-        account: DescriptorQuota,
+        descriptor_quota: DescriptorQuota,
         memory: MemoryBudget,
         counters: ProxyCounters,
     ) -> None:
-        """Create a forwarder whose clients are charged to the descriptor budget `account`."""
-        self._send_back = answer
+        """Create a forwarder whose clients are charged to the descriptor budget `descriptor_quota`."""
+        self._send_reply = send_reply
         self._tasks = tasks
         self._scope = scope
-        self._account = account
+        self._descriptor_quota = descriptor_quota
         self._counters = counters
         self._memory = memory
-        self._balancer = Balancer(first_turn)
+        self._balancer = Balancer(rotation_offset)
         self._clients: UdpFlowTable[DatagramOrigin, DatagramClient] = UdpFlowTable()
         self._waiting: dict[DatagramClient, float] = {}
         """Clients waiting for a service to scale up from zero, with their deadlines."""
@@ -169,22 +181,23 @@ class UdpForwarder:
     def _should_keep_endpoint(self, load: EndpointLoad, has_answered: bool) -> bool:
         """Return whether a client should stay with its endpoint.
 
-        An unreachable agent may not mean a failed node, so only clients without a reply move, and only to a confirmed
-        endpoint.
+        A node whose agent is unreachable may still run its tasks. Its clients therefore move only if their last
+        datagram got no reply, and only if a ready endpoint exists on a reachable node.
         """
-        is_doubtful = load.endpoint.is_unready or (load.endpoint.is_unconfirmed and not has_answered)
-        return load in self._balancer and not (is_doubtful and self._balancer.has_ready_endpoint)
+        may_be_down = load.endpoint.is_unready or (load.endpoint.is_unconfirmed and not has_answered)
+        return load in self._balancer and not (may_be_down and self._balancer.has_ready_endpoint)
 
     def _add_client(self, origin: DatagramOrigin, now: float) -> DatagramClient | None:
+        """Create the state for a new client, or return None at the service's limit or without a free descriptor."""
         is_full = 0 < self.route.choice.connections_max <= len(self._clients)
-        grant = None
+        reservation = None
         if not is_full:
             stack = stack_of(self.route.service)
-            grant = self._clients.reserve_descriptor(self._account, now, stack, self._remove_client)
-        if grant is None:
+            reservation = self._clients.reserve_descriptor(self._descriptor_quota, now, stack, self._remove_client)
+        if reservation is None:
             self._counters.over_limit += 1
             return None
-        client = DatagramClient(origin, grant, self._memory, self._end_flow)
+        client = DatagramClient(origin, reservation, self._memory, self._end_flow)
         self._clients.add(origin, client, now)
         self._counters.datagram_clients += 1
         return client
@@ -192,11 +205,11 @@ class UdpForwarder:
     # To tasks
 
     def _send(self, client: DatagramClient) -> None:
-        """Send the client's last unanswered datagram."""
+        """Send the client's last unanswered datagram. Without a task, drop it or wait for a scale-up from zero."""
         if client.unanswered is None:
             return
         if client.flow is None:
-            self._find_task(client)
+            self._connect_to_endpoint(client)
         if client.flow is None and self.route.scales_to_zero and len(self._waiting) < WAITING_MAX:
             self._waiting.setdefault(client, self._loop.time() + WAKE_TIMEOUT_S)
         elif client.flow is None:
@@ -204,7 +217,8 @@ class UdpForwarder:
         else:
             client.flow.send(client.unanswered)
 
-    def _find_task(self, client: DatagramClient) -> None:
+    def _connect_to_endpoint(self, client: DatagramClient) -> None:
+        """Open a flow from the client to an endpoint that it has not tried yet, if there is one."""
         now = self._loop.time()
         host = unmap_ipv4(client.origin.client[0])
         while client.flow is None and (load := self._balancer.select_endpoint(now, client.tried, host)) is not None:
@@ -248,6 +262,7 @@ class UdpForwarder:
             return UdpTaskSocket(
                 self._tasks.here.open_udp_socket(endpoint.local_address, client), on_answer, on_refused
             )
+        # All flows to the same remote task with the same relay header share one relay.
         key = endpoint.node, self._tasks.udp_relay_header(endpoint, client, self._clients.idle_s)
         relay = self._relays.get(key)
         if relay is None or relay.is_closed:
@@ -256,12 +271,13 @@ class UdpForwarder:
         return relay.open_flow(client, on_answer, on_refused)
 
     def _on_reply(self, client: DatagramClient, data: bytes) -> None:
+        """Send a task's reply to its client, and keep the flow from expiring."""
         client.unanswered = None
         if client.load is not None:
             client.load.consecutive_failures = 0
         self._clients.touch(client.origin, self._loop.time())
         try:
-            self._send_back(data, client.origin)
+            self._send_reply(data, client.origin)
         except OSError:
             self._counters.datagrams_dropped += 1  # the send buffer is full, or the client is unreachable
 
@@ -282,14 +298,16 @@ class UdpForwarder:
             self._remove_client(client)
 
     def _remove_client(self, client: DatagramClient) -> None:
+        """Close the flow of a client that has left the flow table, and release its descriptor and memory."""
         self._waiting.pop(client, None)
         client.unanswered = None
         self._detach_endpoint(client)
-        client.grant.release()
+        client.reservation.release()
         client.account.close()
         self._counters.datagram_clients -= 1
 
     def _tick(self) -> None:
+        """Expire waiting clients, idle flows and unused relays, and schedule the next run."""
         now = self._loop.time()
         self._waiting = {client: deadline for client, deadline in self._waiting.items() if now < deadline}
         for client in self._waiting:

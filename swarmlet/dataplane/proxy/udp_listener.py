@@ -17,15 +17,15 @@ class DatagramListener:
 
     def __init__(
         self,
-        opened: socket.socket,
-        grant: DescriptorReservation,
-        carrier: Callable[[SendReply], UdpForwarder],
+        bound_socket: socket.socket,
+        reservation: DescriptorReservation,
+        create_forwarder: Callable[[SendReply], UdpForwarder],
         client_at: ServiceLookup,
     ) -> None:
-        """Start listening. `grant` covers the socket, and `carrier` builds the forwarder."""
+        """Start listening. `reservation` covers the socket, and `create_forwarder` builds the forwarder."""
         self._client_at = client_at
-        self._socket = UdpListenSocket(opened, self._on_datagram, grant.release)
-        self._forwarder = carrier(self._socket.send_reply)
+        self._socket = UdpListenSocket(bound_socket, self._on_datagram, reservation.release)
+        self._forwarder = create_forwarder(self._socket.send_reply)
 
     @property
     def route(self) -> Route:
@@ -64,12 +64,13 @@ class DatagramListener:
         self._forwarder.abort()
 
     def _on_datagram(self, data: bytes, origin: DatagramOrigin) -> None:
-        if self.route.callers is None or self._may_call(origin):
+        if self.route.callers is None or self._is_caller_allowed(origin):
             self._forwarder.forward_datagram(data, origin)
 
-    def _may_call(self, origin: DatagramOrigin) -> bool:
+    def _is_caller_allowed(self, origin: DatagramOrigin) -> bool:
         """Check a client against `allow_from`. The node itself is always allowed."""
         host = unmap_ipv4(origin.client[0])
-        # Over IPv6, the kernel also accepts packets from outside that claim to be from this host.
-        is_own = ":" not in host and host == origin.destination_host
-        return is_own or is_caller_allowed(self.route.callers, host, self._client_at(host))
+        # A datagram whose source equals its destination comes from the node itself. This holds only for IPv4: over
+        # IPv6, the kernel also accepts packets from outside that claim to be from this host.
+        is_from_node = ":" not in host and host == origin.destination_host
+        return is_from_node or is_caller_allowed(self.route.callers, host, self._client_at(host))

@@ -19,7 +19,9 @@ FIREWALLD = "inet firewalld"
 JUMPS_MAX = 16
 """The kernel's limit."""
 _NOISE = re.compile(r'counter( packets \d+ bytes \d+)?|(comment|log prefix) "[^"]*"|xt match "?comment"?|\blog\b')
+"""Matches the parts of a rule that do not affect its verdict: counters, comments and logging."""
 _RULE = re.compile(r'(.*?)\s*(accept|drop|reject|return|xt target "?REJECT"?|(?:jump|goto) (\S+))( with .*)?')
+"""Splits a rule into its conditions, its verdict, and the target chain of a jump or goto."""
 
 
 class Chain(NamedTuple):
@@ -42,17 +44,17 @@ def find_blocking_chain(ruleset: str, hook: Literal["input", "forward"], subnet:
             continue
         chains = dict(re.findall(r"(?ms)^\tchain (\S+) \{(.*?)^\t\}", body))
         for name, rules in chains.items():
-            base = re.search(rf"hook {hook} [^;]*;\s*policy (\w+)", rules)
-            if base is None:
+            base_chain = re.search(rf"hook {hook} [^;]*;\s*policy (\w+)", rules)
+            if base_chain is None:
                 continue
-            policy = base[1]
-            verdict = _follow(chains, name, _Packet(subnet, port), JUMPS_MAX) or policy
+            policy = base_chain[1]
+            verdict = _evaluate_chain(chains, name, _Packet(subnet, port), JUMPS_MAX) or policy
             if verdict == "drop":
                 return Chain(table, name)
     return None
 
 
-def _follow(chains: Mapping[str, str], name: str, packet: _Packet, jumps_left: int) -> str:
+def _evaluate_chain(chains: Mapping[str, str], name: str, packet: _Packet, jumps_left: int) -> str:
     """Return "accept" or "drop", or "" if the packet may leave the chain without a verdict."""
     if not jumps_left:
         return ""
@@ -63,6 +65,8 @@ def _follow(chains: Mapping[str, str], name: str, packet: _Packet, jumps_left: i
         conditions = rule[1]
         verdict = rule[2]
         target = rule[3]
+        # An `accept` counts only if it can apply to tasks: it is in a chain that was jumped to, is unconditional, or
+        # matches on source addresses, ports or the tasks' interfaces.
         is_for_tasks = (
             target or not conditions or re.search(f'ip6? saddr|dport|iifname !=|"{TASK_BRIDGE_PREFIX}', conditions)
         )
@@ -70,7 +74,7 @@ def _follow(chains: Mapping[str, str], name: str, packet: _Packet, jumps_left: i
         if verdict == "return":
             return ""
         if target:
-            verdict = _follow(chains, target, packet, jumps_left - 1)
+            verdict = _evaluate_chain(chains, target, packet, jumps_left - 1)
         if verdict == "accept" and is_for_tasks:
             return verdict
         if verdict not in ("accept", "") and not conditions:

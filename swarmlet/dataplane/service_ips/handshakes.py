@@ -70,19 +70,19 @@ class HandshakeGate:
     """The holder of tasks' SYN packets, which accepts or refuses each after a policy check and a port check."""
 
     def __init__(
-        self, known: DiscoveryState, group: int, check_port: CheckPort, inherited: Mapping[Address, socket.socket]
+        self, discovery: DiscoveryState, group: int, check_port: CheckPort, inherited: Mapping[Address, socket.socket]
     ) -> None:
         """Create the gate for the nfnetlink_log group `group`."""
-        self._discovery = known
+        self._discovery = discovery
         self._group = group
         self._check_port = check_port
         self.sockets = dict(inherited)
         self.is_open = False
         self._problem = ""
         self._scope = TaskScope("handshakes")
-        self._held: dict[tuple[str, Address], dict[bytes, bytes]] = {}
+        self._pending_syns: dict[tuple[str, Address], dict[bytes, bytes]] = {}
         """The SYNs that wait for a check, by client IP and destination, and then by client port."""
-        self._checks = SharedLimit(CHECKS_MAX)
+        self._check_slots = SharedLimit(CHECKS_MAX)
 
     def open(self) -> None:
         """Start receiving SYNs, if the host allows it. Otherwise the proxy accepts connections to closed ports."""
@@ -117,6 +117,7 @@ class HandshakeGate:
         await self._scope.close()
 
     def _on_readable(self) -> None:
+        """Read the packets that nftables has logged, and hold each SYN among them."""
         for _ in range(READ_BATCH_SIZE):
             try:
                 messages = self.sockets[LOG_SOCKET].recv(RESPONSE_BYTES_MAX)
@@ -129,43 +130,46 @@ class HandshakeGate:
                 syn = extract_syn(packet)
                 if syn is not None:
                     self._hold(syn)
-                messages = messages[length + -length % 4 :]
+                messages = messages[length + -length % 4 :]  # messages are padded to multiples of four bytes
 
     def _hold(self, syn: bytes) -> None:
+        """Keep a SYN until its destination has been checked, and start that check unless it is already running."""
         # `extract_syn` has removed all IP options, so the TCP header starts at byte 20.
         source = socket.inet_ntoa(syn[12:16])
         destination = Address(socket.inet_ntoa(syn[16:20]), int.from_bytes(syn[22:24]))
-        if (source, destination) not in self._held:
+        if (source, destination) not in self._pending_syns:
             client = self._discovery.directory.service_of_task_ip(source)
             stack = UNKNOWN_STACK if client is None else stack_of(client.id)
-            if not self._checks.has_room(stack):
+            if not self._check_slots.has_room(stack):
                 return
-            self._checks.take(stack)
-            self._held[source, destination] = {}
-            self._scope.spawn(self._decide(source, destination, stack))
+            self._check_slots.take(stack)
+            self._pending_syns[source, destination] = {}
+            self._scope.spawn(self._check_and_release(source, destination, stack))
 
         # A retransmitted SYN has the same client port, and replaces the first.
-        held = self._held[source, destination]
-        if len(held) < SYNS_PER_CHECK_MAX:
+        syns_by_client_port = self._pending_syns[source, destination]
+        if len(syns_by_client_port) < SYNS_PER_CHECK_MAX:
             client_port = syn[20:22]
-            held[client_port] = syn
+            syns_by_client_port[client_port] = syn
 
-    async def _decide(self, source: str, destination: Address, stack: str) -> None:
+    async def _check_and_release(self, source: str, destination: Address, stack: str) -> None:
+        """Check the network policy and the port, then accept or refuse all SYNs that have waited for this check."""
         try:
             client = await self._discovery.wait_for_client_service(source)
             admitted = None if client is None else self._discovery.admit_connection(destination, source, client)
             is_accepted = admitted is not None and await self._check_port(admitted, source)
         finally:
-            held = self._held.pop((source, destination))
-            self._checks.give_back(stack)
+            syns_by_client_port = self._pending_syns.pop((source, destination))
+            self._check_slots.give_back(stack)
         if self.is_open:
-            self._release(held.values(), ACCEPT_MARK if is_accepted else REFUSE_MARK)
+            self._release(syns_by_client_port.values(), ACCEPT_MARK if is_accepted else REFUSE_MARK)
 
     def _release(self, syns: Collection[bytes], mark: int) -> None:
-        marking = [(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("I", mark))]
+        """Send held SYNs again, with the packet mark that tells nftables to accept or refuse them."""
+        ancillary_data = [(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("I", mark))]
         for syn in syns:
             with suppress(OSError):  # the kernel reports a refused SYN as not permitted
-                self.sockets[RAW_SOCKET].sendmsg([syn], marking, 0, ("127.0.0.1", 0))
+                self.sockets[RAW_SOCKET].sendmsg([syn], ancillary_data, 0, ("127.0.0.1", 0))
 
 
 def extract_syn(packet: bytes) -> bytes | None:
@@ -175,13 +179,15 @@ def extract_syn(packet: bytes) -> bytes | None:
     """
     if not packet:
         return None
+    # Both headers state their length in 32-bit words, and have at least 20 bytes.
     ip_header_bytes = max(packet[0] & 0xF, 5) * 4
     segment = packet[ip_header_bytes:]
     tcp_header_bytes = (segment[12] >> 4) * 4 if len(segment) >= 20 else 0
     if not 20 <= tcp_header_bytes <= len(segment):
         return None
 
-    # The checksum also covers the addresses, the protocol and the length (RFC 9293, 3.1).
+    # The checksum is at bytes 16 and 17 of the TCP header. It also covers the IP addresses, the protocol and the length
+    # (RFC 9293, 3.1). A number modulo 0xFFFF equals the one's complement sum of its 16-bit words.
     addresses = packet[12:20]
     before_checksum = segment[:16]
     after_checksum = segment[18:tcp_header_bytes]

@@ -99,25 +99,24 @@ class NftablesReconciler:
     Create it before the process accepts connections. Its methods block and are not thread-safe.
     """
 
-    def __init__(self, virtual: str, containers: str, port: int) -> None:
-        """Create the reconciler.
-
-        `virtual` and `containers` are the service and container IP ranges, and `port` is the data plane's redirect
-        port.
-        """
-        self._virtual = virtual
-        self._containers = containers
+    def __init__(self, service_ip_range: str, container_range: str, port: int) -> None:
+        """Create the reconciler. `port` is the data plane's port to which traffic for service IPs is redirected."""
+        self._service_ip_range = service_ip_range
+        self._container_range = container_range
         self._port = port
-        self._bridge = ""
+        self._bridge_mac = ""
         """The MAC address of the task bridge, or empty while there is none."""
-        self._are_bridges_filtered = self._writes_isolation = self._has_ipv6 = False
+        self._are_bridges_filtered = False
+        self._writes_isolation = False
+        """False while the predecessor's isolation rules are kept, because this process does not know all tasks yet."""
+        self._has_ipv6 = False
         self._may_have_stale_flows = True
         self._nftables = open_nftables()
         self._tables: dict[tuple[str, str], NftablesTable] = {}
         self._desired: DesiredRules | None = None
         self._generation = b""
         """The nftables generation ID from before the last successful verification."""
-        self._refused: dict[str, str] = {}
+        self._table_errors: dict[str, str] = {}
         """The kernel's error for each feature whose table it rejected."""
         self.problems: dict[str, str] = {}
         """The features that do not work on this host, with the reasons."""
@@ -131,39 +130,43 @@ class NftablesReconciler:
 
     def reconcile(self, desired: DesiredRules) -> bool:
         """Reconcile the kernel's rules, and return whether another program had changed them."""
-        if desired.subnet and not _is_within(desired.subnet, self._containers):
+        if desired.subnet and not _is_subnet_of(desired.subnet, self._container_range):
             desired = desired._replace(subnet="")  # the container range has changed
 
-        previous_inputs = (self._desired, self._bridge, self._are_bridges_filtered, self._has_ipv6)
+        # Besides `desired`, the rules depend on the state of the host's network.
+        previous_inputs = (self._desired, self._bridge_mac, self._are_bridges_filtered, self._has_ipv6)
         self._desired = desired
         self._has_ipv6 = bool(desired.subnet) and has_ipv6_route()
         with suppress(OSError):  # the bridge was just removed with its last container
             self._are_bridges_filtered = are_bridges_filtered()
-            self._bridge = desired.subnet and read_mac_address(desired.subnet)
+            self._bridge_mac = desired.subnet and read_mac_address(desired.subnet)
 
-        # Listing all tables is skipped while neither the inputs nor the kernel's generation ID have changed.
+        # The kernel changes its generation ID with every rule change. Listing all tables is skipped while neither the
+        # inputs nor that ID have changed.
         current_generation = b""  # an empty ID forces a full check next time too
-        if (desired, self._bridge, self._are_bridges_filtered, self._has_ipv6) != previous_inputs:
+        if (desired, self._bridge_mac, self._are_bridges_filtered, self._has_ipv6) != previous_inputs:
             self._generation = b""
         else:
             with suppress(OSError):
                 current_generation = read_ruleset_generation()  # waits for the kernel to clean up earlier writes
         was_changed = False
         if not self._generation or self._generation != current_generation:
-            self._refused = {}
+            self._table_errors = {}
             was_changed = self._reconcile_tables(self._desired_tables(desired))
             # Our own writes change the generation, which causes one more full check.
-            self._generation = b"" if self._refused else current_generation
-        self.problems = dict(self._refused)
+            self._generation = b"" if self._table_errors else current_generation
+        self.problems = dict(self._table_errors)
 
+        # Connections that started while the rules were missing were not redirected, and conntrack remembers that.
         self._may_have_stale_flows |= was_changed
-        if self._may_have_stale_flows and desired.subnet and DISCOVERY_PROBLEM not in self._refused:
+        if self._may_have_stale_flows and desired.subnet and DISCOVERY_PROBLEM not in self._table_errors:
             try:
                 self._delete_stale_flows(desired.subnet)
                 self._may_have_stale_flows = False
             except OSError as error:
                 self.problems[STALE_FLOWS_PROBLEM] = str(error)
 
+        # The proxy connects to tasks from the clients' addresses, and needs these routes to receive the replies.
         if desired.subnet:
             families = (socket.AF_INET, socket.AF_INET6) if self._has_ipv6 else (socket.AF_INET,)
             try:
@@ -179,25 +182,26 @@ class NftablesReconciler:
 
         They lead nowhere, and persist as long as their clients keep sending (kubernetes/kubernetes#48370).
         """
-        ranges = IPv4Network(self._virtual), IPv4Network(self._containers)
+        ranges = IPv4Network(self._service_ip_range), IPv4Network(self._container_range)
         with Conntrack() as conntrack:
             for flow in (*conntrack.list_flows(UDP), *conntrack.list_flows(TCP, with_answered=False)):
                 destination = flow.asked.host
-                is_ours = not _is_in(subnet, destination) and any(
+                needs_redirect = not _is_in_subnet(subnet, destination) and any(
                     IPv4Address(destination) in network for network in ranges
                 )
-                is_stray = flow.asked == flow.translated_destination
-                if is_ours and is_stray and (flow.protocol == UDP or not flow.is_answered):
+                was_not_redirected = flow.asked == flow.translated_destination
+                if needs_redirect and was_not_redirected and (flow.protocol == UDP or not flow.is_answered):
                     conntrack.delete(flow)
 
     def _reconcile_tables(self, tables: Iterable[_Table]) -> bool:
+        """Reconcile each table and record failures. Return whether another program had changed any table."""
         was_changed = False
-        for feature, family, name, text, parts in tables:
+        for feature, family, name, rules, parts in tables:
             try:
-                was_changed |= self.table(family, name).reconcile(text, parts)
+                was_changed |= self.table(family, name).reconcile(rules, parts)
             except (NftablesError, OSError) as error:
-                if text:  # a failure does not matter if the table should be empty
-                    self._refused[feature] = str(error)
+                if rules:  # a failure does not matter if the table should be empty
+                    self._table_errors[feature] = str(error)
         return was_changed
 
     def check_firewall(self) -> None:
@@ -208,14 +212,15 @@ class NftablesReconciler:
             self.firewall_problem = ""
             self.check_problem = f"can't check whether a firewall on this node blocks tasks: {error}"
             return
+        # Without a subnet of its own, this node's containers are in Podman's default network.
         subnet = (self._desired.subnet if self._desired is not None else "") or "10.88.0.0/16"
         self.check_problem = ""
         self.firewall_problem = detect_firewall_problem(ruleset, self._port, subnet)
         # The container engine only adds its exceptions when the first container starts.
-        is_blocked = bool(self._bridge) and is_forwarding_blocked(ruleset, subnet)
-        fix = describe_forwarding_fix(ruleset, self._containers or subnet)
+        is_blocked = bool(self._bridge_mac) and is_forwarding_blocked(ruleset, subnet)
+        fix = describe_forwarding_fix(ruleset, self._container_range or subnet)
         self.forwarding_problem = f"{FORWARDING_BLOCKED}: {fix}" if is_blocked else ""
-        ipv6_fix = self._bridge and find_ipv6_forwarding_fix(ruleset, subnet)
+        ipv6_fix = self._bridge_mac and find_ipv6_forwarding_fix(ruleset, subnet)
         self.ipv6_problem = ipv6_fix and f"{IPV6_BLOCKED}: {ipv6_fix}"
 
     def table(self, family: str, name: str) -> NftablesTable:
@@ -228,25 +233,31 @@ class NftablesReconciler:
         return kernel_table
 
     def _desired_tables(self, desired: DesiredRules) -> Iterator[_Table]:
+        """Yield the desired content of each nftables table. Empty rules mean that the table is deleted."""
         subnet = desired.subnet
         tasks = desired.tasks
         port = self._port if desired.is_listening else 0
         if not subnet and not desired.knows_all and self.table("ip", "_foreign").exists():
             return  # keep the rules of the predecessor, which knew the subnet
 
-        redirects = render_redirect_rules(self._virtual, port, desired.datagrams, self._containers, subnet)
+        redirects = render_redirect_rules(
+            self._service_ip_range, port, desired.datagrams, self._container_range, subnet
+        )
         yield DISCOVERY_PROBLEM, "ip", "", redirects, NO_PARTS
 
         handshakes = ""
         if desired.holds_handshakes and subnet and port:
-            static = list_static_ip_pairs(desired.egress, tasks) if desired.egress is not None else []
-            handshakes = render_handshake_rules(self._virtual, port, self._containers, subnet, static)
+            static_ip_pairs = list_static_ip_pairs(desired.egress, tasks) if desired.egress is not None else []
+            handshakes = render_handshake_rules(
+                self._service_ip_range, port, self._container_range, subnet, static_ip_pairs
+            )
         yield HANDSHAKE_PROBLEM, "ip", "_handshakes", handshakes, NO_PARTS
 
-        transparent_proxy = render_transparent_proxy_rules(subnet, self._containers) if subnet else ""
+        transparent_proxy = render_transparent_proxy_rules(subnet, self._container_range) if subnet else ""
         yield SOURCE_IP_PROBLEM, "ip", "_foreign", transparent_proxy, NO_PARTS
 
-        # Partial isolation is better than none: after a boot, the first tasks run before all are known.
+        # Existing isolation rules are replaced only once all local tasks are known. If there are no rules, as after a
+        # boot, partial isolation is better than none.
         self._writes_isolation = self._writes_isolation or desired.knows_all or not self.table("ip", "_tasks").exists()
         if self._writes_isolation:
             yield from self._isolation_tables(desired, tasks)
@@ -268,23 +279,28 @@ class NftablesReconciler:
         yield IPV6_PROBLEM, "ip6", "_tasks", rules, NO_PARTS
 
     def _isolation_tables(self, desired: DesiredRules, tasks: Mapping[str, ServiceEntry]) -> Iterator[_Table]:
+        """Yield the tables that isolate tasks from each other, for routed and for bridged packets."""
         subnet = desired.subnet
         other_networks = set()
-        outside_addresses = [address for address in tasks if not _is_in(subnet, address)]
+        outside_addresses = [address for address in tasks if not _is_in_subnet(subnet, address)]
         if outside_addresses:  # older tasks on the engine's own network
             routes = ROUTES.read_text()
             other_networks = {find_host_network(address, routes) for address in outside_addresses} - {None}
-        ranges = [*filter(None, (self._virtual, self._containers))]
+        ranges = [*filter(None, (self._service_ip_range, self._container_range))]
         ranges += list_static_ips(desired.egress) if desired.egress is not None else []
 
-        host_rules = bridge_rules = ""
+        host_rules = ""
+        bridge_rules = ""
         if subnet or other_networks:
             render = partial(
                 render_isolation_rules, subnet, [*filter(None, other_networks)], tasks, desired.callers, ranges=ranges
             )
             host_rules = render(is_bridged=False)
+            # With br_netfilter, the host's rules see bridged packets too, so the bridge needs no rules of its own.
             if not self._are_bridges_filtered:
-                bridge_rules = render(is_bridged=True) + (self._bridge and render_bridge_redirect(subnet, self._bridge))
+                bridge_rules = render(is_bridged=True) + (
+                    self._bridge_mac and render_bridge_redirect(subnet, self._bridge_mac)
+                )
         yield ISOLATION_PROBLEM, "ip", "_tasks", host_rules, NO_PARTS
         yield ISOLATION_PROBLEM, "bridge", "", bridge_rules, NO_PARTS
 
@@ -300,10 +316,10 @@ def _table_name(port: int, name: str) -> str:
     return f"swarmlet_{port}{name}"
 
 
-def _is_within(subnet: str, containers: str) -> bool:
-    return bool(containers) and IPv4Network(subnet).subnet_of(IPv4Network(containers))
+def _is_subnet_of(subnet: str, container_range: str) -> bool:
+    return bool(container_range) and IPv4Network(subnet).subnet_of(IPv4Network(container_range))
 
 
-def _is_in(subnet: str, address: str) -> bool:
+def _is_in_subnet(subnet: str, address: str) -> bool:
     """Return whether an address is in a /24 subnet."""
     return bool(subnet) and address.startswith(subnet.removesuffix("0/24"))

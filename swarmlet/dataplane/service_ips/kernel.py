@@ -42,24 +42,26 @@ FORWARDING_BLOCKED = (
     "a firewall drops packets that this host forwards, so its tasks can't reach the outside or each other"
 )
 IPV6_BLOCKED = "a firewall drops packets that this host forwards over IPv6, so its tasks reach only IPv4 addresses"
-PERSIST = "and save the rules"
+SAVE_RULES_HINT = "and save the rules"
 
 
-def dns_server_ip(virtual: str) -> str:
+def dns_server_ip(service_ip_range: str) -> str:
     """Return the DNS server's IP: the first address of the service IP range, served locally on each node."""
-    return str(IPv4Network(virtual)[1])
+    return str(IPv4Network(service_ip_range)[1])
 
 
-def render_redirect_rules(virtual: str, port: int, datagrams: int, containers: str = "", subnet: str = "") -> str:
-    """Render the nftables chains that redirect traffic for the service IP range `virtual` to the data plane.
+def render_redirect_rules(
+    service_ip_range: str, port: int, udp_port: int, container_range: str = "", subnet: str = ""
+) -> str:
+    """Render the nftables chains that redirect traffic for service IPs and remote tasks to the data plane.
 
-    `port` receives TCP connections and DNS queries, and `datagrams` receives all other UDP; 0 disables either.
-    `containers` is the cluster's container range, and `subnet` is this node's part of it.
+    `port` receives TCP connections and DNS queries, and `udp_port` receives all other UDP; 0 disables either. `subnet`
+    is this node's part of the cluster's container range.
     """
-    dns_queries = f"ip daddr {dns_server_ip(virtual)} udp dport 53 redirect to :{port}" if port else ""
+    dns_queries = f"ip daddr {dns_server_ip(service_ip_range)} udp dport 53 redirect to :{port}" if port else ""
     tcp_redirect = f"meta l4proto tcp redirect to :{port}" if port else ""
-    udp_redirect = f"meta l4proto udp redirect to :{datagrams}" if datagrams else ""
-    remote_subnets = list(IPv4Network(containers).address_exclude(IPv4Network(subnet))) if subnet else []
+    udp_redirect = f"meta l4proto udp redirect to :{udp_port}" if udp_port else ""
+    remote_subnets = list(IPv4Network(container_range).address_exclude(IPv4Network(subnet))) if subnet else []
     remote_set = f"{{ {', '.join(map(str, remote_subnets))} }}"
     # Several agents may share a host, and each handles only its own containers.
     skip_remote_sources = f"ip saddr {remote_set} return" if remote_subnets else ""
@@ -77,13 +79,13 @@ def render_redirect_rules(virtual: str, port: int, datagrams: int, containers: s
     type nat hook prerouting priority -110;
     fib daddr type local return
     {skip_remote_sources}
-    ip daddr {virtual} goto of_tasks
+    ip daddr {service_ip_range} goto of_tasks
     {f"ip saddr {subnet} ip daddr {remote_set} goto of_tasks" if remote_subnets else ""}
   }}
   chain guarded {{
     type filter hook input priority -195;
     {f"meta l4proto {{ tcp, udp }} th dport {port} goto only_tasks" if port else ""}
-    {f"udp dport {datagrams} goto only_tasks" if datagrams else ""}
+    {f"udp dport {udp_port} goto only_tasks" if udp_port else ""}
   }}
   chain only_tasks {{
     {"; ".join(f'iifname "{name}" accept' for name in TASK_INTERFACES)}
@@ -92,15 +94,18 @@ def render_redirect_rules(virtual: str, port: int, datagrams: int, containers: s
   chain own {{
     type nat hook output priority -110;
     meta mark {{ {ACCEPT_MARK:#x}, {REFUSE_MARK:#x} }} drop comment "a task's SYN must not pass for the node's"
-    ip daddr {virtual} jump redirected
+    ip daddr {service_ip_range} jump redirected
   }}
 """
 
 
-def render_handshake_rules(virtual: str, port: int, containers: str, subnet: str, static: Collection[str] = ()) -> str:
-    """Render the nftables chains that hold tasks' SYNs for `handshakes`, and accept or refuse the released ones.
+def render_handshake_rules(
+    service_ip_range: str, port: int, container_range: str, subnet: str, static_ip_pairs: Collection[str] = ()
+) -> str:
+    """Render the nftables chains that delay a task's TCP handshake until the data plane has checked the port.
 
-    They run before all redirects. `static` lists `TASK IP . STATIC IP` pairs.
+    Each SYN is copied to the data plane and dropped. The data plane sends it again with a mark that accepts or refuses
+    it (see `handshakes`). The chains run before all redirects. `static_ip_pairs` lists `TASK IP . STATIC IP` pairs.
     """
     connection = "ip saddr . ip daddr . tcp dport"
     clear_mark = "meta mark set 0"
@@ -114,11 +119,11 @@ def render_handshake_rules(virtual: str, port: int, containers: str, subnet: str
   chain arriving {{
     type nat hook prerouting priority -116;
     ip saddr != {subnet} return
-    {f"ip saddr . ip daddr {{ {', '.join(static)} }} goto hold" if static else ""}
-    ip daddr {{ {subnet}, {dns_server_ip(virtual)} }} return
+    {f"ip saddr . ip daddr {{ {', '.join(static_ip_pairs)} }} goto hold" if static_ip_pairs else ""}
+    ip daddr {{ {subnet}, {dns_server_ip(service_ip_range)} }} return
     fib daddr type local return
-    ip daddr {virtual} goto hold
-    ip daddr {containers} goto hold
+    ip daddr {service_ip_range} goto hold
+    ip daddr {container_range} goto hold
   }}
   chain released {{
     type nat hook output priority -116;
@@ -129,24 +134,24 @@ def render_handshake_rules(virtual: str, port: int, containers: str, subnet: str
 """
 
 
-def detect_firewall_problem(ruleset: str, port: int, containers: str) -> str:
+def detect_firewall_problem(ruleset: str, port: int, container_range: str) -> str:
     """Describe how a host firewall blocks service discovery for tasks, or return "" if it does not seem to."""
-    fix = find_input_fix(ruleset, port, containers)
+    fix = find_input_fix(ruleset, port, container_range)
     return fix and f"a firewall on this node drops traffic from its tasks to DNS and services: {fix}"
 
 
-def find_input_fix(ruleset: str, port: int, containers: str) -> str:
+def find_input_fix(ruleset: str, port: int, container_range: str) -> str:
     """Return how to let containers reach the data plane at `port` and the next one, or "" if they seem to."""
-    chains = (find_blocking_chain(ruleset, "input", containers, number) for number in (port, port + 1))
+    chains = (find_blocking_chain(ruleset, "input", container_range, number) for number in (port, port + 1))
     if (chain := next(filter(None, chains), None)) is None:
         return ""
     if chain.table not in IPTABLES:
-        rule = f"ip saddr {containers} th dport {port}-{port + 1} accept"
-        return f"run 'nft insert rule {chain.table} {chain.name} {rule}', {PERSIST}"
+        rule = f"ip saddr {container_range} th dport {port}-{port + 1} accept"
+        return f"run 'nft insert rule {chain.table} {chain.name} {rule}', {SAVE_RULES_HINT}"
     if "chain ufw-user-input " in ruleset:
-        return f"run 'ufw allow from {containers} to any port {port}', and the same for {port + 1}"
-    insert = f"iptables -I INPUT -s {containers} -j ACCEPT"
-    return f"run '{insert} -p tcp --dport {port}' and '{insert} -p udp --dport {port}:{port + 1}', {PERSIST}"
+        return f"run 'ufw allow from {container_range} to any port {port}', and the same for {port + 1}"
+    insert = f"iptables -I INPUT -s {container_range} -j ACCEPT"
+    return f"run '{insert} -p tcp --dport {port}' and '{insert} -p udp --dport {port}:{port + 1}', {SAVE_RULES_HINT}"
 
 
 def is_forwarding_blocked(ruleset: str, subnet: str) -> bool:
@@ -160,22 +165,22 @@ def find_ipv6_forwarding_fix(ruleset: str, subnet: str) -> str:
     return describe_forwarding_fix(ruleset, str(TASK_IPV6_RANGE)) if is_blocked else ""
 
 
-def describe_forwarding_fix(ruleset: str, containers: str) -> str:
+def describe_forwarding_fix(ruleset: str, container_range: str) -> str:
     """Return how to let the host's firewall forward the packets of containers."""
-    ip = "ip6" if ":" in containers else "ip"
+    ip = "ip6" if ":" in container_range else "ip"
     iptables = f"{ip}tables"
-    chain = find_blocking_chain(ruleset, "forward", containers)
+    chain = find_blocking_chain(ruleset, "forward", container_range)
     if chain is not None and chain.table not in IPTABLES:
         insert = f"nft insert rule {chain.table} {chain.name} {ip}"
-        replies = f"{insert} daddr {containers} ct state established,related accept"
-        return f"run '{insert} saddr {containers} accept' and '{replies}', {PERSIST}"
+        replies = f"{insert} daddr {container_range} ct state established,related accept"
+        return f"run '{insert} saddr {container_range} accept' and '{replies}', {SAVE_RULES_HINT}"
     if "chain ufw-user-forward " in ruleset:
-        return f"run 'ufw route allow from {containers}'"
+        return f"run 'ufw route allow from {container_range}'"
     has_docker = "chain DOCKER-USER " in ruleset
     insert = f"{iptables} -I {'DOCKER-USER' if has_docker else 'FORWARD'}"
-    replies = f"{insert} -d {containers} -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT"
-    fix = f"run '{insert} -s {containers} -j ACCEPT' and '{replies}'"
-    return f"{fix} whenever Docker starts" if has_docker else f"{fix}, {PERSIST}"
+    replies = f"{insert} -d {container_range} -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT"
+    fix = f"run '{insert} -s {container_range} -j ACCEPT' and '{replies}'"
+    return f"{fix} whenever Docker starts" if has_docker else f"{fix}, {SAVE_RULES_HINT}"
 
 
 def read_ruleset_generation() -> bytes:
@@ -210,7 +215,7 @@ class NftablesTable:
         """The rules last written, or None before the first write."""
         self._parts = NO_PARTS
         self._has_parts = False
-        """Whether set elements are managed as parts. There may be thousands, so they are not read back."""
+        """Whether set elements are managed in groups (`parts`). There may be thousands, so they are not read back."""
         self._expected_listing = ""
         """The kernel's listing of the correct table, or empty if there is no table."""
 
@@ -221,37 +226,42 @@ class NftablesTable:
         the table unchanged on failure.
         """
         with self._nftables.lock:
-            is_known = rules == self._rules and (self._has_parts or not parts)
-            if is_known:
+            has_same_rules = rules == self._rules and (self._has_parts or not parts)
+            if has_same_rules:
                 is_current = self._update_elements(parts) if parts != self._parts else self._is_intact()
                 if is_current:
                     return False
 
-            # Older nftables releases have no `destroy`.
+            # Replace the whole table. Adding it first lets the deletion succeed; older nftables has no `destroy`.
             commands = [f"add table {self._name}", f"delete table {self._name}"]
             if rules:
-                commands += [f"table {self._name} {{\n{rules}\n}}", *self._changes("add", _elements(parts))]
+                commands += [
+                    f"table {self._name} {{\n{rules}\n}}",
+                    *self._render_element_commands("add", _collect_elements(parts)),
+                ]
             self._nftables.run("\n".join(commands))
             self._rules = rules
             self._parts = parts
             self._has_parts = bool(parts)
             self._expected_listing = self._list_table()
-        return is_known
+        # If the rules are the same as before, the rewrite was needed because another program changed the table.
+        return has_same_rules
 
     def exists(self) -> bool:
         """Return whether the table exists in the kernel, regardless of which process wrote it."""
         return bool(self._list_table())
 
     def _is_intact(self) -> bool:
+        """Return whether the kernel's table is still as it was after the last write."""
         return self._list_table() == self._expected_listing and bool(self._expected_listing) == bool(self._rules)
 
     def _update_elements(self, parts: frozenset[SetElementGroup]) -> bool:
         """Add and delete the changed set elements. Returns False if the table was modified externally."""
-        old_elements = _elements(self._parts - parts)
-        new_elements = _elements(parts - self._parts)
+        old_elements = _collect_elements(self._parts - parts)
+        new_elements = _collect_elements(parts - self._parts)
         changes = (
-            *self._changes("delete", old_elements - new_elements),
-            *self._changes("add", new_elements - old_elements),
+            *self._render_element_commands("delete", old_elements - new_elements),
+            *self._render_element_commands("add", new_elements - old_elements),
         )
         try:
             self._nftables.run("\n".join(changes))
@@ -260,7 +270,8 @@ class NftablesTable:
         self._parts = parts
         return True
 
-    def _changes(self, verb: str, changed: Iterable[tuple[str, str]]) -> Iterator[str]:
+    def _render_element_commands(self, verb: str, changed: Iterable[tuple[str, str]]) -> Iterator[str]:
+        """Yield one nftables command per set that adds or deletes the given (set name, element) pairs."""
         by_set: dict[str, list[str]] = {}
         for name, element in changed:
             by_set.setdefault(name, []).append(element)
@@ -277,7 +288,7 @@ class NftablesTable:
             return ""
 
 
-def _elements(parts: Iterable[SetElementGroup]) -> set[tuple[str, str]]:
+def _collect_elements(parts: Iterable[SetElementGroup]) -> set[tuple[str, str]]:
     elements: set[tuple[str, str]] = set()
     for part in parts:
         elements.update(part.elements())

@@ -16,7 +16,7 @@ from swarmlet.dataplane.proxy.sockets import original_destination
 from swarmlet.model.ids import Address
 
 WAITING_MAX = 1_000
-NAMES_PORT = 53
+DNS_PORT = 53
 
 ForwardConnection = Callable[[Address, socket.socket], None]
 
@@ -24,12 +24,14 @@ ForwardConnection = Callable[[Address, socket.socket], None]
 class ServiceIpTcpListener:
     """The listener for TCP connections to service IPs."""
 
-    def __init__(self, known: DiscoveryState, names: DnsServer, name_server: str, take: ForwardConnection) -> None:
-        """Create the listener. `take` forwards an accepted client to the service at an address."""
-        self._discovery = known
-        self._dns_server = names
-        self._name_server = name_server
-        self._forward = take
+    def __init__(
+        self, discovery: DiscoveryState, dns_server: DnsServer, dns_server_ip: str, forward: ForwardConnection
+    ) -> None:
+        """Create the listener. `forward` forwards an accepted client to the service at an address."""
+        self._discovery = discovery
+        self._dns_server = dns_server
+        self._dns_server_ip = dns_server_ip
+        self._forward = forward
         self._scope = TaskScope("service IPs")
         self._acceptor: Acceptor | None = None
 
@@ -48,13 +50,14 @@ class ServiceIpTcpListener:
         await self._scope.close()
 
     def _on_accepted(self, accepted: socket.socket, source: tuple[str, int]) -> None:
+        """Handle a redirected connection, first waiting for its client to be identified if it is a new task."""
         destination = original_destination(accepted)
-        is_own = ip_address(accepted.getsockname()[0]).is_loopback
+        is_from_node = ip_address(accepted.getsockname()[0]).is_loopback
         if destination is None:
             reject_connection(accepted)  # not redirected, or already disconnected
             return
         client = self._discovery.directory.service_of_task_ip(source[0])
-        if client is not None or is_own:
+        if client is not None or is_from_node:
             self._admit(destination, accepted, source[0], client)
         elif len(self._scope) < WAITING_MAX:
             self._scope.spawn(self._wait_for_new_task(destination, accepted, source[0]))
@@ -75,7 +78,7 @@ class ServiceIpTcpListener:
 
     def _admit(self, destination: Address, accepted: socket.socket, source: str, client: ServiceEntry | None) -> None:
         """Pass a connection to the proxy or DNS server, or refuse it. `client` is None for the node."""
-        if client is not None and destination == (self._name_server, NAMES_PORT):
+        if client is not None and destination == (self._dns_server_ip, DNS_PORT):
             self._scope.spawn(self._dns_server.serve_tcp(accepted, client, source))
         elif (admitted := self._discovery.admit_connection(destination, source, client)) is not None:
             self._forward(admitted, accepted)

@@ -25,16 +25,16 @@ class ServiceIpUdpListener:
     """The listener for UDP traffic to service IPs."""
 
     def __init__(
-        self, known: DiscoveryState, at: Address, take: ForwardDatagram, *, shared: Collection[Address]
+        self, discovery: DiscoveryState, address: Address, forward: ForwardDatagram, *, shared: Collection[Address]
     ) -> None:
-        """Create the listener for the redirect target `at`.
+        """Create the listener for `address`, the local address to which nftables redirects datagrams.
 
-        `take` forwards a datagram to its service. `shared` lists the UDP ports that the predecessor process shares.
+        `forward` forwards a datagram to its service. `shared` lists the UDP ports that the predecessor process shares.
         """
-        self._discovery = known
-        self._at = at
-        self._forward = take
-        self._shared = shared
+        self._discovery = discovery
+        self._address = address
+        self._forward = forward
+        self._shared_ports = shared
         self._scope = TaskScope("service IPs, datagrams")
         self._conntrack: Conntrack | None = None
         self._socket: UdpListenSocket | None = None
@@ -48,15 +48,15 @@ class ServiceIpUdpListener:
         """Bind the socket if it is not open yet. Raises `OSError` and `CannotListen`."""
         if self._socket is None:
             self._conntrack = self._conntrack or Conntrack()
-            opened = bind_udp_socket(self._at, is_shared=self._at in self._shared)
-            self._socket = UdpListenSocket(opened, self._on_arrived, self._conntrack.close)
+            udp_socket = bind_udp_socket(self._address, is_shared=self._address in self._shared_ports)
+            self._socket = UdpListenSocket(udp_socket, self._on_arrived, self._conntrack.close)
 
     def share_port(self) -> list[Address]:
         """Allow a successor process to bind the port, and return the shared addresses."""
         if self._socket is None:
             return []
         self._socket.share_port()
-        return [self._at]
+        return [self._address]
 
     def stop_listening(self) -> None:
         """Release the port."""
@@ -70,10 +70,11 @@ class ServiceIpUdpListener:
         await self._scope.close()
 
     def _on_arrived(self, data: bytes, origin: DatagramOrigin) -> None:
+        """Look up the service IP that a redirected datagram was originally sent to, and handle the datagram."""
         assert self._conntrack is not None and self._socket is not None, "they are opened together"
         try:
             destination = self._conntrack.original_udp_destination(
-                Address(*origin.client), Address(origin.destination_host, self._at.port)
+                Address(*origin.client), Address(origin.destination_host, self._address.port)
             )
         except OSError as error:
             log.warning("datagram_dropped", problem=str(error))
@@ -82,6 +83,7 @@ class ServiceIpUdpListener:
                 self._on_datagram(destination, data, origin, self._socket.send_reply)
 
     def _on_datagram(self, destination: Address, data: bytes, origin: DatagramOrigin, send: SendReply) -> None:
+        """Forward a datagram if the network policy allows it. If its client is not known yet, wait for that first."""
         host = origin.client[0]
         client = self._discovery.directory.service_of_task_ip(host)
         destination = self._discovery.translate_static_ip(destination, client)

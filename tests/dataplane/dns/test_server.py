@@ -201,7 +201,7 @@ async def test_upstream_timeout_returns_servfail(tmp_path: Path, monkeypatch: py
     async with a_bench(tmp_path) as bench:
         bench.elsewhere.is_silent = True
         assert (await bench.ask("example.org")).header.rcode == RCODE.SERVFAIL
-        assert bench.elsewhere.asked == upstream.ROUNDS
+        assert bench.elsewhere.asked == upstream.UDP_ATTEMPTS
 
 
 async def test_late_upstream_response_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -38,7 +38,7 @@ def a_guard(callers: tuple[AllowedCaller, ...] | None = None) -> RelayPolicyChec
 
 def call_from_another_network(nodes: TwoNodes, task: Address) -> RelayPolicyChecker:
     guard, tasks = a_guard(), nodes.proxy.tasks
-    guard.update_local_tasks({"127.0.0.1": BLOG_WEB.id}, is_whole=True)
+    guard.update_local_tasks({"127.0.0.1": BLOG_WEB.id}, is_complete=True)
     nodes.relay_server.admits, tasks.caller_at, nodes.serving[TASK, 80] = (
         guard.is_allowed,
         guard.service_of_task_ip,

@@ -215,7 +215,7 @@ def test_port_is_not_closed_while_an_endpoint_may_still_listen() -> None:
 def test_shares_follow_weights(is_round_robin: bool, are_held: bool) -> None:
     balancer, weights = Balancer(), {"a": 3, "b": 2, "c": 1}
     endpoints = [an_endpoint(name)._replace(weight=weight) for name, weight in weights.items()]
-    balancer.update(endpoints, choice=BalancingOptions(is_round_robin=is_round_robin, is_weighted=True))
+    balancer.update(endpoints, options=BalancingOptions(is_round_robin=is_round_robin, is_weighted=True))
 
     short = (load.endpoint.task for _ in range(600) if (load := balancer.select_endpoint(0.0, ())))
     shares = Counter(choose_and_hold(balancer, 600) if are_held else short)
@@ -225,8 +225,8 @@ def test_shares_follow_weights(is_round_robin: bool, are_held: bool) -> None:
 
 def test_round_robin_does_not_count_connections() -> None:
     balancer, choice = Balancer(), BalancingOptions(is_round_robin=True)
-    balancer.update([an_endpoint("a")], choice=choice)
+    balancer.update([an_endpoint("a")], options=choice)
     choose_and_hold(balancer, 10)
-    balancer.update([an_endpoint("a"), an_endpoint("b")], choice=choice)
+    balancer.update([an_endpoint("a"), an_endpoint("b")], options=choice)
 
     assert choose_and_hold(balancer, 4) == list("abab")

@@ -161,7 +161,7 @@ async def test_a_socket_that_is_reset_before_its_greeting_is_closed_only_once() 
     reset.register(connected, select.POLLERR)
     assert reset.poll(1000 * DEADLINE_S)
 
-    await attach_socket(connected, Pipe(lost.append, MemoryBudget(), greeting=b"PROXY"))
+    await attach_socket(connected, Pipe(lost.append, MemoryBudget(), proxy_header=b"PROXY"))
 
     await until(lambda: bool(lost))
     assert connected.detach() == -1

@@ -17,9 +17,12 @@ class Http1Connection(HttpConnection):
     def __init__(self) -> None:
         super().__init__()
         self._write_buffer: list[bytes] = []
-        self._is_chunked = self._is_paused = False
-        self._is_upgraded = self._has_sent_eof = self._has_received_eof = False
-        """Whether the connection was upgraded, and which directions have ended."""
+        self._is_chunked = False
+        self._is_paused = False
+        self._is_upgraded = False
+        """True after a 101 response. Raw bytes are relayed from then on."""
+        self._has_sent_eof = False
+        self._has_received_eof = False
 
     def write(self, data: bytes) -> None:
         """Buffer body data, as a chunk if chunked encoding is in use."""
@@ -32,17 +35,20 @@ class Http1Connection(HttpConnection):
         """Send the buffered data."""
         chunks, self._write_buffer = self._write_buffer, []
         if chunks:
-            # The transport would keep a hundred bytes for each piece, and a client can send chunks of one byte.
+            # The pieces are joined, because the transport needs about a hundred bytes for each write, and a client can
+            # send chunks of one byte.
             self.write_to_transport(chunks[0] if len(chunks) == 1 else b"".join(chunks))
 
     def _end_body(self, trailers: Fields) -> None:
+        """Send the end of a message: the last chunk with the trailers, or an EOF on an upgraded connection."""
         if self._is_chunked:
             self._write_buffer += (b"0\r\n", *(b"%b: %b\r\n" % field for field in trailers), b"\r\n")
         self.flush()
         if self._is_upgraded:
-            self._end_raw()
+            self._half_close()
 
-    def _end_raw(self) -> None:
+    def _half_close(self) -> None:
+        """End the sending direction. Close the connection if the peer has ended too, or half-close is unsupported."""
         self._has_sent_eof = True
         if self.transport is None or self.transport.is_closing():
             return

@@ -62,12 +62,14 @@ class _PendingRequest:
     __slots__ = ("exchange", "is_http10", "is_last", "refusal")
 
     def __init__(
-        self, exchange: HttpExchange, *, is_last: bool, is_old: bool, refusal: IngressGeneratedResponse | None = None
+        self, exchange: HttpExchange, *, is_last: bool, is_http10: bool, refusal: IngressGeneratedResponse | None = None
     ) -> None:
         self.exchange = exchange
         self.is_last = is_last
-        self.is_http10 = is_old
+        """True if the connection closes after this request's response."""
+        self.is_http10 = is_http10
         self.refusal = refusal
+        """The error response to send instead of forwarding the request, if it is invalid."""
 
 
 class Http1Downstream(Http1Connection):
@@ -85,29 +87,34 @@ class Http1Downstream(Http1Connection):
         self._fields: Fields = []
         self._control_headers: ControlHeaders = {}
         self._bytes_since_progress = 0
-        """Bytes received since the parser last completed an element."""
-        self._carried_bytes = self._non_body_bytes = 0
-        """What is not body, in the read in which it did so and in the current read. It may be an unfinished header."""
+        """Bytes received since the parser last completed a head, a body chunk or a message."""
+        self._non_body_bytes = 0
+        """The bytes of the current read that were not body data."""
+        self._carried_bytes = 0
+        """`_non_body_bytes` of the last read that made progress. The parser may hold them as an unfinished header."""
         self._current: _PendingRequest | None = None
         """The request being answered."""
-        self._waiting: deque[_PendingRequest] = deque()
+        self._queued_requests: deque[_PendingRequest] = deque()
         self._incoming: _PendingRequest | None = None
         """The request still being received."""
-        self._lacks_body = False
-        self._is_new = True
-        # Whether an upgrade was requested, and the bytes received after that request.
-        self._is_switching = False
-        self._rest = b""
+        self._needs_synthetic_head = False
+        """True if an upgrade request has a body, which the parser reads only after it is fed a made-up head."""
+        self._is_unused = True
+        self._is_upgrade_pending = False
+        """True after a request with `Upgrade`, unless the service has declined the upgrade."""
+        self._bytes_after_upgrade = b""
+        """The bytes after an upgrade request, kept until the service's response shows how to interpret them."""
         self._discards_input = False
-        self._is_held = False
+        self._is_paused_for_pipeline = False
         """Reading is paused for queued requests."""
-        self._is_full = False
+        self._is_write_buffer_full = False
         """The write buffer is full."""
         self._idle_deadline = time.monotonic() + limits.HEAD_TIMEOUT_S
         """The deadline that applies while no request is being answered."""
         self._has_progressed = False
+        """True if the client has sent data since the last check for a stall."""
         self._stalled_since = self._idle_deadline
-        self._unsent_bytes = 0
+        self._previous_unsent_bytes = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Take over the account and identify the client."""
@@ -115,10 +122,10 @@ class Http1Downstream(Http1Connection):
         assert self.transport is not None
         self.account.hand_over(self)
         peer = self.transport.get_extra_info("peername")
-        own = self.transport.get_extra_info("sockname")
-        if peer and own:
+        local_address = self.transport.get_extra_info("sockname")
+        if peer and local_address:
             is_secure = self.transport.get_extra_info("ssl_object") is not None
-            self._peer = ClientInfo(unmap_ipv4(peer[0].partition("%")[0]), is_secure, own[1])
+            self._peer = ClientInfo(unmap_ipv4(peer[0].partition("%")[0]), is_secure, local_address[1])
         else:
             self.reset()  # the client has already disconnected
 
@@ -127,8 +134,8 @@ class Http1Downstream(Http1Connection):
     def data_received(self, data: bytes) -> None:
         """Parse or relay received bytes, switching to HTTP/2 if the client starts with it."""
         self._has_progressed = True
-        is_first, self._is_new = self._is_new, False
-        if is_first and self._speaks_http2(data) and not self._context.http2_problem:
+        is_first, self._is_unused = self._is_unused, False
+        if is_first and self._is_http2_client(data) and not self._context.http2_problem:
             self._drop_requests(None)  # frees the parser
             self._port.switch_to_http2(self, self._peer).data_received(data)
             return
@@ -136,8 +143,8 @@ class Http1Downstream(Http1Connection):
         if self._is_upgraded and self._current is not None:
             self._current.exchange.on_request_body(data)
             self._current.exchange.flush_request()
-        elif self._is_switching:
-            self._rest += data
+        elif self._is_upgrade_pending:
+            self._bytes_after_upgrade += data
             self.pause_reading()
         elif not self._discards_input:
             self._parse(data)
@@ -146,24 +153,26 @@ class Http1Downstream(Http1Connection):
             else:
                 if self._incoming is self._current:
                     self._current.exchange.flush_request()
-                self._pause_for_pipeline(bool(self._waiting))
+                self._pause_for_pipeline(bool(self._queued_requests))
 
         if self._is_paused and self.account.is_tight and self.transport is not None:
             size_reads(self.transport, self.account)  # an upload waits for its task
         self.account.charge(len(data) + WRITE_OVERHEAD_BYTES + FIELD_BYTES * len(self._fields))
 
-    def _speaks_http2(self, first: bytes) -> bool:
+    def _is_http2_client(self, first_bytes: bytes) -> bool:
+        """Return whether the client uses HTTP/2, according to ALPN or, without TLS, to its first bytes."""
         tls = self.transport.get_extra_info("ssl_object") if self.transport is not None else None
-        return first.startswith(HTTP2_PREFACE_START) if tls is None else tls.selected_alpn_protocol() == "h2"
+        return first_bytes.startswith(HTTP2_PREFACE_START) if tls is None else tls.selected_alpn_protocol() == "h2"
 
     def _parse(self, data: bytes) -> None:
+        """Feed received bytes to the parser, which calls the `on_...` methods, and reject an invalid request."""
         self._bytes_since_progress += len(data)
         self._non_body_bytes = len(data)
         rest = None
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
-            rest = data[upgrade.args[0] :]
+            rest = data[upgrade.args[0] :]  # the argument is the offset at which the parser stopped
         except HttpParserError as error:
             if not (isinstance(error, HttpParserInvalidURLError) and self._parse_with_encoded_target(data)):
                 self._refuse(reply_for_parser_error(error))
@@ -171,12 +180,15 @@ class Http1Downstream(Http1Connection):
         if not self._bytes_since_progress:
             self._carried_bytes = self._non_body_bytes
         if rest is not None:
-            self._after_upgrade(rest)
+            self._handle_bytes_after_upgrade(rest)
         elif self._bytes_since_progress > limits.HEAD_BYTES_MAX:
             self._refuse(IngressGeneratedResponse(431, f"the request headers exceed {limits.HEAD_BYTES_MAX} bytes"))
 
     def _parse_with_encoded_target(self, data: bytes) -> bool:
-        """Parse `data` again if it starts a request whose target is not ASCII, and return whether it does."""
+        """Parse a request again with the non-ASCII bytes of its target percent-encoded. Return False if it has none.
+
+        This works only if `data` begins with the request line.
+        """
         line, newline, rest = data.partition(b"\n")
         starts_request = self._bytes_since_progress == len(data) and line.startswith(self._parser.get_method() + b" ")
         if not starts_request or line.isascii() or len(line) > limits.TARGET_BYTES_MAX:
@@ -187,18 +199,19 @@ class Http1Downstream(Http1Connection):
         self._parse(encode_non_ascii(line) + newline + rest)
         return True
 
-    def _after_upgrade(self, rest: bytes) -> None:
+    def _handle_bytes_after_upgrade(self, rest: bytes) -> None:
         """Handle the bytes after an upgrade request (RFC 9110, 7.8).
 
-        llhttp treats all of them as the new protocol, even a declared body.
+        The parser (llhttp) treats all of them as the new protocol, even a declared body. To make it read that body, it
+        is fed a synthetic head with the same framing.
         """
-        if self._lacks_body:
+        if self._needs_synthetic_head:
             assert self._incoming is not None
             length = self._incoming.exchange.request.body_bytes
             framing = "Transfer-Encoding: chunked" if length == UNKNOWN_LENGTH else f"Content-Length: {length}"
             self._parser.feed_data(f"POST / HTTP/1.1\r\n{framing}\r\n\r\n".encode())
-        if self._is_switching:
-            self._rest = rest
+        if self._is_upgrade_pending:
+            self._bytes_after_upgrade = rest
         elif rest and not self._discards_input:
             self._parse(rest)
 
@@ -224,15 +237,15 @@ class Http1Downstream(Http1Connection):
         self._target = b""
         self._fields = []
         self._control_headers = {}
-        if self._lacks_body:
-            self._lacks_body = False  # this is the synthetic head that llhttp needs before a body
+        if self._needs_synthetic_head:
+            self._needs_synthetic_head = False  # this is the synthetic head that llhttp needs before a body
             return
         if self._discards_input:
             raise IngressGeneratedResponse(400, "the connection closes after the previous response")
         # The byte count may include body data, so measure the headers too.
-        if self._bytes_since_progress > limits.HEAD_BYTES_MAX and _size(fields) > limits.HEAD_BYTES_MAX:
+        if self._bytes_since_progress > limits.HEAD_BYTES_MAX and _count_header_bytes(fields) > limits.HEAD_BYTES_MAX:
             raise IngressGeneratedResponse(431, f"the request headers exceed {limits.HEAD_BYTES_MAX} bytes")
-        if len(self._waiting) >= PIPELINED_REQUESTS_MAX:
+        if len(self._queued_requests) >= PIPELINED_REQUESTS_MAX:
             raise IngressGeneratedResponse(429, f"at most {PIPELINED_REQUESTS_MAX} requests may be pipelined")
         self._bytes_since_progress = 0
 
@@ -241,12 +254,12 @@ class Http1Downstream(Http1Connection):
         exchange = HttpExchange(self._context, self, self._peer, head, self.account)
         self.account.charge_later(EXCHANGE_BYTES + FIELD_BYTES * len(fields))
         self._incoming = _PendingRequest(
-            exchange, is_last=closes_connection(version, control_headers), is_old=version == HTTP_1_0
+            exchange, is_last=closes_connection(version, control_headers), is_http10=version == HTTP_1_0
         )
-        self._waiting.append(self._incoming)
+        self._queued_requests.append(self._incoming)
         if parser.should_upgrade():
-            self._lacks_body = head.body_bytes != 0
-            self._is_switching = head.upgrade != b""
+            self._needs_synthetic_head = head.body_bytes != 0
+            self._is_upgrade_pending = head.upgrade != b""
 
     def on_body(self, data: bytes) -> None:
         """Pass a chunk of the request body to its exchange."""
@@ -257,7 +270,7 @@ class Http1Downstream(Http1Connection):
 
     def on_message_complete(self) -> None:
         """Pass the end of the request and its trailers to its exchange."""
-        if self._lacks_body or self._incoming is None:
+        if self._needs_synthetic_head or self._incoming is None:
             return
         incoming, self._incoming = self._incoming, None
         trailers = self._fields
@@ -279,7 +292,7 @@ class Http1Downstream(Http1Connection):
         incoming, self._incoming = self._incoming, None
         if incoming is None:
             exchange = HttpExchange(self._context, self, self._peer, RequestHead.placeholder(), self.account)
-            self._waiting.append(_PendingRequest(exchange, is_last=True, is_old=False, refusal=reply))
+            self._queued_requests.append(_PendingRequest(exchange, is_last=True, is_http10=False, refusal=reply))
             return
         incoming.is_last = True
         incoming.refusal = reply
@@ -300,13 +313,13 @@ class Http1Downstream(Http1Connection):
 
     def pause_writing(self) -> None:
         """Apply backpressure to the response."""
-        self._is_full = True
+        self._is_write_buffer_full = True
         if self._current is not None:
             self._current.exchange.set_response_backpressure(is_full=True)
 
     def resume_writing(self) -> None:
         """Resume the response, or start the next queued request."""
-        self._is_full = False
+        self._is_write_buffer_full = False
         if self._current is not None:
             self._current.exchange.set_response_backpressure(is_full=False)
         else:
@@ -319,30 +332,33 @@ class Http1Downstream(Http1Connection):
         self._drop_requests(exc)
 
     def _drop_requests(self, error: Exception | None) -> None:
-        """End all exchanges and free what they and the parser hold."""
-        pending_requests = self._list_turns()
-        self._current = self._incoming = None
-        self._waiting.clear()
+        """End all exchanges, and free their buffered data and the parser."""
+        pending_requests = self._list_pending_requests()
+        self._current = None
+        self._incoming = None
+        self._queued_requests.clear()
         self._discards_input = True
-        self._is_switching = False
+        self._is_upgrade_pending = False
         self._parser = HttpRequestParser(None)  # the old parser's callbacks would keep this object in a cycle
-        self._target = self._rest = b""
+        self._target = b""
+        self._bytes_after_upgrade = b""
         self._fields = []
         self._control_headers = {}
         for pending in pending_requests:
             pending.exchange.client_lost(error)
 
-    def _list_turns(self) -> list[_PendingRequest]:
-        return list(self._waiting) if self._current is None else [self._current, *self._waiting]
+    def _list_pending_requests(self) -> list[_PendingRequest]:
+        return list(self._queued_requests) if self._current is None else [self._current, *self._queued_requests]
 
     # Calls from the memory budget
 
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the connection and its requests hold."""
-        size_bytes = super().measure_memory() + len(self._rest) + self._bytes_since_progress
+        size_bytes = super().measure_memory() + len(self._bytes_after_upgrade) + self._bytes_since_progress
+        # While a request is partly received, the parser may hold an unfinished header.
         if self._target or self._incoming is not None or self._discards_input:
             size_bytes += self._carried_bytes + FIELD_BYTES * len(self._fields)
-        for pending in self._list_turns():
+        for pending in self._list_pending_requests():
             size_bytes += pending.exchange.measure_memory()
         return size_bytes
 
@@ -376,13 +392,14 @@ class Http1Downstream(Http1Connection):
         if head.status == SWITCHING_PROTOCOLS:
             lines.append(b"Connection: Upgrade\r\nUpgrade: %b\r\n" % head.upgrade)
         else:
-            lines += self._framing(pending, head)
+            lines += self._build_framing_headers(pending, head)
         lines.append(b"\r\n")
         self._write_buffer.append(b"".join(lines))
         if head.status == SWITCHING_PROTOCOLS:
             self._complete_upgrade(pending.exchange)
 
-    def _framing(self, pending: _PendingRequest, head: ResponseHead) -> list[bytes]:
+    def _build_framing_headers(self, pending: _PendingRequest, head: ResponseHead) -> list[bytes]:
+        """Return the headers that delimit a response's body and say whether the connection stays open."""
         lines = []
         if head.body_bytes != UNKNOWN_LENGTH and head.status != HTTPStatus.NO_CONTENT:
             lines.append(b"Content-Length: %d\r\n" % head.body_bytes)
@@ -391,7 +408,7 @@ class Http1Downstream(Http1Connection):
             if self._is_chunked:
                 lines.append(b"Transfer-Encoding: chunked\r\n")
             else:
-                pending.is_last = True
+                pending.is_last = True  # HTTP/1.0 can end a body of unknown length only by closing
 
         # After a response that precedes the end of its request, the next bytes could be body or request.
         if pending is self._incoming or self._port.is_draining:
@@ -403,9 +420,10 @@ class Http1Downstream(Http1Connection):
         return lines
 
     def _complete_upgrade(self, exchange: HttpExchange) -> None:
+        """Switch to relaying raw bytes, starting with those that arrived after the upgrade request."""
         self._is_upgraded = True
-        rest = self._rest
-        self._rest = b""
+        rest = self._bytes_after_upgrade
+        self._bytes_after_upgrade = b""
         self.flush()
         self.resume_reading()  # before writing, which may pause reading again
         if rest:
@@ -421,50 +439,55 @@ class Http1Downstream(Http1Connection):
         self._idle_deadline = time.monotonic() + limits.IDLE_TIMEOUT_S
         if pending is None or pending.is_last:
             has_whole_request = pending is None or (pending is not self._incoming and pending.refusal is None)
-            self._close_or_linger(has_all=has_whole_request)
+            self._close_or_linger(has_whole_request=has_whole_request)
             return
-        if not self._is_held:
+        if not self._is_paused_for_pipeline:
             self.resume_reading()  # reading may have been paused for a buffered body
         self._start_next_request()
-        if self._is_switching:  # the service declined the upgrade
+        if self._is_upgrade_pending:  # the service declined the upgrade
             # Defer to avoid deep recursion: the remaining bytes may hold many such requests.
             asyncio.get_running_loop().call_soon(self._resume_after_declined_upgrade)
 
     def _resume_after_declined_upgrade(self) -> None:
-        self._is_switching = False
-        rest = self._rest
-        self._rest = b""
+        """Parse the bytes that followed a declined upgrade request as ordinary HTTP."""
+        self._is_upgrade_pending = False
+        rest = self._bytes_after_upgrade
+        self._bytes_after_upgrade = b""
         self.resume_reading()
         if rest and self.transport is not None:
             self.data_received(rest)
 
     def _start_next_request(self) -> None:
-        if self._waiting and not self._is_full:  # otherwise the next response would get no backpressure
-            pending = self._current = self._waiting.popleft()
+        """Start the next queued request, unless the write buffer is full."""
+        # `pause_writing` is not called again for a full buffer, so the next response would get no backpressure.
+        if self._queued_requests and not self._is_write_buffer_full:
+            pending = self._queued_requests.popleft()
+            self._current = pending
             if pending.refusal is None:
                 pending.exchange.start()
             else:
                 pending.exchange.send_local_reply(pending.refusal)
-        self._pause_for_pipeline(bool(self._waiting))
+        self._pause_for_pipeline(bool(self._queued_requests))
 
-    def _pause_for_pipeline(self, is_held: bool) -> None:
+    def _pause_for_pipeline(self, should_pause: bool) -> None:
         """Pause reading while pipelined requests are queued."""
-        if is_held != self._is_held:
-            self._is_held = is_held
-            if is_held:
+        if should_pause != self._is_paused_for_pipeline:
+            self._is_paused_for_pipeline = should_pause
+            if should_pause:
                 self.pause_reading()
             else:
                 self.resume_reading()
 
-    def _close_or_linger(self, *, has_all: bool) -> None:
-        """Close the connection, lingering unless `has_all` says that the client has nothing more to send.
+    def _close_or_linger(self, *, has_whole_request: bool) -> None:
+        """Close the connection, at once if the client has sent its whole request.
 
-        The client retries unanswered requests on another connection.
+        Otherwise, half-close it and discard input for a while, because a reset would make the client lose the response.
+        The client retries unanswered pipelined requests on another connection.
         """
-        self._waiting.clear()
+        self._queued_requests.clear()
         if self.transport is None:
             return
-        if has_all:
+        if has_whole_request:
             self.close()
             return
         self._discards_input = True
@@ -480,7 +503,7 @@ class Http1Downstream(Http1Connection):
 
         A new connection gets a grace period for its first request, because browsers retry only on reused connections.
         """
-        if self._is_new:
+        if self._is_unused:
             self._idle_deadline = min(self._idle_deadline, time.monotonic() + limits.LINGER_S)
         elif self._current is None and not self._bytes_since_progress and self.transport is not None:
             self.close()
@@ -507,7 +530,7 @@ class Http1Downstream(Http1Connection):
         assert self.transport is not None
         unsent_bytes = self.transport.get_write_buffer_size()
         is_waiting_for_client = unsent_bytes > 0 or (pending is self._incoming and not self._is_paused)
-        if self._has_progressed or not is_waiting_for_client or unsent_bytes < self._unsent_bytes:
+        if self._has_progressed or not is_waiting_for_client or unsent_bytes < self._previous_unsent_bytes:
             self._stalled_since = now
         elif now > self._stalled_since + limits.STALL_TIMEOUT_S:
             if pending is self._incoming:
@@ -515,8 +538,8 @@ class Http1Downstream(Http1Connection):
             else:
                 self.reset()
         self._has_progressed = False
-        self._unsent_bytes = unsent_bytes
+        self._previous_unsent_bytes = unsent_bytes
 
 
-def _size(fields: Fields) -> int:
+def _count_header_bytes(fields: Fields) -> int:
     return sum(len(name) + len(value) for name, value in fields)

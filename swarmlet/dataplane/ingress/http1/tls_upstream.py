@@ -40,18 +40,22 @@ class TlsUpstream(Http1Upstream):
 
     _tls: ssl.SSLObject
 
-    def __init__(self, pool: ConnectionPool, load: EndpointLoad, grant: DescriptorReservation, greeting: bytes) -> None:
-        super().__init__(pool, load, grant, greeting)
+    def __init__(
+        self, pool: ConnectionPool, load: EndpointLoad, reservation: DescriptorReservation, proxy_header: bytes
+    ) -> None:
+        super().__init__(pool, load, reservation, proxy_header)
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._handshake_ended = asyncio.Event()
-        # Whether `_tls` exists, and why the task's certificate was not accepted.
         self._has_started = False
-        self._rejection = ""
-        self._largest_read_bytes = self._largest_write_bytes = 0
+        """True once the handshake has started and `_tls` exists."""
+        self._certificate_error = ""
+        """Why the task's certificate was not accepted, or empty."""
+        self._largest_read_bytes = 0
+        self._largest_write_bytes = 0
 
     def measure_memory(self) -> int:
-        """Return an estimate of the bytes that the connection holds. A memory BIO never shrinks."""
+        """Return an estimate of the connection's memory. OpenSSL's buffers keep the largest size that they have had."""
         buffer_bytes = (self._largest_read_bytes + self._largest_write_bytes) * 4 // 3
         return super().measure_memory() + STATE_BYTES + buffer_bytes
 
@@ -69,23 +73,23 @@ class TlsUpstream(Http1Upstream):
                 raise UnverifiedBackend(self._pool.service, "the route's CA cannot be loaded") from error
             self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=server_name.encode() or None)
             self._has_started = True
-            self.data_received(b"")
+            self.data_received(b"")  # starts the handshake, which sends the ClientHello
             async with asyncio.timeout(timeout_s):
                 await self._handshake_ended.wait()
-            if self._rejection:
-                raise UnverifiedBackend(self._pool.service, self._rejection)
+            if self._certificate_error:
+                raise UnverifiedBackend(self._pool.service, self._certificate_error)
         except BaseException:
             self.reset()
             raise
 
     def flush(self) -> None:
         """Encrypt and send the buffered data."""
-        plain = b"".join(self._write_buffer)
+        plaintext = b"".join(self._write_buffer)
         self._write_buffer = []
-        self._largest_write_bytes = max(self._largest_write_bytes, len(plain))
+        self._largest_write_bytes = max(self._largest_write_bytes, len(plaintext))
         try:
-            if plain:
-                self._tls.write(plain)
+            if plaintext:
+                self._tls.write(plaintext)
         except ssl.SSLError:
             self._abort()
         self._send_records()
@@ -97,8 +101,9 @@ class TlsUpstream(Http1Upstream):
         if not self._has_started:
             return
 
+        # An empty read means that the task has closed the TLS session. Otherwise the loop ends by running out of input.
         chunks = []
-        has_ended = True
+        has_peer_closed = True
         try:
             if not self._handshake_ended.is_set():
                 self._tls.do_handshake()
@@ -106,17 +111,17 @@ class TlsUpstream(Http1Upstream):
             while chunk := self._tls.read(RECORD_BYTES_MAX):
                 chunks.append(chunk)
         except ssl.SSLWantReadError:
-            has_ended = False
+            has_peer_closed = False
         except ssl.SSLError as error:
             if isinstance(error, ssl.SSLCertVerificationError):
-                self._rejection = error.verify_message.rstrip(".")
+                self._certificate_error = error.verify_message.rstrip(".")
             self._abort()
             return
         self._send_records()
 
         if chunks:
             super().data_received(b"".join(chunks))
-        if has_ended and not self.eof_received() and self.transport is not None and self.is_open:
+        if has_peer_closed and not self.eof_received() and self.transport is not None and self.is_open:
             self.transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -125,6 +130,7 @@ class TlsUpstream(Http1Upstream):
         super().connection_lost(exc)
 
     def _send_records(self) -> None:
+        """Write the pending encrypted bytes to the transport."""
         if self._outgoing.pending and not self._has_sent_eof:
             self.write_to_transport(self._outgoing.read())
 

@@ -33,21 +33,28 @@ LINGER_S = 2.0
 class Http1Upstream(TaskConnection, Http1Connection):
     """The client side of an HTTP/1.1 connection to a task."""
 
-    def __init__(self, pool: ConnectionPool, load: EndpointLoad, grant: DescriptorReservation, greeting: bytes) -> None:
-        super().__init__(pool, load, grant, greeting)
+    def __init__(
+        self, pool: ConnectionPool, load: EndpointLoad, reservation: DescriptorReservation, proxy_header: bytes
+    ) -> None:
+        super().__init__(pool, load, reservation, proxy_header)
         self._exchange: HttpExchange | None = None
         self._parser = HttpResponseParser(self)
         self._fields: Fields = []
         self._trailers: Fields = []
         self._control_headers: ControlHeaders = {}
-        self._is_request_sent = self._is_final = self._is_response_complete = False
-        """The request is fully sent; the final response has started; the response is complete."""
-        self._is_reusable = self._is_ended_by_close = False
+        self._is_request_sent = False
+        self._has_final_head = False
+        """True once the head of the final response, as opposed to an interim (1xx) one, has been parsed."""
+        self._is_response_complete = False
+        self._is_reusable = False
+        self._is_ended_by_close = False
+        """True if the response has no declared length, so that its body ends when the task closes the connection."""
         self._bytes_since_progress = 0
-        """Bytes received since the parser last completed an element."""
+        """Bytes received since the parser last completed a head or a body chunk."""
         self._unparsed_head = b""
         """The bytes from the start of the current head, to be repaired if the strict parser rejects them."""
         self._is_lenient = False
+        """True once the parser has rejected a head. Heads are then repaired first, and the connection is not reused."""
 
     def upstream(self) -> "Http1Upstream":
         """Return this connection, since HTTP/1 has no streams."""
@@ -63,7 +70,9 @@ class Http1Upstream(TaskConnection, Http1Connection):
         """Write the request line and headers to the task."""
         self._exchange = exchange
         self.load.active += 1
-        self._is_request_sent = self._is_final = self._is_response_complete = False
+        self._is_request_sent = False
+        self._has_final_head = False
+        self._is_response_complete = False
         self._is_chunked = head.body_bytes == UNKNOWN_LENGTH
         lines = [b"%b %b%b HTTP/1.1\r\nHost: %b\r\n" % (head.method, head.path, head.query, head.authority)]
         lines += [b"%b: %b\r\n" % field for field in head.fields]
@@ -95,14 +104,15 @@ class Http1Upstream(TaskConnection, Http1Connection):
         self._detach_exchange()
         is_idle = self._is_request_sent and self._is_response_complete
         if is_idle and self.load.endpoint.local_address is None and not self._has_sent_eof:
-            # A relay's peer connection is reused only if both sides have ended. Closing at once would cost a
-            # task without keep-alive one mTLS handshake per request.
-            self._end_raw()
+            # A remote task is reached through a relay, whose connection between the nodes is reused only if both sides
+            # end cleanly. Closing at once would cost one mTLS handshake per request to a task without keep-alive.
+            self._half_close()
             asyncio.get_running_loop().call_later(LINGER_S, self.close)
         else:
             super().close()
 
     def _detach_exchange(self) -> HttpExchange | None:
+        """Remove and return the current exchange, and stop counting it as load on the endpoint."""
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
             self.load.active -= 1
@@ -127,11 +137,12 @@ class Http1Upstream(TaskConnection, Http1Connection):
         exchange.account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
     def _parse(self, exchange: HttpExchange, data: bytes) -> None:
+        """Parse response bytes. If the parser rejects a head, repair it and try once more before failing."""
         self._bytes_since_progress += len(data)
-        if not self._is_final:
+        if not self._has_final_head:
             self._unparsed_head += data
         try:
-            if self._is_lenient and not self._is_final:
+            if self._is_lenient and not self._has_final_head:
                 self._feed_repaired_heads(exchange)
             else:
                 self._feed(exchange, data)
@@ -139,7 +150,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
             problem = reply_for_parser_error(error).reason  # also logs unexpected exceptions
             if self._is_response_complete:
                 self._is_reusable = False  # extra data after the response
-            elif self._is_final or self._is_lenient or not self._unparsed_head.startswith(b"HTTP/1."):
+            elif self._has_final_head or self._is_lenient or not self._unparsed_head.startswith(b"HTTP/1."):
                 if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
                     problem = str(error.__context__)
                 self._fail(exchange, problem)
@@ -155,6 +166,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
                 self._fail(exchange, f"its headers exceed {HEAD_BYTES_MAX} bytes")
 
     def _feed(self, exchange: HttpExchange, data: bytes) -> None:
+        """Feed bytes to the parser. Bytes after a 101 response are passed to the exchange unparsed."""
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
@@ -163,7 +175,8 @@ class Http1Upstream(TaskConnection, Http1Connection):
                 exchange.on_response_body(rest)
 
     def _feed_repaired_heads(self, exchange: HttpExchange) -> None:
-        while not self._is_final:
+        """Repair and parse each complete buffered head up to the final one, and then the bytes that follow it."""
+        while not self._has_final_head:
             parts = HEAD_END.split(self._unparsed_head, 1)
             if len(parts) != 2:
                 return  # the head is incomplete
@@ -171,10 +184,11 @@ class Http1Upstream(TaskConnection, Http1Connection):
             self._feed(exchange, repair_response_head(head))  # `on_headers_complete` removes it from `_unparsed_head`
             if self._is_upgraded and rest:
                 exchange.on_response_body(rest)
-            elif self._is_final and rest:
+            elif self._has_final_head and rest:
                 self._feed(exchange, rest)
 
     def _fail(self, exchange: HttpExchange, problem: str) -> None:
+        """Reset the connection after an invalid response, and report that to the pool and the exchange."""
         if self._exchange is exchange:
             self._pool.report_invalid_response(self, problem)
             self.reset()
@@ -199,20 +213,20 @@ class Http1Upstream(TaskConnection, Http1Connection):
         exchange = self._exchange
         if exchange is None:
             raise InvalidUpstreamResponse("the request was cancelled")
-        apart, self._control_headers = self._control_headers, {}
+        control_headers, self._control_headers = self._control_headers, {}
         fields, self._fields = self._fields, []
         self._bytes_since_progress = 0
-        head = build_response_head(self._parser.get_status_code(), fields, apart)
+        head = build_response_head(self._parser.get_status_code(), fields, control_headers)
         if head.status == 101 and not exchange.request.upgrade:
             raise InvalidUpstreamResponse("unrequested protocol upgrade")
 
         self._is_reusable = self._parser.should_keep_alive() and not self._is_lenient
         self._unparsed_head = b"" if head.is_final else HEAD_END.split(self._unparsed_head, 1)[-1]
-        self._is_final = head.is_final
+        self._has_final_head = head.is_final
         self._is_upgraded = head.status == 101
-        self._is_ended_by_close = head.body_bytes == UNKNOWN_LENGTH and b"transfer-encoding" not in apart
+        self._is_ended_by_close = head.body_bytes == UNKNOWN_LENGTH and b"transfer-encoding" not in control_headers
         exchange.on_response_head(head)
-        if self._is_final and exchange.request.method == b"HEAD":
+        if self._has_final_head and exchange.request.method == b"HEAD":
             # llhttp does not know that the method was HEAD, and would wait for a body.
             self._is_response_complete = True
             self._parser = HttpResponseParser(self)
@@ -226,12 +240,13 @@ class Http1Upstream(TaskConnection, Http1Connection):
 
     def on_message_complete(self) -> None:
         """Record the end of a response and its trailers."""
-        self._is_response_complete = self._is_final and not self._is_upgraded
+        self._is_response_complete = self._has_final_head and not self._is_upgraded
         self._trailers = self._fields
         self._fields = []
         self._control_headers = {}
 
     def _end_response(self) -> None:
+        """Return the connection to the pool or close it, and then finish the exchange's response."""
         exchange = self._detach_exchange()
         self.resume_reading()  # the last chunk may have triggered backpressure
         if self._is_reusable and self._is_request_sent:
@@ -266,9 +281,10 @@ class Http1Upstream(TaskConnection, Http1Connection):
         exchange = self._detach_exchange()
         if exchange is None:
             return
-        if exc is None and self._is_final and self._is_ended_by_close:
+        if exc is None and self._has_final_head and self._is_ended_by_close:
             exchange.end_response([])
             return
+        # Only a new connection counts against the task. A task may close a pooled connection at any time.
         if not exchange.status and not self.idle_since:
             self._pool.report_failure(self)
         exchange.upstream_lost(exc)
@@ -302,16 +318,16 @@ def repair_response_head(head: bytes) -> bytes:
     return b"\r\n".join([*repaired_lines, b"", b""])
 
 
-def build_response_head(status: int, fields: Fields, apart: ControlHeaders) -> ResponseHead:
+def build_response_head(status: int, fields: Fields, control_headers: ControlHeaders) -> ResponseHead:
     """Validate a parsed response and build its head. Raises `InvalidUpstreamResponse`."""
     if status < 100:
         raise InvalidUpstreamResponse("invalid HTTP status code")
-    if apart.get(b"transfer-encoding", b"chunked").lower() != b"chunked":
+    if control_headers.get(b"transfer-encoding", b"chunked").lower() != b"chunked":
         raise InvalidUpstreamResponse("unsupported transfer encoding")
-    if connection := apart.get(b"connection"):
+    if connection := control_headers.get(b"connection"):
         fields = strip_connection_headers(fields, connection)
-    length = apart.get(b"content-length")
-    upgrade = apart.get(b"upgrade", b"") if status == 101 else b""
+    length = control_headers.get(b"content-length")
+    upgrade = control_headers.get(b"upgrade", b"") if status == 101 else b""
     return ResponseHead(
-        status, fields, UNKNOWN_LENGTH if length is None else int(length), upgrade, apart.get(b"date", b"")
+        status, fields, UNKNOWN_LENGTH if length is None else int(length), upgrade, control_headers.get(b"date", b"")
     )

@@ -57,37 +57,39 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         self.context = context
         self.peer = peer
         self._is_draining = False
-        self._unread = b""
+        self._unprocessed_input = b""
         self._idle_deadline = time.monotonic() + limits.HEAD_TIMEOUT_S
         """The deadline that applies while there is no stream."""
 
     def data_received(self, data: bytes) -> None:
         """Buffer received bytes and handle them in time-limited slices."""
-        is_waiting = bool(self._unread)
-        self._unread = self._unread + data
-        if not is_waiting:
+        is_processing_scheduled = bool(self._unprocessed_input)
+        self._unprocessed_input = self._unprocessed_input + data
+        if not is_processing_scheduled:
             self._process_slices()
         self.account.charge(len(data))
 
     def _process_slices(self) -> None:
+        """Handle buffered input in slices. After `TIME_SLICE_S`, pause reading and continue in a later iteration."""
         deadline = time.monotonic() + TIME_SLICE_S
         processed_bytes = 0
         while self.transport is not None and not self.transport.is_closing():
-            if processed_bytes >= len(self._unread):
-                self._unread = b""
+            if processed_bytes >= len(self._unprocessed_input):
+                self._unprocessed_input = b""
                 self.transport.resume_reading()
                 return
             if processed_bytes and time.monotonic() > deadline:
-                self._unread = self._unread[processed_bytes:]
+                self._unprocessed_input = self._unprocessed_input[processed_bytes:]
                 self.transport.pause_reading()
                 self._loop.call_soon(self._process_slices)
                 return
-            super().data_received(self._unread[processed_bytes : processed_bytes + SLICE_BYTES])
+            super().data_received(self._unprocessed_input[processed_bytes : processed_bytes + SLICE_BYTES])
             processed_bytes += SLICE_BYTES
             self.account.charge(self.session.take_header_bytes() + WRITE_OVERHEAD_BYTES)
-        self._unread = b""
+        self._unprocessed_input = b""
 
     def _on_event(self, event: events.Event) -> "ClientStream | None":
+        """Open and return a stream for a new request's headers, or refuse the stream. Also handles the final ping."""
         if isinstance(event, events.PingAcknowledged) and self._is_draining and not self.streams:
             self.close()
 
@@ -96,6 +98,8 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             return None
         self._last_stream_id = event.stream_id
         refusal = None
+        # Malformed requests and those over the connection's limit are reset. Other invalid requests get a stream, on
+        # which the error response is sent.
         if self.heads_bytes + event.size_bytes > limits.HEADS_BYTES_MAX:
             self.reset_stream(event.stream_id, ErrorCode.REFUSED_STREAM)
             return None
@@ -110,21 +114,21 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             head = RequestHead.placeholder()
             refusal = reply.with_traceback(None)  # its frames hold the headers
 
-        grant = None if self._is_draining else self._port.reserve_stream(is_first=not self.streams)
-        if grant is None:
+        reservation = None if self._is_draining else self._port.reserve_stream(is_first=not self.streams)
+        if reservation is None:
             self.reset_stream(event.stream_id, ErrorCode.REFUSED_STREAM)
             return None
-        stream = self.streams[event.stream_id] = ClientStream(
-            self, event.stream_id, grant, head, refusal, event.size_bytes
-        )
+        stream = ClientStream(self, event.stream_id, reservation, head, refusal, event.size_bytes)
+        self.streams[event.stream_id] = stream
         self.heads_bytes += event.size_bytes
         self.account.charge_later(EXCHANGE_BYTES)
         return stream
 
     def start_streams_soon(self) -> None:
-        """Start the new streams in the next iteration of the event loop, unless the connection is shed first.
+        """Start the new streams in the next iteration of the event loop.
 
-        A started request has an asyncio task, which shedding cannot free within the same iteration.
+        Memory is short, so the connection may be reset before then. A request that had already started would have an
+        asyncio task, whose memory cannot be freed within the same iteration.
         """
         if not self._is_start_scheduled:
             self._is_start_scheduled = True
@@ -137,7 +141,7 @@ class Http2Downstream(Http2Connection["ClientStream"]):
 
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the connection and its streams hold."""
-        size_bytes = super().measure_memory() + len(self._unread)
+        size_bytes = super().measure_memory() + len(self._unprocessed_input)
         for stream in self.streams.values():
             size_bytes += stream.measure_memory()
         return size_bytes
@@ -150,7 +154,7 @@ class Http2Downstream(Http2Connection["ClientStream"]):
     def shed(self) -> None:
         """Reset the connection and end its requests."""
         self.reset()
-        self._unread = b""
+        self._unprocessed_input = b""
         self.session.close()
         self._fail_streams(ConnectionAbortedError("the client holds too much memory"))
 
@@ -163,7 +167,8 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         """Restart the idle timeout, and send the final ping once a draining connection is empty."""
         self._idle_deadline = time.monotonic() + limits.IDLE_TIMEOUT_S
         if self._is_draining and not self.streams:
-            # A client that is still reading sends WINDOW_UPDATE, to which a closed socket would respond with a reset.
+            # Close only after the client has answered a ping. A client that is still reading sends WINDOW_UPDATE, to
+            # which a closed socket would respond with a reset.
             self.session.send_ping()
             self.send()
 
@@ -197,22 +202,25 @@ class ClientStream(Http2Stream):
         self,
         connection: Http2Downstream,
         stream_id: int,
-        grant: DescriptorReservation,
+        reservation: DescriptorReservation,
         head: RequestHead,
         refusal: IngressGeneratedResponse | None,
         head_bytes: int,
     ) -> None:
         super().__init__(connection, stream_id)
         self._connection = connection
-        self._grant = grant
+        self._reservation = reservation
         self._refusal = refusal
+        """The error response to send instead of forwarding the request, if it is invalid."""
         self._exchange = HttpExchange(connection.context, self, connection.peer, head, connection.account)
         self._head_bytes = head_bytes
-        self._announced_bytes = head.body_bytes
+        self._declared_body_bytes = head.body_bytes
         self._has_final_head = True
         self._has_started = False
-        self._lingers_until = NEVER
+        self._linger_deadline = NEVER
+        """When to close the stream if the response is complete but the client is still sending its request."""
         self._progress = (0, 0)
+        """The frames sent and body bytes received at the last check for a stall."""
         self._stalled_since = self._exchange.started_at
 
     @property
@@ -239,11 +247,12 @@ class ClientStream(Http2Stream):
         """Enforce the stream's response, stall and linger timeouts."""
         exchange = self._exchange
         exchange.tick(now)
-        owes_body = not (self._has_peer_ended or self._is_paused or self._is_grpc())
+        is_body_expected = not (self._has_peer_ended or self._is_paused or self._is_grpc())
+        # While response data is queued, only sending counts as progress. Otherwise, receiving the body counts too.
         progress = self.frames, 0 if self.queue else self._body_bytes
-        if now > self._lingers_until:
+        if now > self._linger_deadline:
             self.close()
-        elif progress != self._progress or not (self.queue or owes_body):
+        elif progress != self._progress or not (self.queue or is_body_expected):
             self._progress = progress
             self._stalled_since = now
         elif now > self._stalled_since + limits.STALL_TIMEOUT_S:
@@ -265,7 +274,7 @@ class ClientStream(Http2Stream):
 
     def _on_end(self) -> None:
         self._exchange.end_request(self._trailers)
-        if self._lingers_until != NEVER:
+        if self._linger_deadline != NEVER:
             self.close()
 
     def forward_received(self) -> None:
@@ -291,18 +300,19 @@ class ClientStream(Http2Stream):
         self._exchange.set_response_backpressure(is_full)
 
     def _on_all_sent(self) -> None:
+        """Close the stream after the complete response, or first give the client some time to end its request."""
         if self._has_peer_ended:
             self.close()
         else:
             # RFC 9113, 8.1 allows an immediate reset, but curl then discards the response.
-            self._lingers_until = time.monotonic() + limits.LINGER_S
+            self._linger_deadline = time.monotonic() + limits.LINGER_S
             self.resume_reading()
 
     def _on_failure(self, error: Exception | None) -> None:
         self._exchange.client_lost(error)
 
     def _on_closed(self) -> None:
-        self._grant.release()
+        self._reservation.release()
         self._exchange.detach_client()
         self._connection.heads_bytes -= self._head_bytes
         self._connection.restart_idle_timer()

@@ -25,16 +25,17 @@ FRAME_BYTES_MAX = 16 << 10
 
 
 class FloodGuard:
-    """The credit of one connection's peer."""
+    """A credit balance that detects when a peer sends too many frames that carry no request or response."""
 
     def __init__(self, *, is_client: bool) -> None:
         self._credit = INITIAL_CREDIT
         self._next_frame_at = 0 if is_client else CLIENT_PREFACE_BYTES
-        """The offset of the next frame in the bytes that have not arrived yet."""
+        """The offset at which the next frame starts in the data that is received next."""
         self._partial_header = b""
 
     def admit(self, data: bytes, events: Iterable[Event]) -> bool:
         """Account for received bytes and the events that they caused, and return whether credit is left."""
+        # Each frame costs 1. A header block earns that back unless it has too many fields, and body data earns more.
         credit = -self._count_frames(data)
         for event in events:
             if isinstance(event, HeadersReceived):
@@ -51,6 +52,7 @@ class FloodGuard:
         self._credit = min(self._credit + credit, CREDIT_MAX)
 
     def _count_frames(self, data: bytes) -> int:
+        """Count the frames that start in the received bytes, by the length in the first three bytes of each header."""
         data = self._partial_header + data
         position = self._next_frame_at
         count = 0

@@ -94,6 +94,7 @@ _SIGNATURES = {
     "submit_rst_stream": (c_int, [c_void_p, c_uint8, c_int32, c_uint32]),
     "submit_settings": (c_int, [c_void_p, c_uint8, POINTER(Setting), c_size_t]),
 }
+"""The result type and parameter types of each function, by its name without the prefix `nghttp2_`."""
 
 
 @cache

@@ -26,7 +26,7 @@ NAME = re.compile(rb":?[a-z0-9!#$%&'*+.^_`|~-]+")
 METHOD = re.compile(rb"[A-Z_-]{1,32}")
 STATUS = re.compile(rb"(?!101)[1-9][0-9][0-9]")
 LENGTH = re.compile(rb"[0-9]{1,18}")
-CONTROL = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
+CONTROL_CHARACTER = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
 REQUEST_PSEUDO_HEADERS = frozenset({b":method", b":scheme", b":authority", b":path"})
 
 
@@ -39,7 +39,7 @@ def parse_request_block(block: HeaderBlock, *, has_ended: bool) -> RequestHead:
 
     Raises `MalformedMessage` and `IngressGeneratedResponse`.
     """
-    pseudo, fields, control_headers = _split(block, REQUEST_PSEUDO_HEADERS, REQUEST_CONTROL_HEADERS)
+    pseudo, fields, control_headers = _split_header_block(block, REQUEST_PSEUDO_HEADERS, REQUEST_CONTROL_HEADERS)
     method = pseudo.get(b":method", b"")
     target = pseudo.get(b":path", b"")
     has_scheme_and_path = pseudo.get(b":scheme") in (b"http", b"https") and (target[:1] == b"/" or target == b"*")
@@ -56,7 +56,7 @@ def parse_request_block(block: HeaderBlock, *, has_ended: bool) -> RequestHead:
 
 def parse_response_block(block: HeaderBlock) -> ResponseHead:
     """Parse a response header block. Raises `MalformedMessage`."""
-    pseudo, fields, control_headers = _split(block, (b":status",), RESPONSE_CONTROL_HEADERS)
+    pseudo, fields, control_headers = _split_header_block(block, (b":status",), RESPONSE_CONTROL_HEADERS)
     status = pseudo.get(b":status", b"")
     if not STATUS.fullmatch(status):
         raise MalformedMessage("a response needs a status")
@@ -70,7 +70,7 @@ def parse_response_block(block: HeaderBlock) -> ResponseHead:
 
 def parse_trailers(block: HeaderBlock) -> Fields:
     """Parse a trailer block. Raises `MalformedMessage`."""
-    return _split(block, (), REQUEST_CONTROL_HEADERS)[1]
+    return _split_header_block(block, (), REQUEST_CONTROL_HEADERS)[1]
 
 
 def build_request_block(head: RequestHead) -> Fields:
@@ -96,7 +96,7 @@ def build_response_block(head: ResponseHead) -> Fields:
     return block
 
 
-def _split(
+def _split_header_block(
     block: HeaderBlock, pseudo_names: Collection[bytes], control_names: Collection[bytes]
 ) -> tuple[ControlHeaders, Fields, ControlHeaders]:
     """Split a block into pseudo-headers, end-to-end headers and control headers. Raises `MalformedMessage`."""
@@ -105,7 +105,7 @@ def _split(
     control: ControlHeaders = {}
     cookies: list[bytes] = []
     for name, value in block:
-        if not NAME.fullmatch(name) or CONTROL.search(value):
+        if not NAME.fullmatch(name) or CONTROL_CHARACTER.search(value):
             raise MalformedMessage("a header contains an invalid character")
         if name[:1] == b":":
             if name not in pseudo_names or name in pseudo or fields or control or cookies:
@@ -119,7 +119,7 @@ def _split(
             cookies.append(value)
         else:
             fields.append((name, value))
-    if cookies:  # browsers send one field per cookie, and HTTP/1 allows one in all (8.2.3)
+    if cookies:  # browsers send one field per cookie, but HTTP/1 allows only one Cookie header (RFC 9113, 8.2.3)
         fields.append((b"cookie", b"; ".join(cookies)))
     if not LENGTH.fullmatch(control.get(b"content-length", b"0")):
         raise MalformedMessage("Content-Length is not a number")

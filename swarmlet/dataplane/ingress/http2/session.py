@@ -25,18 +25,23 @@ from swarmlet.dataplane.ingress.http2 import events, library
 from swarmlet.dataplane.ingress.http2.events import ErrorCode
 from swarmlet.errors import SwarmletError
 
+# Frame types (RFC 9113, 6).
 DATA = 0
 HEADERS = 1
 SETTINGS = 4
 PING = 6
 GOAWAY = 7
 WINDOW_UPDATE = 8
-END_STREAM = ACK = 1
+# Frame flags.
+END_STREAM = 1
+ACK = 1
+# Identifiers of settings (RFC 9113, 6.5.2).
 ENABLE_PUSH = 2
 MAX_CONCURRENT_STREAMS = 3
 INITIAL_WINDOW_SIZE = 4
 MAX_HEADER_LIST_SIZE = 6
 GOAWAY_FRAME = struct.Struct("!xHBBIII")
+"""Payload length, type, flags, stream ID, the last processed stream ID, and the error code."""
 FIELD_OVERHEAD_BYTES = 32
 """What a field adds to the size of its header block (RFC 9113, 6.5.2)."""
 RECEIVED_BLOCK_BYTES_MAX = 2 * limits.HEAD_BYTES_MAX
@@ -73,27 +78,33 @@ class Http2Session:
         """Serialized frames, which the caller sends and removes."""
         self._events: list[events.Event] = []
         self._block: Fields = []
-        self._block_bytes = self._interim_bytes = 0
-        """The sizes of the current header block, and of all interim responses in the current call of `receive`."""
+        self._block_bytes = 0
+        """The size of the header block that is being received."""
+        self._interim_bytes = 0
+        """The size of all interim (1xx) responses in the current call of `receive`."""
         self._header_bytes = 0
+        """The memory of the header blocks completed since the last call of `take_header_bytes`."""
         self._unframed_bytes = 0
         """Bytes received since the last complete frame, which the library may hold as an unfinished header."""
+        # The stream and data of the running `send_data` call, from which the library reads through `_read_body`.
         self._sending_stream_id = 0
         self._unsent_body = memoryview(b"")
         self._callback_error: BaseException | None = None
         self._frame_address = ctypes.c_void_p()
         self._pointer = ctypes.c_void_p()
+        """The C session (`nghttp2_session`)."""
 
         create = self._library.nghttp2_session_client_new2 if is_client else self._library.nghttp2_session_server_new2
         callbacks, options = _configure_library()
         # The library borrows `self`, which is safe because it calls back only while a method of `self` runs.
-        _require_memory(create(self._pointer, callbacks, self, options))
+        _check_allocation(create(self._pointer, callbacks, self, options))
         self._free = weakref.finalize(self, self._library.nghttp2_session_del, self._pointer)
         self._free.atexit = False
         self._is_freed = False
         self._send_preface()
 
     def _send_preface(self) -> None:
+        """Queue the initial SETTINGS frame, and enlarge the connection's receive window."""
         settings = (
             library.Setting(ENABLE_PUSH, 0),
             library.Setting(MAX_CONCURRENT_STREAMS, limits.STREAMS_MAX),
@@ -120,6 +131,7 @@ class Http2Session:
         return SESSION_BYTES + len(self.output) + self._measure_block() + unparsed_bytes
 
     def _measure_block(self) -> int:
+        """Return the memory of the header block that is being received."""
         return self._block_bytes + FIELD_BYTES * len(self._block) if self._block else 0
 
     def take_header_bytes(self) -> int:
@@ -139,10 +151,11 @@ class Http2Session:
     def send_headers(self, stream_id: int, block: Fields, *, is_last: bool) -> None:
         """Send a header block. Names are lowercased, and values are trimmed (RFC 9113, 8.2.1)."""
         if self._is_client and stream_id > self.last_stream_id:
-            self.last_stream_id, stream_id = stream_id, -1  # the library's request for a new stream
+            self.last_stream_id = stream_id
+            stream_id = -1  # asks the library to open a new stream
         fields = (library.HeaderField * len(block))()
-        for index, (name, padded) in enumerate(block):
-            value = padded.strip()
+        for index, (name, padded_value) in enumerate(block):
+            value = padded_value.strip()
             fields[index] = library.HeaderField(name, value, len(name), len(value))
         flags = END_STREAM if is_last else 0
         self._submit(self._library.nghttp2_submit_headers, flags, stream_id, None, fields, len(fields), None)
@@ -178,9 +191,12 @@ class Http2Session:
 
     def send_goaway(self, code: ErrorCode = ErrorCode.NO_ERROR) -> None:
         """Tell the peer to open no more streams."""
-        # Not through the library, which would stop reading with the last stream and miss the reply to a final ping.
+        # The frame is built by hand. After its own GOAWAY, the library would stop reading when the last stream ends,
+        # and miss the reply to the final ping.
         if not self._is_freed:
-            self.output += GOAWAY_FRAME.pack(8, GOAWAY, 0, 0, 0 if self._is_client else self.last_stream_id, code)
+            last_stream_id = 0 if self._is_client else self.last_stream_id
+            # The frame has 8 bytes of payload and no flags, and belongs to stream 0, the connection.
+            self.output += GOAWAY_FRAME.pack(8, GOAWAY, 0, 0, last_stream_id, code)
 
     def fail(self, code: ErrorCode) -> None:
         """End the connection with an error."""
@@ -215,7 +231,7 @@ class Http2Session:
             return library.FATAL_RESULT
         return result
 
-    # Callbacks
+    # Callbacks from the library, which takes a result of 0 as success
 
     def _on_begin_headers(self, _frame: Any) -> int:
         # The previous block is unfinished if its stream was reset meanwhile.
@@ -224,10 +240,12 @@ class Http2Session:
         return 0
 
     def _on_header(self, _frame: int, name: bytes, name_bytes: int, value: bytes, value_bytes: int, _flags: int) -> int:
+        """Add a decompressed field to the current header block, or fail if the block grows too large."""
         self._block_bytes += name_bytes + value_bytes + FIELD_OVERHEAD_BYTES
         if self._block_bytes > RECEIVED_BLOCK_BYTES_MAX:
             raise _BlockTooLarge
-        # ctypes has copied both strings up to their first NUL. Padding keeps a field with an early NUL invalid.
+        # ctypes has cut both strings at their first NUL. Padding them with NULs to their real length ensures that
+        # validation still rejects such a field.
         self._block.append((name.ljust(name_bytes, b"\0"), value.ljust(value_bytes, b"\0")))
         return 0
 
@@ -237,13 +255,15 @@ class Http2Session:
         return 0
 
     def _on_frame(self, frame: Any) -> int:
+        """Record the events for a completely received frame."""
         header = frame.contents
         self._unframed_bytes = 0
         kind = header.type
         stream_id = header.stream_id
         flags = header.flags
         if kind == HEADERS:
-            # One read can hold thousands of compressed interim responses. The number of streams limits other blocks.
+            # One read can hold thousands of compressed interim (1xx) responses, so their total size is limited. Other
+            # header blocks are already limited by the number of streams.
             if any(name == b":status" and value.startswith(b"1") for name, value in self._block[:1]):
                 self._interim_bytes += self._block_bytes
             if self._interim_bytes > RECEIVED_BLOCK_BYTES_MAX:
@@ -265,11 +285,12 @@ class Http2Session:
         self._events.append(events.StreamClosed(stream_id, code))
         return 0
 
-    def _read_body(self, stream_id: int, address: int, room: int, flags: Any, _source: int) -> int:
+    def _read_body(self, stream_id: int, address: int, capacity_bytes: int, flags: Any, _source: int) -> int:
+        """Copy the next part of the body into the library's buffer at `address`, and return its size."""
         if stream_id != self._sending_stream_id:
-            return library.CALLBACK_FAILURE  # the library has held a frame back, which must not get another's data
-        chunk = bytes(self._unsent_body[:room])
-        self._unsent_body = self._unsent_body[room:]
+            return library.CALLBACK_FAILURE  # a frame that the library has delayed must not get another stream's data
+        chunk = bytes(self._unsent_body[:capacity_bytes])
+        self._unsent_body = self._unsent_body[capacity_bytes:]
         ctypes.memmove(address, chunk, len(chunk))
         if not self._unsent_body:
             flags[0] = library.DATA_FLAG_EOF
@@ -306,18 +327,19 @@ def _configure_library() -> tuple[ctypes.c_void_p, ctypes.c_void_p]:
     nghttp2 = library.load_library()
     callbacks = ctypes.c_void_p()
     options = ctypes.c_void_p()
-    _require_memory(nghttp2.nghttp2_session_callbacks_new(callbacks))
+    _check_allocation(nghttp2.nghttp2_session_callbacks_new(callbacks))
     for name, callback in _CALLBACKS.items():
         getattr(nghttp2, f"nghttp2_session_callbacks_set_{name}_callback")(callbacks, callback)
-    _require_memory(nghttp2.nghttp2_option_new(options))
+    _check_allocation(nghttp2.nghttp2_option_new(options))
     nghttp2.nghttp2_option_set_no_auto_window_update(options, 1)
     nghttp2.nghttp2_option_set_no_closed_streams(options, 1)
-    # `messages` and `streams` validate instead: some versions drop invalid fields, and others end the connection.
+    # The library's HTTP validation is off, because some of its versions drop invalid fields and others end the
+    # connection. The modules `messages` and `streams` validate instead.
     nghttp2.nghttp2_option_set_no_http_messaging(options, 1)
     nghttp2.nghttp2_option_set_max_send_header_block_length(options, SENT_BLOCK_BYTES_MAX)
     return callbacks, options
 
 
-def _require_memory(result: int) -> None:
+def _check_allocation(result: int) -> None:
     if result != 0:
         raise MemoryError("libnghttp2 is out of memory")

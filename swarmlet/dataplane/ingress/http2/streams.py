@@ -53,7 +53,7 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
             self.session.fail(ErrorCode.ENHANCE_YOUR_CALM)
             received = []
 
-        updated_streams: dict[S, None] = {}
+        updated_streams: dict[S, None] = {}  # an ordered set
         may_send_more = False
         for event in received:
             if isinstance(event, events.WindowChanged):
@@ -62,6 +62,7 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
                 stream.receive(event)
                 updated_streams[stream] = None
             elif isinstance(event, events.DataReceived):
+                # The stream is gone, but its data still counts against the connection's window.
                 self.session.acknowledge_data(event.stream_id, len(event.data))
             elif (stream := self._on_event(event)) is not None:
                 updated_streams[stream] = None
@@ -83,7 +84,7 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
         """Handle an event that belongs to no open stream, and return the stream that it opens, if any."""
 
     def reset_stream(self, stream_id: int, code: ErrorCode) -> None:
-        """Reset a stream. A reset that the peer has provoked costs it as much credit as one of its own."""
+        """Reset a stream. If the peer has provoked the reset, it counts toward the peer's flood limit."""
         if code in (ErrorCode.PROTOCOL_ERROR, ErrorCode.REFUSED_STREAM):
             self.flood_guard.add_credit(-STREAM_RESET_COST)
         self.session.reset_stream(stream_id, code)
@@ -142,18 +143,24 @@ class Http2Stream(ABC):
     """Base class for an HTTP/2 stream as one side of an exchange (`exchange.ExchangeSide`)."""
 
     def __init__(self, connection: "Http2Connection[S]", stream_id: int) -> None:
-        self._wire = connection
+        self._base_connection = connection
         self._session = connection.session
         self.id = stream_id
         self.queue: deque[Fields | memoryview] = deque()
         """Header blocks and body chunks waiting to be sent."""
         self.frames = 0
         """Number of frames sent."""
-        self.is_closed = self._is_paused = self._is_holding = False
-        self._has_ended_locally = self._has_peer_ended = self._has_final_head = False
-        self._announced_bytes = UNKNOWN_LENGTH
+        self.is_closed = False
+        self._is_paused = False
+        self._is_applying_backpressure = False
+        self._has_ended_locally = False
+        self._has_peer_ended = False
+        self._has_final_head = False
+        """True once the peer's request head or final response head has arrived. Later header blocks are trailers."""
+        self._declared_body_bytes = UNKNOWN_LENGTH
         self._body_bytes = 0
         self._unacknowledged_bytes = 0
+        """Received body bytes by which the peer's flow control window has not been extended yet."""
         self._trailers: Fields = []
 
     def measure_queue(self) -> int:
@@ -184,15 +191,15 @@ class Http2Stream(ABC):
         """Send as much queued data as flow control allows, and update backpressure."""
         if self.is_closed:
             return
-        while self.queue and not self._wire.is_full and (frames := self._send_next()):
+        while self.queue and not self._base_connection.is_full and (frames := self._send_next()):
             self.frames += frames
-            self._wire.flood_guard.add_credit(frames * CREDIT_PER_SENT_FRAME)
+            self._base_connection.flood_guard.add_credit(frames * CREDIT_PER_SENT_FRAME)
         if self._has_ended_locally and not self.queue:
             self._on_all_sent()
-        elif self._is_holding != bool(self.queue):
-            self._is_holding = bool(self.queue)
-            self._set_backpressure(self._is_holding)
-        self._wire.send()
+        elif self._is_applying_backpressure != bool(self.queue):
+            self._is_applying_backpressure = bool(self.queue)
+            self._set_backpressure(self._is_applying_backpressure)
+        self._base_connection.send()
 
     def _send_next(self) -> int:
         """Send the first queued item, and return the number of frames, which is 0 if a window is closed."""
@@ -219,7 +226,7 @@ class Http2Stream(ABC):
         """Acknowledge received data, so that the peer can send more."""
         self._is_paused = False
         self._acknowledge()
-        self._wire.send()
+        self._base_connection.send()
 
     def close(self) -> None:
         """Close the stream without an error."""
@@ -231,8 +238,8 @@ class Http2Stream(ABC):
             return
         self.is_closed = True
         self.queue.clear()
-        del self._wire.streams[self.id]
-        self._wire.reset_stream(self.id, code)
+        del self._base_connection.streams[self.id]
+        self._base_connection.reset_stream(self.id, code)
         self.resume_reading()
         self._on_closed()
 
@@ -251,7 +258,7 @@ class Http2Stream(ABC):
                         raise MalformedMessage("trailers do not end the message")
                     self._trailers = parse_trailers(event.block)
                 case events.StreamEnded():
-                    if not self._has_final_head or self._announced_bytes not in (UNKNOWN_LENGTH, self._body_bytes):
+                    if not self._has_final_head or self._declared_body_bytes not in (UNKNOWN_LENGTH, self._body_bytes):
                         raise MalformedMessage("the message is incomplete")
                     self._has_peer_ended = True
                     self._on_end()
@@ -263,11 +270,12 @@ class Http2Stream(ABC):
             self.fail(error)
 
     def _receive_data(self, data: bytes) -> None:
+        """Validate and pass on body data, and extend the window unless reading is paused. Raises `MalformedMessage`."""
         self._body_bytes += len(data)
         self._unacknowledged_bytes += len(data)
         if not self._has_final_head:
             raise MalformedMessage("the body precedes its head")
-        if self._announced_bytes != UNKNOWN_LENGTH and self._body_bytes > self._announced_bytes:
+        if self._declared_body_bytes != UNKNOWN_LENGTH and self._body_bytes > self._declared_body_bytes:
             raise MalformedMessage("the body is longer than its Content-Length")
         self._on_body(data)
         if not self._is_paused:
@@ -291,23 +299,28 @@ class Http2Stream(ABC):
         """Handle a header block before the body, and set `_has_final_head`. Raises `MalformedMessage`."""
 
     @abstractmethod
-    def _on_body(self, data: bytes) -> None: ...
+    def _on_body(self, data: bytes) -> None:
+        """Handle a chunk of the peer's body."""
 
     @abstractmethod
-    def _on_end(self) -> None: ...
+    def _on_end(self) -> None:
+        """Handle the end of the peer's message."""
 
     @abstractmethod
     def forward_received(self) -> None:
         """Forward the received data after a batch of frames has been handled."""
 
     @abstractmethod
-    def _set_backpressure(self, is_full: bool) -> None: ...
+    def _set_backpressure(self, is_full: bool) -> None:
+        """Pause or resume the source of outgoing data, depending on whether data is queued."""
 
     @abstractmethod
-    def _on_all_sent(self) -> None: ...
+    def _on_all_sent(self) -> None:
+        """Handle that the outgoing message has been sent completely."""
 
     @abstractmethod
-    def _on_failure(self, error: Exception | None) -> None: ...
+    def _on_failure(self, error: Exception | None) -> None:
+        """Report to the exchange that the stream has failed."""
 
     @abstractmethod
     def _on_closed(self) -> None:

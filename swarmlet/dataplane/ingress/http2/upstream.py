@@ -27,8 +27,10 @@ STREAM_ID_MAX = 1 << 30
 class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
     """The client side of an h2c connection to a task."""
 
-    def __init__(self, pool: ConnectionPool, load: EndpointLoad, grant: DescriptorReservation, greeting: bytes) -> None:
-        super().__init__(pool, load, grant, greeting)
+    def __init__(
+        self, pool: ConnectionPool, load: EndpointLoad, reservation: DescriptorReservation, proxy_header: bytes
+    ) -> None:
+        super().__init__(pool, load, reservation, proxy_header)
         self.session = Http2Session(is_client=True)
         self.flood_guard = FloodGuard(is_client=True)
         self._has_received_frame = False
@@ -40,7 +42,10 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
         return stream
 
     def data_received(self, data: bytes) -> None:
-        """Handle received frames. Only the frames of one read can be a flood: a task may ping a stream for weeks."""
+        """Handle received frames.
+
+        The flood protection credit is refilled for each read, because a task may legitimately ping a stream for weeks.
+        """
         self.flood_guard.add_credit(CREDIT_MAX)
         accounts = [stream.account for stream in self.streams.values()]  # the response may end meanwhile
         super().data_received(data)
@@ -77,7 +82,8 @@ class TaskStream(Http2Stream):
         super().__init__(connection, stream_id)
         self._connection = connection
         self.load = connection.load
-        self._sent: bytearray | None = bytearray()
+        self._replay_buffer: bytearray | None = bytearray()
+        """A copy of the body for a retry, or None once the body is too large."""
 
     @property
     def account(self) -> MemoryAccount:
@@ -92,22 +98,23 @@ class TaskStream(Http2Stream):
 
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the stream and its connection hold."""
-        return self._connection.measure_memory() + self.measure_queue() + len(self._sent or b"")
+        return self._connection.measure_memory() + self.measure_queue() + len(self._replay_buffer or b"")
 
     def write(self, data: bytes) -> None:
         """Queue body data, and keep a copy of small bodies for a retry."""
         super().write(data)
-        if self._sent is not None and len(self._sent) + len(data) <= REPLAYED_BYTES_MAX:
-            self._sent += data
+        if self._replay_buffer is not None and len(self._replay_buffer) + len(data) <= REPLAYED_BYTES_MAX:
+            self._replay_buffer += data
         else:
-            self._sent = None
+            self._replay_buffer = None
 
     def _on_head(self, block: Fields) -> None:
+        """Pass a response head to the exchange. Interim responses are dropped while the client is not reading."""
         head = parse_response_block(block)
         if self._is_paused and not head.is_final:
             return  # flow control does not cover heads, so they would pile up for a slow client
         self._has_final_head = head.is_final
-        self._announced_bytes = head.body_bytes if has_body(self._exchange.request.method, head.status) else 0
+        self._declared_body_bytes = head.body_bytes if has_body(self._exchange.request.method, head.status) else 0
         self._exchange.on_response_head(head)
 
     def _on_body(self, data: bytes) -> None:
@@ -128,8 +135,9 @@ class TaskStream(Http2Stream):
         """Do nothing, because the stream stays open for the response."""
 
     def _on_failure(self, error: Exception | None) -> None:
-        sent = self._sent if isinstance(error, ConnectionRefusedError) else None
-        self._exchange.upstream_lost(error, None if sent is None else bytes(sent))
+        """Report the failure. If the task has refused the stream unprocessed, pass the body along for a retry."""
+        unprocessed_body = self._replay_buffer if isinstance(error, ConnectionRefusedError) else None
+        self._exchange.upstream_lost(error, None if unprocessed_body is None else bytes(unprocessed_body))
 
     def _on_closed(self) -> None:
         self.load.active -= 1

@@ -57,15 +57,18 @@ class UdpFlowTable(Generic[KeyT, FlowT]):
         return [self._flows.pop(key)[0] for key in expired]
 
     def reserve_descriptor(
-        self, account: DescriptorQuota, now: float, stack: str, end: Callable[[FlowT], None]
+        self, descriptor_quota: DescriptorQuota, now: float, stack: str, close_flow: Callable[[FlowT], None]
     ) -> DescriptorReservation | None:
         """Reserve a descriptor for a new flow, or return None if none is available.
 
-        If necessary, the least recently used flow is evicted and passed to `end`.
+        If necessary, the least recently used flow is evicted and passed to `close_flow`.
         """
-        if not account.has_capacity(1, stack, len(self)) and (evicted := self.pop_least_recently_used()) is not None:
-            end(evicted)
-        return account.reserve(1, now, stack, len(self))
+        if (
+            not descriptor_quota.has_capacity(1, stack, len(self))
+            and (evicted := self.pop_least_recently_used()) is not None
+        ):
+            close_flow(evicted)
+        return descriptor_quota.reserve(1, now, stack, len(self))
 
     def pop_least_recently_used(self) -> FlowT | None:
         """Remove and return the least recently used flow, if any."""

@@ -20,7 +20,7 @@ from swarmlet.dataplane.proxy.udp.sockets import UdpTaskSocket
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
 
-HEAD = struct.Struct("!IH")
+FRAME_HEADER = struct.Struct("!IH")
 """Frame header: flow number and datagram length."""
 REFUSED = 0xFFFF
 """An impossible length that signals that the task is not listening."""
@@ -38,8 +38,8 @@ class DatagramFraming(asyncio.Protocol):
     def __init__(self, on_dropped: Callable[[], None]) -> None:
         self._on_dropped = on_dropped
         self._transport: asyncio.Transport | None = None
-        self._is_full = False
-        self._rest = b""
+        self._is_write_buffer_full = False
+        self._incomplete_frame = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the relay's transport."""
@@ -51,33 +51,34 @@ class DatagramFraming(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """Start dropping outgoing datagrams."""
-        self._is_full = True
+        self._is_write_buffer_full = True
 
     def resume_writing(self) -> None:
         """Stop dropping outgoing datagrams."""
-        self._is_full = False
+        self._is_write_buffer_full = False
 
     def data_received(self, data: bytes) -> None:
         """Split the stream into datagrams and pass each to `on_datagram`."""
-        for number, datagram in self._parse_frames(data):
-            self.on_datagram(number, datagram)
+        for flow_number, datagram in self._parse_frames(data):
+            self.on_datagram(flow_number, datagram)
 
     def _parse_frames(self, data: bytes) -> Iterator[tuple[int, bytes | None]]:
-        buffer = self._rest + bytes(data)
+        """Yield (flow number, datagram) for each complete frame, with None for a refusal. Buffers the remainder."""
+        buffer = self._incomplete_frame + bytes(data)
         offset = 0
-        while len(buffer) - offset >= HEAD.size:
-            number, length = HEAD.unpack_from(buffer, offset)
-            end = offset + HEAD.size + (0 if length == REFUSED else length)
+        while len(buffer) - offset >= FRAME_HEADER.size:
+            flow_number, length = FRAME_HEADER.unpack_from(buffer, offset)
+            end = offset + FRAME_HEADER.size + (0 if length == REFUSED else length)
             if len(buffer) < end:
                 break
-            yield number, None if length == REFUSED else buffer[offset + HEAD.size : end]
+            yield flow_number, None if length == REFUSED else buffer[offset + FRAME_HEADER.size : end]
             offset = end
-        self._rest = buffer[offset:]
+        self._incomplete_frame = buffer[offset:]
 
-    def send_frame(self, number: int, datagram: bytes | None) -> None:
+    def send_frame(self, flow_number: int, datagram: bytes | None) -> None:
         """Send a flow's datagram, or a refusal if `datagram` is None. Drops it if the relay is full."""
-        if self._transport is not None and not self._is_full:
-            head = HEAD.pack(number, REFUSED if datagram is None else len(datagram))
+        if self._transport is not None and not self._is_write_buffer_full:
+            head = FRAME_HEADER.pack(flow_number, REFUSED if datagram is None else len(datagram))
             self._transport.write(head + (datagram or b""))
         elif datagram is not None:
             self._on_dropped()
@@ -87,7 +88,7 @@ class DatagramFraming(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def on_datagram(self, number: int, datagram: bytes | None) -> None:
+    def on_datagram(self, flow_number: int, datagram: bytes | None) -> None:
         """Handle a flow's datagram, or a refusal if `datagram` is None."""
         raise NotImplementedError
 
@@ -100,10 +101,11 @@ class UdpRelayClient(DatagramFraming):
 
     def __init__(self, open_relay: OpenRelay, scope: TaskScope, on_dropped: Callable[[], None]) -> None:
         super().__init__(on_dropped)
-        self._last = self._waiting_bytes = 0
+        self._last_flow_number = 0
+        self._waiting_bytes = 0
         self._flows: dict[int, RemoteUdpFlow] = {}
         self._waiting: list[tuple[int, bytes, bytes]] | None = []
-        """Datagrams queued while the relay opens, or None once it is open."""
+        """The (flow number, client address, datagram) entries queued while the relay opens, or None once it is open."""
         self._opening = scope.spawn(self._open(open_relay))
         self.is_closed = False
 
@@ -116,27 +118,29 @@ class UdpRelayClient(DatagramFraming):
         self, client: str, on_answer: Callable[[bytes], None], on_refused: Callable[[], None]
     ) -> "RemoteUdpFlow":
         """Open a flow for a client address."""
-        self._last = (self._last + 1) % FLOW_NUMBER_LIMIT
-        flow = self._flows[self._last] = RemoteUdpFlow(self, self._last, client, on_answer, on_refused)
+        self._last_flow_number = (self._last_flow_number + 1) % FLOW_NUMBER_LIMIT
+        flow = self._flows[self._last_flow_number] = RemoteUdpFlow(
+            self, self._last_flow_number, client, on_answer, on_refused
+        )
         return flow
 
-    def remove_flow(self, number: int) -> None:
+    def remove_flow(self, flow_number: int) -> None:
         """Remove a flow."""
-        self._flows.pop(number, None)
+        self._flows.pop(flow_number, None)
 
-    def send(self, number: int, address: bytes, datagram: bytes) -> None:
+    def send(self, flow_number: int, address: bytes, datagram: bytes) -> None:
         """Send a datagram prefixed with the client's address, queuing it while the relay opens."""
         if self._waiting is None:
-            self.send_frame(number, address + datagram)
+            self.send_frame(flow_number, address + datagram)
         elif len(self._waiting) < WAITING_MAX and self._waiting_bytes < WAITING_BYTES_MAX:
-            self._waiting.append((number, address, datagram))
+            self._waiting.append((flow_number, address, datagram))
             self._waiting_bytes += len(datagram)
         else:
             self._on_dropped()
 
-    def on_datagram(self, number: int, datagram: bytes | None) -> None:
+    def on_datagram(self, flow_number: int, datagram: bytes | None) -> None:
         """Deliver a reply or refusal to its flow."""
-        if (flow := self._flows.get(number)) is None:
+        if (flow := self._flows.get(flow_number)) is None:
             return
         if datagram is None:
             flow.on_refused()
@@ -146,7 +150,7 @@ class UdpRelayClient(DatagramFraming):
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all flows of the relay."""
         super().connection_lost(exc)
-        self._end()
+        self._fail_flows()
 
     def close(self) -> None:
         """Abort the relay, or cancel opening it."""
@@ -155,17 +159,18 @@ class UdpRelayClient(DatagramFraming):
         super().close()
 
     async def _open(self, open_relay: OpenRelay) -> None:
+        """Open the relay and send the queued datagrams, or fail all flows if it cannot be opened."""
         try:
             await open_relay(lambda: self)
         except (OSError, SwarmletError):
-            self._end()
+            self._fail_flows()
             return
         waiting = self._waiting or []
         self._waiting = None
         for queued in waiting:
             self.send(*queued)
 
-    def _end(self) -> None:
+    def _fail_flows(self) -> None:
         """Report a refusal to every flow, so that each selects another task."""
         self.is_closed = True
         flows, self._flows = self._flows, {}
@@ -178,25 +183,25 @@ class RemoteUdpFlow:
 
     def __init__(
         self,
-        task: UdpRelayClient,
-        number: int,
+        relay: UdpRelayClient,
+        flow_number: int,
         client: str,
         on_answer: Callable[[bytes], None],
         on_refused: Callable[[], None],
     ) -> None:
-        self._task = task
-        self._number = number
+        self._relay = relay
+        self._flow_number = flow_number
         self._address = socket.inet_aton(pseudo_ipv4(client) if ":" in client else client)
         self.on_answer = on_answer
         self.on_refused = on_refused
 
     def send(self, data: bytes) -> None:
         """Send a datagram to the task."""
-        self._task.send(self._number, self._address, data)
+        self._relay.send(self._flow_number, self._address, data)
 
     def close(self) -> None:
         """Remove the flow from its relay."""
-        self._task.remove_flow(self._number)
+        self._relay.remove_flow(self._flow_number)
 
 
 class LocalUdpFlow(NamedTuple):
@@ -204,12 +209,12 @@ class LocalUdpFlow(NamedTuple):
 
     address: Address
     socket: UdpTaskSocket
-    grant: DescriptorReservation
+    reservation: DescriptorReservation
 
     def close(self) -> None:
         """Close the flow's socket and release its descriptor."""
         self.socket.close()
-        self.grant.release()
+        self.reservation.release()
 
 
 class UdpRelayResources(NamedTuple):
@@ -225,20 +230,20 @@ class UdpRelayServer(DatagramFraming):
 
     def __init__(
         self,
-        side: UdpRelayResources,
-        find: Callable[[], Address | None],
+        resources: UdpRelayResources,
+        find_address: Callable[[], Address | None],
         admits: Callable[[str], bool],
         idle_s: float,
         stack: str,
     ) -> None:
         """Create the relay end.
 
-        `find` returns the task's current address, which changes when its container restarts. `admits` decides whether a
-        client address may start a flow. Flows are charged to `stack`.
+        `find_address` returns the task's current address, which changes when its container restarts. `admits` decides
+        whether a client address may start a flow. The flows use the file descriptor share of `stack`.
         """
-        super().__init__(side.on_dropped)
-        self._side = side
-        self._find = find
+        super().__init__(resources.on_dropped)
+        self._resources = resources
+        self._find_address = find_address
         self._admits = admits
         self._stack = stack
         self._flows: UdpFlowTable[int, LocalUdpFlow] = UdpFlowTable(idle_s)
@@ -257,57 +262,59 @@ class UdpRelayServer(DatagramFraming):
         while (flow := self._flows.pop_least_recently_used()) is not None:
             flow.close()
 
-    def on_datagram(self, number: int, datagram: bytes | None) -> None:
+    def on_datagram(self, flow_number: int, datagram: bytes | None) -> None:
         """Deliver a datagram to the task, opening a flow if needed, or send back a refusal."""
         if datagram is None or len(datagram) < ADDRESS_BYTES:
             return  # only the task's end sends refusals
 
         now = asyncio.get_running_loop().time()
-        address = self._find()
-        flow = self._flows.touch(number, now)
+        address = self._find_address()
+        flow = self._flows.touch(flow_number, now)
+        # The task's address changes when its container restarts, and the flow must then be opened again.
         if flow is not None and flow.address != address:
-            self._close_flow(number)
+            self._close_flow(flow_number)
             flow = None
         if flow is None and address is not None:
             client = socket.inet_ntoa(datagram[:ADDRESS_BYTES])
-            flow = self._open_flow(number, address, client, now) if self._admits(client) else None
+            flow = self._open_flow(flow_number, address, client, now) if self._admits(client) else None
         if flow is not None:
             flow.socket.send(datagram[ADDRESS_BYTES:])
         else:
-            self.send_frame(number, None)
+            self.send_frame(flow_number, None)  # a refusal
 
-    def _open_flow(self, number: int, address: Address, client: str, now: float) -> LocalUdpFlow | None:
+    def _open_flow(self, flow_number: int, address: Address, client: str, now: float) -> LocalUdpFlow | None:
         """Open a flow, or return None if no descriptor is available."""
-        grant = self._flows.reserve_descriptor(self._side.account, now, self._stack, LocalUdpFlow.close)
-        if grant is None:
+        reservation = self._flows.reserve_descriptor(self._resources.account, now, self._stack, LocalUdpFlow.close)
+        if reservation is None:
             return None
         try:
-            opened = UdpTaskSocket(
-                self._side.tasks.open_udp_socket(address, client),
-                partial(self._on_reply, number),
-                partial(self._on_refused, number),
+            task_socket = UdpTaskSocket(
+                self._resources.tasks.open_udp_socket(address, client),
+                partial(self._on_reply, flow_number),
+                partial(self._on_refused, flow_number),
             )
         except OSError:
-            grant.release()
+            reservation.release()
             return None
-        flow = LocalUdpFlow(address, opened, grant)
-        self._flows.add(number, flow, now)
+        flow = LocalUdpFlow(address, task_socket, reservation)
+        self._flows.add(flow_number, flow, now)
         return flow
 
-    def _on_reply(self, number: int, data: bytes) -> None:
-        self._flows.touch(number, asyncio.get_running_loop().time())
-        self.send_frame(number, data)
+    def _on_reply(self, flow_number: int, data: bytes) -> None:
+        self._flows.touch(flow_number, asyncio.get_running_loop().time())
+        self.send_frame(flow_number, data)
 
-    def _on_refused(self, number: int) -> None:
+    def _on_refused(self, flow_number: int) -> None:
         """Close a flow and tell the client's node to select another task."""
-        self._close_flow(number)
-        self.send_frame(number, None)
+        self._close_flow(flow_number)
+        self.send_frame(flow_number, None)
 
-    def _close_flow(self, number: int) -> None:
-        if (flow := self._flows.end(number)) is not None:
+    def _close_flow(self, flow_number: int) -> None:
+        if (flow := self._flows.end(flow_number)) is not None:
             flow.close()
 
     def _tick(self) -> None:
+        """Close the expired flows, and schedule the next run."""
         loop = asyncio.get_running_loop()
         for flow in self._flows.pop_expired(loop.time()):
             flow.close()

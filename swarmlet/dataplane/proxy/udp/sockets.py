@@ -35,10 +35,11 @@ class DatagramOrigin(NamedTuple):
 
     client: tuple[Any, ...]
     asked: tuple[tuple[int, int, bytes], ...]
+    """The packet info, as (level, type, data), that makes a reply come from the address that the client sent to."""
 
     @property
     def destination_host(self) -> str:
-        """The local address to which the datagram was sent. Only for IPv4 clients, also of a dual-stack socket."""
+        """The local address to which the datagram was sent. Valid only for IPv4 clients, on any kind of socket."""
         level, _, info = self.asked[0]
         return socket.inet_ntoa(info[MAPPED_IPV4_ADDRESS if level == socket.IPPROTO_IPV6 else IPV4_INFO])
 
@@ -50,60 +51,64 @@ def bind_udp_socket(listen: Address, *, leaves_ipv4_free: bool = False, is_share
     the port with unrelated programs.
     """
     is_ipv6 = ":" in listen.host
-    opened = None
+    udp_socket = None
     try:
-        opened = socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM)
-        opened.setblocking(False)
-        opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
-        opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
+        udp_socket = socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM)
+        udp_socket.setblocking(False)
+        udp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
+        udp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
         if is_ipv6:
-            opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, leaves_ipv4_free)
-            opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+            udp_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, leaves_ipv4_free)
+            udp_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
         else:
-            opened.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
-        opened.bind(listen)
-        opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 0)
+            udp_socket.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
+        udp_socket.bind(listen)
+        # The option was needed only to bind. Clearing it keeps other programs from binding the port too.
+        udp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 0)
     except OSError as error:
-        if opened is not None:
-            opened.close()
+        if udp_socket is not None:
+            udp_socket.close()
         raise CannotListen(listen, error.strerror or str(error)) from error
-    return opened
+    return udp_socket
 
 
 class UdpListenSocket:
     """A listening UDP socket that receives client datagrams and sends replies."""
 
     def __init__(
-        self, opened: socket.socket, on_datagram: Callable[[bytes, DatagramOrigin], None], on_closed: Callable[[], None]
+        self,
+        udp_socket: socket.socket,
+        on_datagram: Callable[[bytes, DatagramOrigin], None],
+        on_closed: Callable[[], None],
     ) -> None:
-        self._opened = opened
+        self._socket = udp_socket
         self._on_datagram = on_datagram
         self._on_closed = on_closed
-        self._listens = True
+        self._is_listening = True
         self._is_shared = False
-        asyncio.get_running_loop().add_reader(opened, self._on_readable)
+        asyncio.get_running_loop().add_reader(udp_socket, self._on_readable)
 
     def send_reply(self, data: bytes, origin: DatagramOrigin) -> None:
         """Send a reply from the address that the client used. Raises `OSError`."""
-        self._opened.sendmsg([data], origin.asked, 0, origin.client)
+        self._socket.sendmsg([data], origin.asked, 0, origin.client)
 
     def share_port(self) -> None:
         """Allow a successor process to bind the same port."""
-        self._opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         self._is_shared = True
 
     def release_port(self) -> None:
         """Release the port. If it is shared, pending replies can still be sent for a short time."""
         if not self._is_shared:
             self.close()
-        if not self._listens:
+        if not self._is_listening:
             return
-        self._listens = False
+        self._is_listening = False
         loop = asyncio.get_running_loop()
-        loop.remove_reader(self._opened)
+        loop.remove_reader(self._socket)
         try:
             # A connected socket receives only from its peer, so all other traffic goes to the port's next owner.
-            self._opened.connect(DISCARD_ADDRESS_V6 if self._opened.family is socket.AF_INET6 else DISCARD_ADDRESS)
+            self._socket.connect(DISCARD_ADDRESS_V6 if self._socket.family is socket.AF_INET6 else DISCARD_ADDRESS)
         except OSError:  # the socket's address is no longer on this host
             self.close()
             return
@@ -114,31 +119,31 @@ class UdpListenSocket:
     @property
     def is_lingering(self) -> bool:
         """True if the port was released but still sends replies."""
-        return not self._listens and self._opened.fileno() >= 0
+        return not self._is_listening and self._socket.fileno() >= 0
 
     def close(self) -> None:
         """Close the socket immediately."""
-        if self._opened.fileno() >= 0:
-            if self._listens:
-                asyncio.get_running_loop().remove_reader(self._opened)
-            self._listens = False
-            self._opened.close()
+        if self._socket.fileno() >= 0:
+            if self._is_listening:
+                asyncio.get_running_loop().remove_reader(self._socket)
+            self._is_listening = False
+            self._socket.close()
             self._on_closed()
 
     def _on_readable(self) -> bool:
         """Handle pending datagrams, and return whether there were any."""
-        is_any = False
-        for data, origin in _receive_batch(self._opened):
+        has_received = False
+        for data, origin in _receive_batch(self._socket):
             self._on_datagram(data, origin)
-            is_any = True
-        return is_any
+            has_received = True
+        return has_received
 
 
-def _receive_batch(opened: socket.socket) -> Iterator[tuple[bytes, DatagramOrigin]]:
+def _receive_batch(udp_socket: socket.socket) -> Iterator[tuple[bytes, DatagramOrigin]]:
     """Yield up to `READ_BATCH_SIZE` pending datagrams."""
     for _ in range(READ_BATCH_SIZE):
         try:
-            data, ancillary, _, client = opened.recvmsg(DATAGRAM_BYTES_MAX, ANCILLARY_BYTES)
+            data, ancillary, _, client = udp_socket.recvmsg(DATAGRAM_BYTES_MAX, ANCILLARY_BYTES)
         except BlockingIOError:
             return
         except OSError:
