@@ -132,7 +132,7 @@ class TasksComponent(AgentComponent):
             network=self._network_of,
             is_proven=lambda task: is_scale_from_zero_task(cluster.state, task),
             observation_s=lambda task: observation_window_s(
-                cluster.state, task, self._config.scheduling.observation, is_inherited=task.id in self._inherited
+                cluster.state, task, self._config.scheduling.observation, predates_agent=task.id in self._inherited
             ),
             provide_files=self._secrets.ensure_files,
             provide_template=self._templates.decrypt_template,

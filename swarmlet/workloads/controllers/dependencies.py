@@ -47,37 +47,41 @@ _EARLY_HEALTH_HINT = ": a health check first runs after 'interval', or 'start_in
 class DependencyWait(Struct, frozen=True):
     """A description of the dependencies that block a service's next tasks."""
 
-    text: str
+    description: str
     is_permanent: bool = False
-    """The wait cannot end without user action."""
-    is_first: bool = False
-    """The service has no task yet, so not even one of an earlier revision may start."""
-    awaited: tuple[str, ...] = ()
-    """The names of the direct dependencies that it waits for."""
+    """Whether the wait cannot end without user action, as after a failed migration."""
+    is_first_start: bool = False
+    """Whether the service has no task yet. Then not even a task of an earlier revision may start."""
+    dependency_names: tuple[str, ...] = ()
+    """The names of the direct dependencies that the service waits for."""
 
 
-def unmet_dependencies(view: ClusterView, service: Service, *, is_first: bool = False) -> DependencyWait | None:
-    """Return the unmet dependencies that block the service's new tasks, or None. `is_first` ignores its others."""
-    if service.hold and not is_first:
+def unmet_dependencies(view: ClusterView, service: Service, *, ignore_own_tasks: bool = False) -> DependencyWait | None:
+    """Return what the service's new tasks must wait for, or None if they may start.
+
+    With `ignore_own_tasks`, as for a one-off command, the service is treated as if it had never started.
+    """
+    # A hold is a stored reason why the service must not start yet, such as a pending snapshot of its volumes.
+    if service.hold and not ignore_own_tasks:
         return DependencyWait(service.hold)
     if not service.spec.depends_on or service.is_skipped:
         return None
 
     # Tasks from before a removal, stop or restart do not count, so the service then waits like a new one.
     own_tasks = []
-    if not is_first:
+    if not ignore_own_tasks:
         for record in view.tasks_of(service.id):
             if record.task.stop_code is StopCode.SERVICE_REMOVED or record.is_retired(service):
                 continue
             own_tasks.append(record)
-    if _has_begun(view, service, own_tasks):
-        return None
+    if _has_started_current_revision(view, service, own_tasks):
+        return None  # dependencies delay only the first task of a revision
     is_first_start = not own_tasks
 
     waits = []
     awaited_names = []
     for name in sorted(service.spec.depends_on):
-        wait = _wait_for_dependency(view, service, name, is_first=is_first_start)
+        wait = _wait_for_dependency(view, service, name, is_first_start=is_first_start)
         if wait is not None:
             waits.append(wait)
             awaited_names.append(name)
@@ -86,15 +90,16 @@ def unmet_dependencies(view: ClusterView, service: Service, *, is_first: bool = 
     if not waits:
         return None
 
-    text = "waits for " + " and ".join(wait.text for wait in waits)
+    description = "waits for " + " and ".join(wait.description for wait in waits)
     is_permanent = any(wait.is_permanent for wait in waits)
-    return DependencyWait(text, is_permanent, is_first=is_first_start, awaited=tuple(awaited_names))
+    return DependencyWait(description, is_permanent, is_first_start, dependency_names=tuple(awaited_names))
 
 
 def _indirect_waits(view: ClusterView, service: Service) -> list[DependencyWait]:
-    """Return the waits for the dependencies of its init services, which do not run again after a stop.
+    """Return the waits for the dependencies of the service's init services.
 
-    Thus `web` still starts after `db` when only `migrate` connects them.
+    Suppose `web` depends on `migrate`, which depends on `db`. After a stop and start of the stack, `migrate` does not
+    run again, so only these waits make `web` start after `db`.
     """
     waits = []
     for init_name in init_dependencies(service.spec):
@@ -102,7 +107,7 @@ def _indirect_waits(view: ClusterView, service: Service) -> list[DependencyWait]
         if init_service is None:
             continue
         for name in sorted(init_service.value.spec.depends_on):
-            wait = _wait_for_dependency(view, init_service.value, name, is_first=True)
+            wait = _wait_for_dependency(view, init_service.value, name, is_first_start=True)
             if wait is not None:
                 waits.append(wait)
     return list(dict.fromkeys(waits))  # several init services may wait for the same dependency
@@ -124,29 +129,29 @@ def find_dependencies(state: ClusterState, services: Iterable[Service]) -> list[
     return list(dependencies.values())
 
 
-def is_winding_down(view: ClusterView, service: Service) -> bool:
-    """Return whether a task that a stop or restart has retired may still be running."""
+def is_shutting_down(view: ClusterView, service: Service) -> bool:
+    """Return whether a task from before the service's last stop or restart may still be running."""
     tasks: list[TaskRecord] = []
     if service.spec.job is None:
         tasks = view.tasks_of(service.id)
-    elif service.is_stopped:  # a restart leaves a job's runs alone
+    elif service.is_stopped:  # only a stop ends a job's runs; a restart does not
         for run in view.state.job_runs_of(service.id):
             tasks += view.run_tasks.get(run.value.id, ())
     return any(record.is_retired(service) and not view.is_task_dead(record) for record in tasks)
 
 
-def has_dependents_winding_down(view: ClusterView, service: Service) -> bool:
-    """Return whether services that are stopped or restarted along with this one still need it."""
+def has_dependents_shutting_down(view: ClusterView, service: Service) -> bool:
+    """Return whether any service that depends on this one, directly or not, is still shutting down."""
     stopping_services = []
     for stored in view.state.services.values():
         sibling = stored.value
-        if sibling.stack == service.stack and is_winding_down(view, sibling):
+        if sibling.stack == service.stack and is_shutting_down(view, sibling):
             stopping_services.append(sibling)
-    still_needed = find_dependencies(view.state, stopping_services)
-    return any(dependency.id == service.id for dependency in still_needed)
+    needed_services = find_dependencies(view.state, stopping_services)
+    return any(dependency.id == service.id for dependency in needed_services)
 
 
-def _has_begun(view: ClusterView, service: Service, tasks: list[TaskRecord]) -> bool:
+def _has_started_current_revision(view: ClusterView, service: Service, tasks: list[TaskRecord]) -> bool:
     """Return whether the service has had a task of its current revision since that revision was deployed."""
     rollout = view.state.rollouts.get(service.id)
     if rollout is None or rollout.value.revision != service.revision:
@@ -158,35 +163,41 @@ def _has_begun(view: ClusterView, service: Service, tasks: list[TaskRecord]) -> 
     return False
 
 
-def _wait_for_dependency(view: ClusterView, service: Service, name: str, is_first: bool) -> DependencyWait | None:
-    """Return why the service waits for its dependency `name`, or None. With `is_first` it has had no task yet."""
+def _wait_for_dependency(view: ClusterView, service: Service, name: str, is_first_start: bool) -> DependencyWait | None:
+    """Return why the service must wait for its dependency `name`, or None if it need not.
+
+    `is_first_start` means that the service has had no task yet.
+    """
     condition = service.spec.depends_on[name]
     is_optional = name in service.spec.optional_dependencies
     stored = view.state.services.get(service_id(service.stack, name))
     if stored is None:
-        if is_first and not is_optional:
+        if is_first_start and not is_optional:
             return DependencyWait(f"{name}, which does not exist")
         return None
     dependency = stored.value
     if dependency.is_skipped:
-        return None
+        return None  # it has already run to completion on this data, and does not run again
 
-    # A server, which keeps running, is awaited by a first task and by each run of an init service, and by any new
-    # revision if it is about to be away. Any other wait needs a link between the two revisions. Otherwise, after a
-    # rollback, the failed init service of the newer release would keep the older one from starting again.
-    is_server = condition is not DependencyCondition.COMPLETED
-    is_being_replaced = is_server and _is_being_replaced(view, dependency)
-    is_always_awaited = is_server and (is_being_replaced or is_first or is_init_service(service.spec))
+    # A long-running dependency, such as a database, is always awaited in three cases: its only task is being replaced,
+    # the service starts for the first time, or the service is an init service, which gets only one attempt.
+    is_long_running = condition is not DependencyCondition.COMPLETED
+    is_being_replaced = is_long_running and _is_only_task_being_replaced(view, dependency)
+    is_always_awaited = is_long_running and (is_being_replaced or is_first_start or is_init_service(service.spec))
+    # In any other case, the service waits only if a deploy has linked its revision to the dependency's. Without this
+    # rule, the failed migration of a newer release would keep the older release from starting after a rollback.
     if not is_always_awaited and not _blocks_new_revision(service, dependency, condition):
         return None
 
+    # A job must have a run that meets the condition. The failure of an optional job does not block the service.
     if dependency.spec.job is not None:
         wait = _wait_for_run(view, dependency, dependency.spec.job, condition)
         has_failed = wait is not None and wait.is_permanent
         return None if is_optional and has_failed else wait
 
-    # An outdated task that is about to be stopped must not satisfy the condition.
-    accepts_outdated = not is_being_replaced and _may_be_outdated(dependency, service)
+    # For any other dependency, collect the tasks that may meet the condition. A task of an earlier revision does not
+    # qualify if it is about to be stopped.
+    accepts_outdated = not is_being_replaced and _accepts_earlier_revisions(dependency, service)
     tasks = []
     for record in view.tasks_of(dependency.id):
         is_current = record.task.revision == dependency.revision
@@ -203,10 +214,11 @@ def _wait_for_tasks(
     *,
     is_optional: bool,
 ) -> DependencyWait | None:
-    """Wait until each of a dependency's slots has one of `tasks` that meets the condition."""
+    """Return a wait unless each of the dependency's replicas has a task in `tasks` that meets the condition."""
     name = dependency.spec.name
     if dependency.is_stopped:
-        # A stop keeps completed tasks, since they are the record that an init service has run.
+        # A stopped dependency blocks the service, unless it is an init service whose tasks had all succeeded. Stopping
+        # a service keeps such tasks as the record that it has run.
         has_completed = bool(tasks) and all(record.succeeded for record in tasks)
         if not has_completed:
             return None if is_optional else DependencyWait(f"{name}, which is stopped")
@@ -217,6 +229,7 @@ def _wait_for_tasks(
         if failure is not None:
             return failure
 
+    # Count the dependency's replicas that meet the condition.
     mode = dependency.spec.mode
     if mode is ServiceMode.GLOBAL:
         desired_count = len(view.global_service_nodes(dependency))
@@ -233,6 +246,7 @@ def _wait_for_tasks(
 
 
 def _wait_for_failed_init_task(name: str, tasks: list[TaskRecord]) -> DependencyWait | None:
+    """Return a wait if one of an init service's tasks has exited without success, else None."""
     for record in tasks:
         if record.readiness is not TaskReadiness.ENDED or record.succeeded:
             continue
@@ -244,37 +258,42 @@ def _wait_for_failed_init_task(name: str, tasks: list[TaskRecord]) -> Dependency
 
 def _blocks_new_revision(service: Service, dependency: Service, condition: DependencyCondition) -> bool:
     """Return whether a new revision of a running service must wait for this dependency."""
-    # A deploy writes the revisions of an init service's dependents into its template.
+    # A deploy records in an init service's template the revision of each service that depends on it. The service waits
+    # only if the init service was deployed together with the service's current revision.
     if condition is DependencyCondition.COMPLETED:
         linked_revision = dependency.spec.template.linked_revisions.get(service.spec.name)
         return linked_revision == declared_revision(service.spec.template)
 
-    # With `restart: true`, the link points the other way.
+    # With `restart: true`, it is the service's template that records the revision of the dependency.
     if dependency.spec.name not in service.spec.restarts_with:
         return False
     linked_revision = service.spec.template.linked_revisions.get(dependency.spec.name)
     return linked_revision == declared_revision(dependency.spec.template)
 
 
-def _is_being_replaced(view: ClusterView, service: Service) -> bool:
-    """Return whether a service has a single replica, and a stop-first update that has neither ended nor failed."""
+def _is_only_task_being_replaced(view: ClusterView, service: Service) -> bool:
+    """Return whether a single-replica service is in a stop-first rollout, and so is about to be unavailable."""
     spec = service.spec
     if spec.job or spec.mode is ServiceMode.GLOBAL or view.state.desired_replicas_of(service) != 1:
         return False
     rollout = view.state.rollouts.get(service.id)
     if rollout and rollout.value.revision == service.revision and rollout.value.state is not RolloutState.RUNNING:
-        return False
+        return False  # the rollout of the current revision is done or paused
     return view.requires_stop_first(service)
 
 
-def _may_be_outdated(dependency: Service, service: Service) -> bool:
-    """Return whether a dependency's earlier revisions count. Those of init and `restart: true` dependencies do not."""
+def _accepts_earlier_revisions(dependency: Service, service: Service) -> bool:
+    """Return whether a task of an earlier revision of the dependency can meet the service's condition.
+
+    Init services and dependencies with `restart: true` must be at their current revision.
+    """
     name = dependency.spec.name
     is_init = service.spec.depends_on[name] is DependencyCondition.COMPLETED
     return not is_init and name not in service.spec.restarts_with
 
 
 def _is_failing(record: TaskRecord) -> bool:
+    """Return whether a task has exited without success, is unhealthy, or waits to be restarted after a crash."""
     if record.readiness is TaskReadiness.ENDED:
         return not record.succeeded
     is_unhealthy = record.status is not None and record.status.health is Health.UNHEALTHY
@@ -284,7 +303,7 @@ def _is_failing(record: TaskRecord) -> bool:
 def _wait_for_run(
     view: ClusterView, job: Service, policy: JobPolicy, condition: DependencyCondition
 ) -> DependencyWait | None:
-    """Wait for a job's run to start or succeed, depending on the condition. Scheduled jobs never block."""
+    """Return a wait until a job's run has started or succeeded, as the condition asks. Scheduled jobs never block."""
     if policy.schedule:
         return None
     needs_only_start = condition is DependencyCondition.STARTED
@@ -293,13 +312,14 @@ def _wait_for_run(
         if run.state is RunState.SUCCEEDED or (needs_only_start and run.started):
             return None
         if not run.state.is_active:
-            text = f"{job.spec.name}, whose run {run.number} {run.state}: {run.reason}"
-            return DependencyWait(text, is_permanent=True)
+            description = f"{job.spec.name}, whose run {run.number} {run.state}: {run.reason}"
+            return DependencyWait(description, is_permanent=True)
     awaited_event = "started" if needs_only_start else "succeeded"
     return DependencyWait(f"{job.spec.name} (its run has not {awaited_event})")
 
 
 def _meets_condition(record: TaskRecord, condition: DependencyCondition) -> bool:
+    """Return whether a dependency's task meets a Compose `depends_on` condition."""
     if condition is DependencyCondition.COMPLETED:
         return record.readiness is TaskReadiness.ENDED and record.succeeded
     if condition is DependencyCondition.HEALTHY:
@@ -331,32 +351,33 @@ def job_run_awaited_by_deploy(state: ClusterState, service: Service) -> JobRun |
 RERUN_AFTER_FAILURE = "rerun: it failed"
 RERUN_AFTER_UNKNOWN_EXIT = "rerun: its exit status is unknown"
 EXIT_CODE_WAIT_S = 10.0
-"""How long to wait for the engine to report a missing exit code."""
+"""How long to wait for the container engine to report a missing exit code."""
 UNKNOWN_EXIT_RERUNS_MAX = 2
-"""Maximum reruns after an unknown exit code: hosts do not lose power more often in a row."""
-ENDS_RECORDED_MAX = 1_000
-"""Per pass; the next pass records the rest."""
+"""How often a task is rerun because its exit code was lost. Power failures rarely repeat more often than this."""
+EXITS_RECORDED_MAX = 1_000
+"""How many exit codes one reconcile pass stores. The next pass stores the rest."""
 
 
 def rerun_failed_init_services(state: ClusterState, services: Iterable[Service], now: float) -> Iterator[Transaction]:
-    """Yield steps that rerun failed init services which a deploy leaves unchanged."""
+    """Yield the transactions that make a deploy rerun failed init services, even though they are unchanged."""
     deployed_revisions = {service.id: service.revision for service in services}
     for stored in state.tasks.values():
         task = stored.value
         has_failed = task.desired is DesiredTaskState.RUN and bool(task.final_exit_code)
-        # Stopping the task empties its slot, which the next pass refills.
+        # Once the failed task is stopped, the next reconcile pass starts a new task in its place.
         if has_failed and deployed_revisions.get(task.service) == task.revision:
             yield stored.build_update(desired=DesiredTaskState.STOP, stop_reason=RERUN_AFTER_FAILURE, stopped_at=now)
 
 
-def record_exit_codes(view: ClusterView, settled: Iterable[str]) -> list[Transaction]:
-    """Record successful exits, so that no node repeats their work, and all exits of init services.
+def record_exit_codes(view: ClusterView, written_keys: Iterable[str]) -> list[Transaction]:
+    """Return the transactions that store the exit codes of all successful tasks and of all init tasks.
 
-    The keys in `settled`, which this pass already writes, are skipped. An init task whose exit code was lost, for
-    example in a power failure, is stopped so that it gets replaced.
+    A stored code outlives the task's node, so the work is not repeated elsewhere. An init task whose exit code was
+    lost, for example in a power failure, is stopped so that it gets replaced. Tasks whose keys are in `written_keys`
+    are skipped, because this pass already writes them.
     """
     transactions = []
-    for record in islice(_unrecorded_exits(view, frozenset(settled)), ENDS_RECORDED_MAX):
+    for record in islice(_unrecorded_exits(view, frozenset(written_keys)), EXITS_RECORDED_MAX):
         transaction = _record_exit(view, record)
         if transaction is not None:
             transactions.append(transaction)
@@ -377,12 +398,16 @@ def _unrecorded_exits(view: ClusterView, written_keys: frozenset[str]) -> Iterat
 
 
 def _record_exit(view: ClusterView, record: TaskRecord) -> Transaction | None:
-    """Return the step that stores an ended task's exit code, or reruns it if the code is lost; None to do neither."""
+    """Return the transaction that stores an exited task's exit code, or reruns the task if that code was lost.
+
+    Return None while the code may still arrive, and once the task has been rerun too often.
+    """
     if record.exit_code is not None:
         return record.stored.build_update(final_exit_code=record.exit_code)
 
-    # The slot's stopped tasks show how often this revision has been rerun already.
-    slot = slot_key(record.task, ServiceMode.REPLICATED)  # also correct for global services, whose tasks have no slot
+    # Count this replica's earlier reruns. Each has left a stopped task with the code `UNKNOWN_EXIT`.
+    # REPLICATED also works for a global service: its tasks have replica index 0, and so are keyed by their node.
+    slot = slot_key(record.task, ServiceMode.REPLICATED)
     rerun_count = 0
     for sibling in view.tasks_of(record.task.service):
         task = sibling.task

@@ -7,7 +7,7 @@ task.
 - A missing or unready member of an evicted pod cannot recover before the pod has moved, so it does not count against
   the budget. Otherwise two pods could wait for each other.
 - Groups that need the least budget go first. A task that need not leave stays while no node suits its whole group.
-- After a drain's deadline tasks stop regardless (see `plan`).
+- After a drain's deadline tasks stop regardless (see `services.planner`).
 """
 
 from collections import Counter, defaultdict
@@ -20,27 +20,28 @@ from swarmlet.model.service.job import RunId
 from swarmlet.workloads.controllers.jobs.one_off import plan_one_off_runs
 from swarmlet.workloads.controllers.jobs.runs import JobRunPlan, plan_runs
 from swarmlet.workloads.controllers.services.eviction import DisruptionBudget, may_stop_first
-from swarmlet.workloads.controllers.services.plan import ServicePlan, plan_service
+from swarmlet.workloads.controllers.services.plan import ServicePlan
+from swarmlet.workloads.controllers.services.planner import plan_service
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.pods import PodKey, pod_key_of
 from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord
 
 
 class ReconcilePlans(Struct, frozen=True):
-    """The tasks to start and stop in one reconcile pass, for all services and job runs that are not quarantined."""
+    """The tasks to start and stop in one reconcile pass, for each service and job run."""
 
     services: dict[ServiceId, ServicePlan] = field(default_factory=dict)
     runs: dict[RunId, JobRunPlan] = field(default_factory=dict)
 
     @classmethod
-    def build(cls, view: ClusterView, among: Collection[ServiceId] | None = None) -> "ReconcilePlans":
-        """Plan all services, or only those in `among`, which must include every service they share a pod with."""
+    def build(cls, view: ClusterView, selected_ids: Collection[ServiceId] | None = None) -> "ReconcilePlans":
+        """Plan all services, or only the selected ones. A selection must have all or none of a pod's services."""
         plans = cls()
-        service_ids = view.state.services if among is None else among
+        service_ids = view.state.services if selected_ids is None else selected_ids
         for service_id in sorted(service_ids):
             stored = view.state.services.get(service_id)
             if stored is None or service_id in view.aside:
-                continue  # removed or quarantined
+                continue  # removed, or left unchanged because reconciling it has failed
             with view.service_scope(service_id):
                 if stored.value.spec.job is None:
                     plans.services[service_id] = plan_service(view, stored)
@@ -51,10 +52,10 @@ class ReconcilePlans(Struct, frozen=True):
         stop_evicted_groups(view, plans.services)
         return plans
 
-    def __or__(self, others: "ReconcilePlans") -> "ReconcilePlans":
-        # Keep the services in the order that a full pass has.
-        services = self.services | others.services
-        return ReconcilePlans(dict(sorted(services.items())), self.runs | others.runs)
+    def __or__(self, other: "ReconcilePlans") -> "ReconcilePlans":
+        """Merge two sets of plans, with the services sorted by id as in a pass over all services."""
+        services = self.services | other.services
+        return ReconcilePlans(dict(sorted(services.items())), self.runs | other.runs)
 
     def collect_stopped_tasks(self) -> frozenset[TaskId]:
         """Return the tasks that the plans have decided to stop so far."""
@@ -67,35 +68,37 @@ class ReconcilePlans(Struct, frozen=True):
     def changes_capacity(self) -> bool:
         """Whether this reconcile pass may start or stop tasks.
 
-        Active job runs count, as their needs are not known yet.
+        Every active job run counts, because the tasks that it starts are decided only later in the pass.
         """
         if any(plan.vacancies or plan.stops for plan in self.services.values()):
             return True
         return any(plan.run.state.is_active or plan.stops for plan in self.runs.values())
 
 
-Groups = Mapping[PodKey, Sequence[TaskRecord]]
+EvictionGroups = Mapping[PodKey, Sequence[TaskRecord]]
 """Evicted tasks that stop together: a pod instance, or a single task under a key of its own."""
 
 
 def stop_evicted_groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None:
     """Stop evicted task groups within the disruption budgets. Call it after the per-service plans are made."""
+    # Compute the disruption budget, the number of replicas that may be unavailable, of every affected service.
     groups = _group_evicted_tasks(view, plans)
     services_by_group: dict[PodKey, set[ServiceId]] = {}
     budgets: dict[ServiceId, DisruptionBudget] = {}
     for key, tasks in groups.items():
-        services_by_group[key] = _services_of(view, key, tasks)
+        services_by_group[key] = _list_group_services(view, key, tasks)
         for service_id in services_by_group[key]:
             budgets[service_id] = _compute_budget(plans[service_id], groups)
 
-    def budget_needed(key: PodKey) -> tuple[int, PodKey]:
-        serving_count = sum(map(_may_serve, groups[key]))
+    def by_serving_task_count(key: PodKey) -> tuple[int, PodKey]:
+        serving_count = sum(map(_may_be_serving, groups[key]))
         return serving_count, key
 
-    # For the reports: how many of a service's tasks have no node to go to, and whose budget each other task waits for.
+    # Stop the groups that need the least budget first. For a group that cannot stop, record the reason by service:
+    # either no node would accept it, or the budget of one of its services is used up.
     unplaceable_counts = Counter[ServiceId]()
-    awaited_budgets = defaultdict[ServiceId, list[ServiceId]](list)
-    for key in sorted(groups, key=budget_needed):
+    blocking_services = defaultdict[ServiceId, list[ServiceId]](list)
+    for key in sorted(groups, key=by_serving_task_count):
         tasks = groups[key]
         services = [plans[service_id].service for service_id in services_by_group[key]]
         exhausted_service = _find_exhausted_budget(tasks, budgets)
@@ -103,19 +106,20 @@ def stop_evicted_groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan
             unplaceable_counts.update(record.task.service for record in tasks)
         elif exhausted_service is not None:
             for record in tasks:
-                awaited_budgets[record.task.service].append(exhausted_service)
+                blocking_services[record.task.service].append(exhausted_service)
         else:
             for service_id in services_by_group[key]:
                 budgets[service_id].unavailable += 1
             _stop_group(tasks, plans)
 
+    # Report why the remaining tasks have to wait.
     for service_id, count in unplaceable_counts.items():
         plans[service_id].report_no_eligible_node(view, count)
-    for service_id, budget_owners in awaited_budgets.items():
-        subject = "1 task waits" if len(budget_owners) == 1 else f"{len(budget_owners)} tasks wait"
-        owner = budget_owners[0]
-        owner_prefix = "" if owner == service_id else f"{owner}'s "
-        plans[service_id].report.add_message(f"{subject} for eviction: {owner_prefix}{budgets[owner]}")
+    for service_id, blocking_ids in blocking_services.items():
+        subject = "1 task waits" if len(blocking_ids) == 1 else f"{len(blocking_ids)} tasks wait"
+        blocker_id = blocking_ids[0]
+        blocker_prefix = "" if blocker_id == service_id else f"{blocker_id}'s "
+        plans[service_id].report.add_message(f"{subject} for eviction: {blocker_prefix}{budgets[blocker_id]}")
 
 
 def _find_exhausted_budget(
@@ -130,28 +134,31 @@ def _find_exhausted_budget(
 
 
 def _stop_group(tasks: Iterable[TaskRecord], plans: Mapping[ServiceId, ServicePlan]) -> None:
+    """Add a stop for each of the group's tasks to the plan of the task's service."""
     for record in tasks:
         plan = plans[record.task.service]
-        # The budget has counted on the service's other tasks, so the stop commits only if they are unchanged.
+        # The budget assumed that the service's other tasks keep running, so the stop commits only if they still do.
         plan.stop_task(
-            record, record.eviction_reason, plan.compare, record.node_unchanged_precondition, if_others_stay=True
+            record, record.eviction_reason, plan.service_guard, record.node_unchanged_precondition, if_others_stay=True
         )
         plan.remove_stopping_tasks()
 
 
-def _group_evicted_tasks(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> Groups:
+def _group_evicted_tasks(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> EvictionGroups:
+    """Group the evicted tasks that wait for disruption budget by the pod instance that they leave with."""
     groups: dict[PodKey, list[TaskRecord]] = defaultdict(list)
     for service_id, plan in plans.items():
-        for record in plan.leaving:
+        for record in plan.pending_evictions:
             key = pod_key_of(record.task)
             if key is None or key not in view.pods.leaving:
-                # The task leaves alone. Its id makes a key that no pod has.
+                # The task is not evicted with a pod, so it forms a group of its own, under a made-up key that has its
+                # id.
                 key = PodKey(StackName(service_id), record.id, record.task.slot)
             groups[key].append(record)
     return groups
 
 
-def _services_of(view: ClusterView, key: PodKey, tasks: Iterable[TaskRecord]) -> set[ServiceId]:
+def _list_group_services(view: ClusterView, key: PodKey, tasks: Iterable[TaskRecord]) -> set[ServiceId]:
     """Return the pod's current members and the services of its existing tasks."""
     members = view.pods.members.get((key.stack, key.pod), ())
     member_ids = {member.id for member in members}
@@ -159,24 +166,28 @@ def _services_of(view: ClusterView, key: PodKey, tasks: Iterable[TaskRecord]) ->
     return member_ids | task_owners
 
 
-def _compute_budget(plan: ServicePlan, groups: Groups) -> DisruptionBudget:
-    """Return the service's disruption budget, without the unavailable replicas whose own pod is being evicted."""
+def _compute_budget(plan: ServicePlan, groups: EvictionGroups) -> DisruptionBudget:
+    """Return the service's disruption budget, not counting unavailable replicas whose own pod is being evicted."""
     spec = plan.service.spec
-    budget = DisruptionBudget.from_slots(spec.max_unavailable, plan.slots.values(), plan.desired_replicas, plan.excused)
+    budget = DisruptionBudget.from_slots(
+        spec.max_unavailable, plan.slots.values(), plan.desired_replicas, plan.budget_exempt_task_ids
+    )
 
-    # Such a replica cannot recover before its pod has moved. If it used up the budget, two pods could wait for each
-    # other forever.
+    # An unavailable replica of an evicted pod cannot recover before the pod has moved. If it counted against the
+    # budget, two evicted pods could each block the other's move forever.
     stuck_count = 0
     for key in groups:
         is_own_pod = key.stack == plan.service.stack and key.pod == spec.template.pod
         if not is_own_pod or key.slot > plan.desired_replicas:
             continue
         slot = plan.slots.get((key.slot, NO_NODE))
-        if slot is None or not (_may_serve(slot.best_task) or slot.best_task.id in plan.excused):
+        task = None if slot is None else slot.best_task
+        is_available = task is not None and (_may_be_serving(task) or task.id in plan.budget_exempt_task_ids)
+        if not is_available:
             stuck_count += 1
     budget.unavailable = max(0, budget.unavailable - stuck_count)
     return budget
 
 
-def _may_serve(task: TaskRecord) -> bool:
+def _may_be_serving(task: TaskRecord) -> bool:
     return task.readiness is not TaskReadiness.UNREADY

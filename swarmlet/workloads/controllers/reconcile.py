@@ -47,7 +47,8 @@ from swarmlet.workloads.controllers.scaling.autoscale import autoscale_services
 from swarmlet.workloads.controllers.scaling.scale_to_zero import scale_idle_to_zero
 from swarmlet.workloads.controllers.services.dead_tasks import expire_dead_tasks, stop_orphaned_tasks
 from swarmlet.workloads.controllers.services.eviction import request_eviction
-from swarmlet.workloads.controllers.services.plan import ServicePlan, finalize_plan
+from swarmlet.workloads.controllers.services.plan import ServicePlan
+from swarmlet.workloads.controllers.services.planner import finalize_plan
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.volumes.provisioning import sync_volume_options
 
@@ -204,7 +205,7 @@ def _placement_rank(view: ClusterView, plan: ServicePlan | None) -> _PlacementRa
     if plan is None:
         return _PlacementRank.NEW
     is_pinned = plan.service.id in view.volumes.pinned
-    replaces_a_task = any(vacancy.key in plan.newest for vacancy in plan.vacancies)
+    replaces_a_task = any(vacancy.key in plan.newest_tasks for vacancy in plan.vacancies)
     if not replaces_a_task:
         return _PlacementRank.PINNED_NEW if is_pinned else _PlacementRank.NEW
     if is_pinned:
@@ -400,7 +401,7 @@ def _classify_steps(view: ClusterView, plan: ServicePlan) -> _ServiceSteps:
     unpaired_creations = {creation.task.id: creation for creation in plan.creations}
     successor_of: dict[TaskId, TaskId] = {}
     for task_id, creation in unpaired_creations.items():
-        if predecessor := plan.newest.get(creation.vacancy.key):
+        if predecessor := plan.newest_tasks.get(creation.vacancy.key):
             successor_of[predecessor.id] = task_id
 
     steps = _ServiceSteps()

@@ -77,7 +77,7 @@ def explain_scaling(snapshot: ClusterSnapshot, call: Call) -> ScalingView:
         replicas_max=scaling.replicas_max,
         changes_at=assessment.wake_at,
         recommendations=[
-            ScalingRecommendationView(since=level.since, replicas=level.high) for level in assessment.record.levels
+            ScalingRecommendationView(since=level.since, replicas=level.high) for level in assessment.history.levels
         ],
-        changes=assessment.record.changes[::-1],
+        changes=assessment.history.changes[::-1],
     )

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import SERVICES, Service
 from swarmlet.model.service.container import Logging
-from swarmlet.model.service.job import JobPolicy, OneOffOverrides, OneOffRun, RunId, RunTrigger
+from swarmlet.model.service.job import JobPolicy, JobRun, OneOffOverrides, OneOffRun, RunId, RunTrigger
 from swarmlet.model.service.placement import ServiceAffinity
 from swarmlet.model.spec import ImageHealthCheck, RestartCondition, RestartPolicy, ServiceMode, ServiceSpec
 from swarmlet.model.state import ClusterState
@@ -26,7 +26,7 @@ from swarmlet.workloads.controllers.jobs.triggers import run_id
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 
 ACTIVE_RUNS_MAX = 10
-"""Per service."""
+"""How many one-off commands a service may have running at the same time."""
 
 
 def one_off_id(service: ServiceId, name: str) -> RunId:
@@ -43,7 +43,7 @@ def start_one_off_run(
     now: float,
     needs_dependencies: bool = True,
 ) -> Transaction:
-    """Return the transaction that starts a one-off command; an empty one if `name` has been started already.
+    """Return the transaction that starts a one-off command; it is empty if a run of that name exists.
 
     Raises:
         AdmissionError: If the service is unknown or exclusive, has too many commands running, or admission refuses the
@@ -90,11 +90,14 @@ def plan_one_off_runs(view: ClusterView, service: Versioned[Service]) -> dict[Ru
     """Plan each of the service's one-off runs as the only run of a job."""
     plans = {}
     for stored in view.state.one_off_runs_of(service.value.id):
-        # The job exists only in this plan. It keeps the service's store revision, which guards the task's creation.
+        # Pretend that the service is a job, so that the planning of job runs applies. This job is never stored. It has
+        # the service's store revision, so the task is created only if the real service is unchanged.
         job = service.value.model_copy(update={"spec": _as_job(service.value, stored.value)})
         versioned_job = replace(service, value=job)
-        plan = plan_run(view, versioned_job, Versioned(stored.value, stored.revision), is_latest=True, redeployed=False)
+        versioned_run: Versioned[JobRun] = Versioned(stored.value, stored.revision)
+        plan = plan_run(view, versioned_job, versioned_run, is_latest=True, is_redeployed=False)
 
+        # When the run ends, store the exit code of its only task in it.
         ends_in_this_pass = stored.value.state.is_active and not plan.run.state.is_active
         if ends_in_this_pass and plan.tasks:
             assert isinstance(plan.run, OneOffRun)
@@ -107,7 +110,7 @@ def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
     """Return the service as a job that runs the command once and serves nothing."""
     spec = service.spec
     template = spec.template
-    # Two of the overrides are container options. The others are fields of the template.
+    # The overrides `tty` and `stdin_open` belong in the container options. The others are fields of the task template.
     overrides = run.overrides.model_dump(exclude_none=True)
     options = {name: overrides.pop(name) for name in ("tty", "stdin_open")}
     options["logging"] = Logging()  # the output is read from the task's log
@@ -121,12 +124,13 @@ def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
         **dict.fromkeys(("ports", "exposed_ports", "ingress_ports", "scraped_ports", "proxy_protocol"), ()),
         "pod": "",
         "exclusive": False,
-        # It has to fit beside a replica that reserves most of the node with the data. Limits still apply.
+        # Reserve nothing, because the command may have to run on the node with the service's data, where a replica may
+        # already reserve most of the capacity. Resource limits still apply.
         "reservations": template.reservations.model_copy(update={"cpus": 0.0, "memory_bytes": 0}),
         "options": template.options.model_copy(update=options),
     }
-    beside_a_replica = ServiceAffinity(service=service.id, required=False)  # that node has the image
-    placement = spec.placement.model_copy(update={"affinities": (beside_a_replica,), "per_node_max": 0})
+    replica_affinity = ServiceAffinity(service=service.id, required=False)  # a replica's node already has the image
+    placement = spec.placement.model_copy(update={"affinities": (replica_affinity,), "per_node_max": 0})
     return spec.model_copy(
         update={
             "template": template.model_copy(update=template_changes),

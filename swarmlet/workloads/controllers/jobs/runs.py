@@ -1,4 +1,6 @@
-"""Plan one job run: record task outcomes, decide the run's state and choose the completions to start.
+"""Plan one job run: record task outcomes, decide the run's state and choose which of its tasks to start.
+
+As in a Kubernetes Job, a completion is one of the successful exits that a run needs. Each attempt at it is a task.
 
 Rules, in order:
 
@@ -45,20 +47,20 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord
 from swarmlet.workloads.controllers.volumes.writers import volume_stop_reason
 
-ABANDONED_OUTCOMES = (TaskOutcome.LOST, TaskOutcome.STOPPED)
-"""Outcomes that can be recorded while the task is still running on its node."""
+INTERRUPTED_OUTCOMES = (TaskOutcome.LOST, TaskOutcome.STOPPED)
+"""The outcomes that the leader records when it interrupts a task, which may then still be running on its node."""
 
 
-def _record_outcome(
+def _stop_with_outcome(
     record: TaskRecord,
     outcome: TaskOutcome,
     reason: str,
     *guards: RevisionPrecondition,
     code: StopCode = StopCode.OTHER,
 ) -> StopDecision:
-    """Return the stop decision that records a task's outcome."""
+    """Return the decision to mark a task as stopped and store its outcome, provided that `guards` still hold."""
     if record.on_lost_node:
-        guards += (record.node_unchanged_precondition,)  # the decision is void if the node has returned
+        guards += (record.node_unchanged_precondition,)  # do not commit if the node has returned meanwhile
     return StopDecision(record, reason, guards, outcome=outcome, code=code)
 
 
@@ -66,15 +68,16 @@ class JobRunPlan(Plan, kw_only=True):
     """The changes that a reconcile pass makes to one job run and its tasks."""
 
     before: Versioned[JobRun]
+    """The stored run, as it was before this pass."""
     run: JobRun
     """The run as it will be after this pass."""
     tasks: list[TaskRecord]
     busy: bool = False
-    """The run is active, or one of its tasks may still be running."""
+    """Whether the run is active, or one of its tasks may still be running."""
 
-    def preempt(self, record: TaskRecord, reason: str, compare: RevisionPrecondition) -> None:
-        """Preempt one of the job run's tasks, on condition (`compare`) that the preempting service is unchanged."""
-        self.stops[record.id] = _record_outcome(record, TaskOutcome.LOST, reason, compare)
+    def preempt(self, record: TaskRecord, reason: str, preemptor_guard: RevisionPrecondition) -> None:
+        """Stop one of the run's tasks to make room for another service, provided that this service is unchanged."""
+        self.stops[record.id] = _stop_with_outcome(record, TaskOutcome.LOST, reason, preemptor_guard)
         self.run = self.run.model_copy(update={"lost": self.run.lost + 1})
 
     def end(self, state: RunState, now: float, reason: str = "") -> None:
@@ -83,7 +86,7 @@ class JobRunPlan(Plan, kw_only=True):
 
 
 class _Completion(Struct):
-    """The progress of one of a run's completions, derived from all tasks that have attempted it."""
+    """The progress of one completion: one of the successful exits that the run needs. Each attempt is a task."""
 
     has_succeeded: bool = False
     failure_count: int = 0
@@ -100,33 +103,36 @@ def plan_runs(view: ClusterView, service: Versioned[Service]) -> dict[RunId, Job
     """Plan all runs of one job, oldest first."""
     runs = view.state.job_runs_of(service.value.id)
     deploy_run_ids = [run.value.id for run in runs if run.value.cause is RunTrigger.DEPLOY]
+    # Each deploy starts a run, and supersedes the runs of all earlier deploys.
     superseded_ids = frozenset(deploy_run_ids[:-1])
     plans = {}
     for run in runs:
         run_id = run.value.id
-        plans[run_id] = plan_run(view, service, run, is_latest=run is runs[-1], redeployed=run_id in superseded_ids)
+        plans[run_id] = plan_run(view, service, run, is_latest=run is runs[-1], is_redeployed=run_id in superseded_ids)
     return plans
 
 
 def plan_run(
-    view: ClusterView, service: Versioned[Service], stored: Versioned[JobRun], *, is_latest: bool, redeployed: bool
+    view: ClusterView, service: Versioned[Service], stored: Versioned[JobRun], *, is_latest: bool, is_redeployed: bool
 ) -> JobRunPlan:
-    """Record a run's task outcomes and decide its state. `redeployed` means a later deploy has superseded it."""
+    """Record a run's task outcomes and decide its state. `is_redeployed` means that a later deploy superseded it."""
     run = stored.value
     plan = JobRunPlan(
         service=service.value,
-        compare=service.unchanged_precondition,
+        service_guard=service.unchanged_precondition,
         run_id=run.id,
         before=stored,
         run=run,
         tasks=view.run_tasks.get(run.id, []),
     )
+    # Give an outcome to each task that has finished or must be interrupted.
     undecided_tasks = [record for record in plan.tasks if record.task.outcome is TaskOutcome.NONE]
     for record in undecided_tasks:
         if stop := _decide_outcome(view, plan, record):
             plan.stops[record.id] = stop
 
-    # The counters are derived from the tasks each time, so a new leader cannot count a completion twice.
+    # The counters are recomputed from the tasks in every pass rather than incremented, so that a new leader cannot
+    # count a task twice.
     completions = _tally_completions(view, plan)
     if run.state.is_active:
         counters = {
@@ -135,14 +141,14 @@ def plan_run(
             "lost": sum(completion.lost_count for completion in completions.values()),
         }
         plan.run = run.model_copy(update=counters)
-        _decide_run_state(view, plan, completions, is_latest, redeployed)
+        _decide_run_state(view, plan, completions, is_latest, is_redeployed)
 
     # Stop the remaining tasks of a run that has ended, in this pass or before.
     if not plan.run.state.is_active:
         reason = plan.run.reason or f"the run has {plan.run.state}"
         for record in undecided_tasks:
             if record.id not in plan.stops:
-                plan.stops[record.id] = _record_outcome(record, TaskOutcome.STOPPED, reason)
+                plan.stops[record.id] = _stop_with_outcome(record, TaskOutcome.STOPPED, reason)
 
     plan.busy = plan.run.state.is_active or any(completion.running_count for completion in completions.values())
     return plan
@@ -160,8 +166,9 @@ def plan_missing_job_tasks(view: ClusterView, plan: JobRunPlan) -> None:
     for number, completion in sorted(completions.items()):
         if startable_count <= 0:
             return
-        if completion.has_succeeded or completion.running_count or _is_abandoned(view, plan, number, completion):
+        if completion.has_succeeded or completion.running_count or _has_lost_its_node(view, plan, number, completion):
             continue
+        # After a failure, the next attempt waits for the retry delay.
         if completion.failure_count:
             retry_at = completion.last_failed_at + run.policy.retry_delay_s(completion.failure_count)
             view.schedule_reconcile(retry_at)
@@ -171,45 +178,46 @@ def plan_missing_job_tasks(view: ClusterView, plan: JobRunPlan) -> None:
         # A global job has one completion for each of its nodes, numbered from 1.
         node = run.nodes[number - 1] if run.nodes else NO_NODE
         slot_key = (number, node)
-        plan.vacancies.append(MissingTask(slot_key, plan.service, beside=False))
+        plan.vacancies.append(MissingTask(slot_key, plan.service, overlaps_old_task=False))
         if completion.newest_task:
-            plan.newest[slot_key] = completion.newest_task
+            plan.newest_tasks[slot_key] = completion.newest_task
         startable_count -= 1
 
 
 def _decide_outcome(view: ClusterView, plan: JobRunPlan, record: TaskRecord) -> StopDecision | None:
     """Return the outcome to record for a task that has none yet, or None if the task carries on."""
     if record.succeeded:
-        return _record_outcome(record, TaskOutcome.SUCCEEDED, "completed")
+        return _stop_with_outcome(record, TaskOutcome.SUCCEEDED, "completed")
     if not record.should_run:
-        return _record_outcome(record, TaskOutcome.STOPPED, record.task.stop_reason, code=record.task.stop_code)
+        return _stop_with_outcome(record, TaskOutcome.STOPPED, record.task.stop_reason, code=record.task.stop_code)
     if record.readiness is TaskReadiness.ENDED:
         return _classify_failure(view, plan, record)
 
-    # The remaining cases are not the job's fault, so the task counts as lost and uses up no retry.
-    if record.readiness is TaskReadiness.LOST and _is_given_up(view, plan.service, record):
-        return _record_outcome(record, TaskOutcome.LOST, "node lost")
+    # In the remaining cases the cluster interrupts the task. That is not the job's fault, so the outcome is LOST, which
+    # does not count against the job's retries.
+    if record.readiness is TaskReadiness.LOST and _is_wait_for_node_over(view, plan.service, record):
+        return _stop_with_outcome(record, TaskOutcome.LOST, "node lost")
     if reason := volume_stop_reason(view, plan.service, record):
-        return _record_outcome(record, TaskOutcome.LOST, reason)
+        return _stop_with_outcome(record, TaskOutcome.LOST, reason)
     if is_drain_overdue(view, record):  # until the deadline, a drain lets jobs finish
-        return _record_outcome(record, TaskOutcome.LOST, f"{record.eviction_reason}, past its deadline")
+        return _stop_with_outcome(record, TaskOutcome.LOST, f"{record.eviction_reason}, past its deadline")
     if _must_evict_now(record, plan.service):
-        return _record_outcome(record, TaskOutcome.LOST, record.eviction_reason)
+        return _stop_with_outcome(record, TaskOutcome.LOST, record.eviction_reason)
     return None
 
 
-def _is_given_up(view: ClusterView, job: Service, record: TaskRecord) -> bool:
-    """Return whether a job no longer waits for the silent node of a task."""
+def _is_wait_for_node_over(view: ClusterView, job: Service, record: TaskRecord) -> bool:
+    """Return whether a job stops waiting for the unresponsive node of a task, so that the task counts as lost."""
     if record.node is None:
         return True  # the node was removed
     if record.task.template.needs_lease:
-        # Silence proves nothing: the task may be running until its lease ends.
+        # The task must not run twice, and it may be running on the unresponsive node until its lease expires.
         view.schedule_reconcile(record.lease_end)
         return record.lease_end <= view.now
 
-    # Giving up helps only if the retry can run on another node.
+    # Ending the wait helps only if the retry can run on another node, which local data prevents.
     can_move = not view.data_of(job, record.task.slot) and has_eligible_node(view, [job])
-    # A global job abandons the completion instead, or one dead node would block all later runs.
+    # A global job does not retry on another node. It ends the wait anyway, or one dead node would block all later runs.
     is_global = job.spec.mode is ServiceMode.GLOBAL
     return (is_global or can_move) and view.is_overdue(record.node, job)
 
@@ -230,20 +238,21 @@ def _classify_failure(view: ClusterView, plan: JobRunPlan, record: TaskRecord) -
     status = record.status
     assert status is not None, "exited, as reported by its node"
     if status.exit_code is not None:
-        return _record_outcome(record, TaskOutcome.FAILED, f"exit status {status.exit_code}")
-    if status.never_ready:  # its agent saw that it could not start
-        return _record_outcome(record, TaskOutcome.FAILED, status.message)
+        return _stop_with_outcome(record, TaskOutcome.FAILED, f"exit status {status.exit_code}")
+    if status.never_ready:  # the container could not be started at all
+        return _stop_with_outcome(record, TaskOutcome.FAILED, status.message)
 
-    # The exit code was lost, as in a reboot. Such reruns use up no retry, so they need a limit of their own.
+    # The exit code was lost, as in a reboot, so the task is run again. Such reruns do not count against the job's
+    # retries, so they need a limit of their own.
     rerun_count = 0
     for attempt in plan.tasks:
         if attempt.task.slot == record.task.slot and attempt.task.stop_code is StopCode.UNKNOWN_EXIT:
             rerun_count += 1
     if rerun_count >= UNKNOWN_EXIT_RERUNS_MAX:
-        return _record_outcome(record, TaskOutcome.FAILED, status.message)
+        return _stop_with_outcome(record, TaskOutcome.FAILED, status.message)
     if is_exit_code_pending(view, record):
         return None
-    return _record_outcome(record, TaskOutcome.LOST, RERUN_AFTER_UNKNOWN_EXIT, code=StopCode.UNKNOWN_EXIT)
+    return _stop_with_outcome(record, TaskOutcome.LOST, RERUN_AFTER_UNKNOWN_EXIT, code=StopCode.UNKNOWN_EXIT)
 
 
 def _tally_completions(view: ClusterView, plan: JobRunPlan) -> dict[int, _Completion]:
@@ -253,6 +262,7 @@ def _tally_completions(view: ClusterView, plan: JobRunPlan) -> dict[int, _Comple
         completion = completions.setdefault(record.task.slot, _Completion())
         completion.newest_task = record
 
+        # An outcome that this pass has decided is not in the stored task yet.
         if stop := plan.stops.get(record.id):
             outcome = stop.outcome
             stopped_at = view.now
@@ -262,7 +272,7 @@ def _tally_completions(view: ClusterView, plan: JobRunPlan) -> dict[int, _Comple
             stopped_at = record.task.stopped_at
             reason = record.task.stop_reason
 
-        if _may_run(view, record, outcome):
+        if _may_be_running(view, record, outcome):
             completion.running_count += 1
         if outcome is TaskOutcome.SUCCEEDED:
             completion.has_succeeded = True
@@ -275,33 +285,34 @@ def _tally_completions(view: ClusterView, plan: JobRunPlan) -> dict[int, _Comple
     return completions
 
 
-def _may_run(view: ClusterView, record: TaskRecord, outcome: TaskOutcome) -> bool:
+def _may_be_running(view: ClusterView, record: TaskRecord, outcome: TaskOutcome) -> bool:
     """Return whether a task counts against the run's parallelism, because its container may be running."""
     if outcome is TaskOutcome.NONE:
         return True
-    if outcome not in ABANDONED_OUTCOMES or record.on_lost_node or record.readiness is TaskReadiness.ENDED:
+    if outcome not in INTERRUPTED_OUTCOMES or record.on_lost_node or record.readiness is TaskReadiness.ENDED:
         return False
-    # The leader has given the task up, but its node may not have stopped it yet.
+    # The leader has interrupted the task, but its node may not have stopped the container yet.
     return record.should_run or not view.is_task_dead(record)
 
 
 def _decide_run_state(
-    view: ClusterView, plan: JobRunPlan, completions: dict[int, _Completion], is_latest: bool, redeployed: bool
+    view: ClusterView, plan: JobRunPlan, completions: dict[int, _Completion], is_latest: bool, is_redeployed: bool
 ) -> None:
     """End an active run if it has succeeded, has failed or is obsolete. The first rule that applies decides."""
     run = plan.run
     policy = run.policy
     now = view.now
 
+    # Look at the completions that have not succeeded: whether any can still run, and which have failed too often.
     has_work_left = False
-    exhausted_numbers = []
+    numbers_out_of_retries = []
     for number, completion in completions.items():
         if completion.has_succeeded:
             continue
-        if not _is_abandoned(view, plan, number, completion):
+        if not _has_lost_its_node(view, plan, number, completion):
             has_work_left = True
         if completion.failure_count > policy.retries:
-            exhausted_numbers.append(number)
+            numbers_out_of_retries.append(number)
 
     # A jump of the cluster's clock restarts the deadline, instead of failing the run.
     deadline_at = max(run.created_at, view.clock_jumped_at) + policy.deadline_s
@@ -318,10 +329,10 @@ def _decide_run_state(
             now,
             "its node was lost, or the task was evicted or had to release a volume; the command may have run partially",
         )
-    elif cancellation_reason := _find_cancellation_reason(plan, is_latest, redeployed):
+    elif cancellation_reason := _find_cancellation_reason(plan, is_latest, is_redeployed):
         plan.end(RunState.CANCELLED, now, cancellation_reason)
-    elif exhausted_numbers:
-        number = min(exhausted_numbers)
+    elif numbers_out_of_retries:
+        number = min(numbers_out_of_retries)
         completion = completions[number]
         times = "" if completion.failure_count == 1 else f" {completion.failure_count} times, most recently"
         plan.end(RunState.FAILED, now, f"completion {number} failed{times}: {completion.last_failure_reason}")
@@ -329,7 +340,7 @@ def _decide_run_state(
         plan.end(RunState.FAILED, now, f"deadline: not finished after {policy.deadline_s:g} s")
 
 
-def _find_cancellation_reason(plan: JobRunPlan, is_latest: bool, redeployed: bool) -> str:
+def _find_cancellation_reason(plan: JobRunPlan, is_latest: bool, is_redeployed: bool) -> str:
     """Return why the run is no longer wanted; empty if it may continue."""
     run = plan.run
     # A one-off command may finish after a deploy once it has started, and runs even if its service is stopped.
@@ -338,19 +349,23 @@ def _find_cancellation_reason(plan: JobRunPlan, is_latest: bool, redeployed: boo
         return "a new revision was deployed"
     if plan.service.is_stopped and not is_one_off:
         return "the job was stopped"
-    if redeployed:
+    if is_redeployed:
         return "the job was redeployed"
     if run.policy.concurrency is ConcurrencyPolicy.REPLACE and not is_latest:
         return "replaced by a later run"
     return ""
 
 
-def _is_abandoned(view: ClusterView, plan: JobRunPlan, number: int, completion: _Completion) -> bool:
-    """Return whether a global job's completion is abandoned with its node. Exhausted retries remain a failure."""
+def _has_lost_its_node(view: ClusterView, plan: JobRunPlan, number: int, completion: _Completion) -> bool:
+    """Return whether a global job skips a completion, because the node that it belongs to is lost or ineligible.
+
+    A completion that has used up its retries is not skipped, and so still fails the run.
+    """
     run = plan.run
     is_global = bool(run.nodes)
     if not is_global or completion.running_count or completion.failure_count > run.policy.retries:
         return False
+    # A global job has one completion for each of its nodes, numbered from 1.
     record = view.nodes.get(run.nodes[number - 1])
     if record is None or view.is_overdue(record, plan.service):
         return True
@@ -358,7 +373,7 @@ def _is_abandoned(view: ClusterView, plan: JobRunPlan, number: int, completion: 
 
 
 TASKS_KEPT_MAX = 20
-"""Stopped containers kept per run, across all nodes."""
+"""How many tasks of a finished run are kept. Each keeps a stopped container and its logs on some node."""
 
 
 def expire_runs(view: ClusterView, job: ServiceId) -> list[Transaction]:
@@ -368,7 +383,7 @@ def expire_runs(view: ClusterView, job: ServiceId) -> list[Transaction]:
     runs = view.state.job_runs_of(job)
     finished_runs = [run for run in runs if not run.value.state.is_active]
 
-    # The history has the newest runs of each kind. Cancelled runs count as failed.
+    # Keep the newest succeeded runs and the newest failed runs, each up to its limit. Cancelled runs count as failed.
     succeeded_ids = []
     failed_ids = []
     for run in reversed(finished_runs):
@@ -380,7 +395,8 @@ def expire_runs(view: ClusterView, job: ServiceId) -> list[Transaction]:
 
     steps: list[Transaction] = []
     for run in finished_runs:
-        # Dependents may wait for the latest run of an unscheduled job.
+        # The latest run of an unscheduled job is never deleted, because services that depend on the job check its
+        # result.
         is_awaited = not policy.schedule and run is runs[-1]
         steps += _expire_run(view, run, is_in_history=run.value.id in history_ids, is_awaited=is_awaited)
     return batch_transactions(steps, f"{job}: retention period expired")
@@ -400,10 +416,10 @@ def _expire_run(
 
     expired_tasks = sorted(tasks, key=deletion_order)
     if is_in_history:
-        expired_tasks = expired_tasks[:-TASKS_KEPT_MAX]
+        expired_tasks = expired_tasks[:-TASKS_KEPT_MAX]  # spare the tasks at the end of the deletion order
     for record in expired_tasks:
-        may_be_running = record.task.outcome in ABANDONED_OUTCOMES and not view.is_task_dead(record)
-        if not may_be_running:
+        is_still_stopping = record.task.outcome in INTERRUPTED_OUTCOMES and not view.is_task_dead(record)
+        if not is_still_stopping:
             yield record.stored.build_delete().with_preconditions(run.unchanged_precondition)
 
     if not is_in_history and not is_awaited and not tasks:

@@ -47,7 +47,8 @@ def start_due_run(view: ClusterView, service: Versioned[Service], runs: Iterable
     stored = view.state.jobs.get(service.value.id)
     old_job = stored.value if stored else Job(service=service.value.id)
     if service.value.is_stopped or service.value.hold:
-        # The schedule counts anew from the next start, so the times in between are not reported as missed.
+        # A job that is stopped or on hold starts no runs. Clearing the key makes its schedule count from when it is
+        # started again, so that the times in between are not reported as missed.
         new_job = old_job.model_copy(update={"schedule_key": ""})
         run = None
     elif policy.schedule:
@@ -57,7 +58,8 @@ def start_due_run(view: ClusterView, service: Versioned[Service], runs: Iterable
     if new_job == old_job and stored is not None:
         return None
 
-    # The job records that the run is no longer due. Both commit together, so no other leader can start it again.
+    # The updated job record says that the run is no longer due. It commits together with the run, so that another
+    # leader cannot start the same run again.
     transaction = build_write(new_job, stored).with_preconditions(service.unchanged_precondition)
     if run:
         transaction = transaction.merge(build_write(run, None))
@@ -68,17 +70,17 @@ def new_run(
     service: Service,
     job: Job,
     cause: RunTrigger,
-    basis: str,
+    id_seed: str,
     now: float,
     nodes: tuple[NodeId, ...],
     scheduled_at: float = 0.0,
 ) -> tuple[Job, JobRun]:
-    """Return the updated job and its next run. `basis` makes the run id unique among runs of the same cause."""
+    """Return the updated job and its next run. `id_seed` makes the run id unique among runs of the same cause."""
     policy = service.spec.job
     assert policy is not None, f"{service.id} is not a job"
     number = job.last_number + 1
     run = JobRun(
-        id=run_id(service.id, cause, basis),
+        id=run_id(service.id, cause, id_seed),
         service=service.id,
         number=number,
         revision=service.revision,
@@ -91,9 +93,9 @@ def new_run(
     return job.model_copy(update={"last_number": number}), run
 
 
-def run_id(service: ServiceId, cause: RunTrigger, basis: str) -> RunId:
-    """Derive a deterministic run id from the service, the cause and a unique `basis`."""
-    identity = "\n".join((service, cause, basis))
+def run_id(service: ServiceId, cause: RunTrigger, id_seed: str) -> RunId:
+    """Derive a deterministic run id from the service, the cause and a unique `id_seed`."""
+    identity = "\n".join((service, cause, id_seed))
     return RunId(hashlib.sha256(identity.encode()).hexdigest()[:12])
 
 
@@ -110,7 +112,7 @@ def _run_for_deploy(view: ClusterView, versioned: Versioned[Service], job: Job) 
     service = versioned.value
     if job.deployed == service.revision:
         return job, None
-    if service.is_skipped:
+    if service.is_skipped:  # this revision has already run on the stack's data, for example before a rollback
         return job.model_copy(update={"deployed": service.revision}), None
     nodes = global_job_nodes(view, service)
     if nodes is None:
@@ -118,9 +120,10 @@ def _run_for_deploy(view: ClusterView, versioned: Versioned[Service], job: Job) 
 
     job = skip_used_run_numbers(view.state, job)
     job = job.model_copy(update={"deployed": service.revision})
-    # Run numbers restart after a job is removed, but ids must not repeat: old runs and tasks may still exist.
-    basis = f"{versioned.revision}\n{service.revision}\n{job.last_number + 1}"
-    return new_run(service, job, RunTrigger.DEPLOY, basis, view.now, nodes)
+    # Run numbers restart when a job is removed and redeployed, while its old runs and tasks may still exist. The
+    # service's store revision keeps the new run's id distinct from theirs.
+    id_seed = f"{versioned.revision}\n{service.revision}\n{job.last_number + 1}"
+    return new_run(service, job, RunTrigger.DEPLOY, id_seed, view.now, nodes)
 
 
 def _run_for_schedule(
@@ -138,6 +141,7 @@ def _run_for_schedule(
         job = skip_used_run_numbers(view.state, job)
         job = job.model_copy(update={"schedule_key": schedule_key, "scheduled_until": now})
 
+    # `scheduled_until` is the last scheduled time that was handled. Find the times since, and wake up for the next one.
     due_times = schedule.times_between(job.scheduled_until, now)
     next_time = schedule.next_after(max(job.scheduled_until, now))
     if next_time is not None:
@@ -145,12 +149,13 @@ def _run_for_schedule(
     if not due_times:
         return job, None
 
-    # Only the latest time may run. The list of due times is limited, so after a long outage it may lack that time.
+    # Of several due times, only the latest gets a run. `times_between` returns a limited number of times, so after a
+    # long outage `due_times` may end too early. The recent times are therefore looked up separately.
     recent_times = schedule.times_between(now - START_DEADLINE_S, now)
     latest_time = recent_times[-1] if recent_times else due_times[-1]
     job = job.model_copy(update={"scheduled_until": latest_time})
 
-    # All earlier times are missed, and so is the latest one after its deadline.
+    # Count the earlier due times as missed, and also the latest one if it is too late to start it.
     missed_times = list(due_times)
     if missed_times[-1] == latest_time:
         missed_times.pop()
@@ -162,9 +167,10 @@ def _run_for_schedule(
     if is_too_late:
         return job, None
 
-    # Admission applies the concurrency policy. A run that it refuses is skipped, not postponed.
+    # Admission control refuses the run if the job's concurrency policy forbids it to overlap with the busy runs. The
+    # run is then skipped, not postponed.
     nodes = global_job_nodes(view, service) or ()
-    job_with_run, run = new_run(service, job, RunTrigger.SCHEDULE, f"{latest_time:.3f}", now, nodes, latest_time)
+    job_after_start, run = new_run(service, job, RunTrigger.SCHEDULE, f"{latest_time:.3f}", now, nodes, latest_time)
     busy_run_ids = [plan.run.id for plan in runs if plan.busy]
     try:
         admit_change(view.state, DesiredChange(run=run, beside=busy_run_ids), Initiator.CLUSTER)
@@ -172,13 +178,13 @@ def _run_for_schedule(
         return job.model_copy(update={"skipped": job.skipped + 1, "skipped_last": latest_time}), None
     if run.id in view.state.job_runs:
         return job, None  # the id is derived from the scheduled time, so this time has had its run
-    return job_with_run, run
+    return job_after_start, run
 
 
 def global_job_nodes(view: ClusterView, service: Service) -> tuple[NodeId, ...] | None:
-    """Return the nodes that a global job runs on, even if briefly unreachable, or None if there are none.
+    """Return the nodes on which a run of a global job starts a task, including briefly unreachable ones.
 
-    Other jobs get an empty tuple.
+    Return None for a global job without any eligible node, and an empty tuple for a job that is not global.
     """
     if service.spec.mode is not ServiceMode.GLOBAL:
         return ()
@@ -186,14 +192,14 @@ def global_job_nodes(view: ClusterView, service: Service) -> tuple[NodeId, ...] 
 
 
 def start_requested_run(
-    state: ClusterState, service: ServiceId, token: str, hosts: Sequence[NodeId], now: float
+    state: ClusterState, service: ServiceId, token: str, global_nodes: Sequence[NodeId], now: float
 ) -> Transaction:
-    """Return the transaction that starts a requested run, on `global_job_nodes` if the job is global.
+    """Return the transaction that starts a run at a user's request. Raises `AdmissionError`.
 
-    Raises `AdmissionError`.
+    `global_nodes` is used only for a global job, and comes from `global_job_nodes`.
     """
     stored_service = require_job(state, service)
-    # A client that retries its request sends the same token.
+    # A client that retries its request sends the same token, which yields the same run id and so no second run.
     if run_id(service, RunTrigger.REQUEST, token) in state.job_runs:
         return Transaction((), (), reason=f"{service}: already started")
     if stored_service.value.is_stopped:
@@ -203,10 +209,10 @@ def start_requested_run(
     stored_job = state.jobs.get(service)
     job = stored_job.value if stored_job else Job(service=service)
     job = skip_used_run_numbers(state, job)
-    nodes = tuple(hosts) if stored_service.value.spec.mode is ServiceMode.GLOBAL else ()
+    nodes = tuple(global_nodes) if stored_service.value.spec.mode is ServiceMode.GLOBAL else ()
     job, run = new_run(stored_service.value, job, RunTrigger.REQUEST, token, now, nodes)
 
-    # Admission applies the concurrency policy.
+    # Admission control refuses the run if the job's concurrency policy forbids it to overlap with the active runs.
     active_run_ids = [stored.value.id for stored in state.job_runs_of(service) if stored.value.state.is_active]
     admit_change(state, DesiredChange(run=run, beside=active_run_ids))
 
@@ -228,11 +234,11 @@ def cancel_job_run(state: ClusterState, run: RunId, now: float) -> Transaction:
 
 
 def rerun_failed_jobs(state: ClusterState, services: Iterable[Service]) -> Iterator[Transaction]:
-    """Yield steps that rerun failed or cancelled jobs which a deploy leaves unchanged."""
+    """Yield the transactions that make a deploy rerun failed or cancelled jobs, even though they are unchanged."""
     for service in services:
         if service.spec.job is None:
             continue
         run = job_run_awaited_by_deploy(state, service)
         if run is not None and run.state in (RunState.FAILED, RunState.CANCELLED):
-            # The next pass then finds that the current revision has had no run.
+            # `deployed` is the last revision that got a run. Once it is cleared, the next reconcile pass starts a run.
             yield state.jobs[service.id].build_update(deployed=RevisionHash(""))

@@ -88,15 +88,15 @@ def place_one_off_runs(view: ClusterView, service: ServiceId, placing: TaskPlace
         # As in Compose, the command starts only after the service's dependencies.
         wait = None
         if stored.value.needs_dependencies and plan.run.state is RunState.PENDING:
-            wait = unmet_dependencies(view, view.state.services[service].value, is_first=True)
+            wait = unmet_dependencies(view, view.state.services[service].value, ignore_own_tasks=True)
         if wait is None:
             plan_missing_job_tasks(view, plan)
             _place_run_tasks(plan, placing)
         elif wait.is_permanent:
-            plan.end(RunState.FAILED, view.now, f"it {wait.text}; --no-deps runs it regardless")
+            plan.end(RunState.FAILED, view.now, f"it {wait.description}; --no-deps runs it regardless")
         else:
-            plan.report.add_message(wait.text)
-            plan.report.awaited.update(wait.awaited)
+            plan.report.add_message(wait.description)
+            plan.report.awaited.update(wait.dependency_names)
 
         # Obstacles are reported on the run, because they are not a problem of the service.
         if plan.run.state.is_active:
@@ -133,8 +133,8 @@ def _is_blocked(view: ClusterView, plan: JobRunPlan, is_earlier_run_busy: bool) 
     wait = unmet_dependencies(view, plan.service)
     if wait is None:
         return False
-    plan.report.add_message(f"run {run.number} {wait.text}")
-    plan.report.awaited.update(wait.awaited)
+    plan.report.add_message(f"run {run.number} {wait.description}")
+    plan.report.awaited.update(wait.dependency_names)
     return True
 
 
@@ -169,7 +169,7 @@ def _build_run_update(view: ClusterView, plan: JobRunPlan) -> _RunUpdate | None:
         return None
 
     # The tasks commit only together with the run, so two leaders cannot exceed its parallelism.
-    step = build_write(plan.run, plan.before).with_preconditions(plan.compare)
+    step = build_write(plan.run, plan.before).with_preconditions(plan.service_guard)
     depends_on_node_update = False
     for stop in stops:
         step = step.merge(stop.to_transaction(view.now))

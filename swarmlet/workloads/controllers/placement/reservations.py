@@ -156,9 +156,9 @@ class CapacityReservations(Struct):
 
             record = projection.allocations[victim.task].task
             if record.task.run:
-                self.plans.runs[record.task.run].preempt(record, reason, preemptor.compare)
+                self.plans.runs[record.task.run].preempt(record, reason, preemptor.service_guard)
             else:
-                self.plans.services[record.task.service].stop_task(record, reason, preemptor.compare)
+                self.plans.services[record.task.service].stop_task(record, reason, preemptor.service_guard)
 
             # The victim holds its resources until it is gone, but no longer counts for spreading.
             self.ledger.release(node, victim.request)

@@ -110,7 +110,7 @@ class TaskPlacer:
         # Only tasks of one revision have the same requirements. During a rollout, several revisions may have vacancies.
         vacancies_by_revision: dict[RevisionHash, list[MissingTask]] = {}
         for vacancy in plan.vacancies:
-            if vacancy.beside is beside and vacancy.pod not in self.view.pods.leaving:
+            if vacancy.overlaps_old_task is beside and vacancy.pod not in self.view.pods.leaving:
                 vacancies_by_revision.setdefault(vacancy.service.revision, []).append(vacancy)
         for vacancies in vacancies_by_revision.values():
             self.place(plan, vacancies, f"{plan.desired_replicas} tasks")
@@ -169,7 +169,7 @@ class TaskPlacer:
         node_name = self.view.node_name(data_node)
         replica_name = describe_vacancy(self.view, vacancy)
         is_bound_elsewhere = vacancy.node not in (None, data_node)
-        may_await_stops = not vacancy.beside and not is_bound_elsewhere
+        may_await_stops = not vacancy.overlaps_old_task and not is_bound_elsewhere
         if results.reserved or (may_await_stops and self.reservations.fits_after_stops(request, data_node)):
             plan.report.add_message(f"{replica_name} waits until other tasks on {node_name} have stopped")
             return
@@ -242,13 +242,13 @@ class TaskPlacer:
                 results.placed.append((vacancy, placement))
                 continue
 
-            if vacancy.leaving is not None and vacancy.leaving.task.relocate_to:
+            if vacancy.evicted_task is not None and vacancy.evicted_task.task.relocate_to:
                 # The node that rebalancing chose no longer accepts the task, so the old task stays.
-                plan.cancelled_evictions.append(vacancy.leaving)
+                plan.cancelled_evictions.append(vacancy.evicted_task)
                 continue
 
             # A surge task's predecessor still serves, and a partial pod is useless, so neither may preempt.
-            may_preempt = not vacancy.beside and not vacancy.pod
+            may_preempt = not vacancy.overlaps_old_task and not vacancy.pod
             if may_preempt and self.reservations.reserve(plan, request, vacancy.node):
                 results.reserved += 1
                 if not vacancy.node:
@@ -306,7 +306,7 @@ class TaskPlacer:
         subject = f"{results.unplaced} of {total_text}"
         refusing_rule = results.refused[-1].rule
         is_group_refused = refusing_rule == rule_display_name(placement_group)
-        may_await_stops = not vacancy.beside and not is_group_refused
+        may_await_stops = not vacancy.overlaps_old_task and not is_group_refused
         if may_await_stops and self.reservations.fits_after_stops(request, vacancy.node):
             report.add_message(f"{subject} wait for stopping tasks to release their resources")
             return
@@ -324,7 +324,7 @@ class TaskPlacer:
         plan.blocked_reason = "there is no capacity for new tasks"
 
         _, bound_node = vacancy.key
-        if vacancy.beside:
+        if vacancy.overlaps_old_task:
             assert isinstance(plan, ServicePlan)
             has_evictions = any(eviction.evicted_tasks(slot) for slot in plan.slots.values())
             change = "the relocation" if has_evictions else "the rollout"
@@ -359,7 +359,7 @@ class TaskPlacer:
         created_at = max(self.view.now, plan.started_at)
         predecessor_id = None
         generation = 0
-        if predecessor := plan.newest.get(vacancy.key):
+        if predecessor := plan.newest_tasks.get(vacancy.key):
             created_at = max(created_at, predecessor.task.created_at + TIMESTAMP_STEP_S)
             predecessor_id = predecessor.id
             generation = predecessor.task.generation + 1
@@ -371,7 +371,9 @@ class TaskPlacer:
 
         slot_name = self._name_slot(plan, vacancy)
         task = Task(
-            id=derive_task_id(service.id, plan.compare.revision, slot_name, predecessor_id, self.view.state.tasks),
+            id=derive_task_id(
+                service.id, plan.service_guard.revision, slot_name, predecessor_id, self.view.state.tasks
+            ),
             service=service.id,
             slot=slot,
             node=placement.node,
@@ -388,7 +390,7 @@ class TaskPlacer:
         )
 
         # The store rejects the task if the service, the node or the pod has changed since this pass read them.
-        guards = [plan.compare, node.unchanged_precondition]
+        guards = [plan.service_guard, node.unchanged_precondition]
         if vacancy.pod and vacancy.pod in self._pod_guards:
             guards.append(self._pod_guards[vacancy.pod])
         step = build_write(task, None).with_preconditions(*guards)

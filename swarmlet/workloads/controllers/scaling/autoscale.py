@@ -1,4 +1,4 @@
-"""Horizontal autoscaling: set a service's replica count from its tasks' metrics. Level-triggered and pure.
+"""Horizontal autoscaling: set a service's replica count from its tasks' metrics. Does no I/O.
 
 Each metric proposes a count (`propose_replicas`); the largest then passes through stabilization windows and rate
 policies (`stabilization`). Any node can call `assess_autoscaling` for the result and its reasons; the leader acts.
@@ -8,8 +8,9 @@ policies (`stabilization`). Any node can call `assess_autoscaling` for the resul
 - A count outside the bounds is clamped at once, regardless of metrics.
 - Nothing scales down while a metric is missing. If all are missing, the current count is recommended, which restarts
   the scale-down window.
-- A recommendation is written at most every `SETTLE_S`. During the scale-down window `seen_at` is written every
-  `HEARTBEAT_INTERVAL_S`; a longer gap (no leader) restarts the window.
+- A new recommendation is written at most every `WRITE_INTERVAL_MIN_S`.
+- While a scale-down is pending, the history is also written every `HEARTBEAT_INTERVAL_S`. A long gap between these
+  writes means that there was no leader, and restarts the scale-down window.
 """
 
 import math
@@ -42,13 +43,15 @@ from swarmlet.workloads.controllers.scaling.stabilization import (
     recent_scale_changes,
 )
 
-SETTLE_S = 5.0
-"""Equal to the nodes' measuring interval, since their reports do not arrive together."""
+WRITE_INTERVAL_MIN_S = 5.0
+"""The least time between writes of a new recommendation. Nodes report this often, but not at the same moment."""
 HEARTBEAT_INTERVAL_S = 30.0
+"""How often the history is written while a scale-down is pending, to show that a leader is watching the metrics."""
 CHANGES_KEPT_MAX = 20
-REFUSED = "refused: "
-"""Prefix of the reason for a rejected scaling change. Repeats are recorded only once."""
-WHY_CHARS_MAX = 400
+"""How many scaling events are kept for display."""
+REFUSAL_PREFIX = "refused: "
+"""Marks the reason of a scaling event that admission control has refused."""
+REASON_CHARS_MAX = 400
 """Length limit of a stored scaling reason."""
 
 
@@ -56,24 +59,27 @@ class AutoscaleAssessment(Struct, frozen=True):
     """The autoscaler's result for one service, with its reasons."""
 
     current: int
+    """The service's present replica count."""
     proposals: tuple[ReplicaProposal, ...]
+    """The replica count that each metric calls for."""
     recommended: int
     """The replica count from the metrics alone, within the bounds."""
     desired: int
     """The replica count after stabilization windows and rate policies."""
     reasons: tuple[str, ...]
     """Why the count differs from what the metrics proposed; empty if it does not."""
-    record: AutoscalerState
+    history: AutoscalerState
     """The updated autoscaling history."""
     needs_write: bool
+    """Whether `history` should be stored now."""
     wake_at: float | None
     """When a timer may change the result."""
 
     @property
     def explanation(self) -> str:
         """A human-readable explanation of the result."""
-        deciding = [proposal.why for proposal in self.proposals if proposal.replicas is not None]
-        return "; ".join([*deciding, *self.reasons])[:WHY_CHARS_MAX]
+        metric_explanations = [proposal.why for proposal in self.proposals if proposal.replicas is not None]
+        return "; ".join([*metric_explanations, *self.reasons])[:REASON_CHARS_MAX]
 
 
 def autoscale_scrape_targets(node: NodeId, state: ClusterState) -> dict[TaskId, tuple[PrometheusMetric, ...]]:
@@ -91,18 +97,18 @@ def autoscale_scrape_targets(node: NodeId, state: ClusterState) -> dict[TaskId, 
     return targets
 
 
-def replicas_after_deploy(desired: ServiceSpec, before: ServiceSpec | None) -> int:
+def replicas_after_deploy(new_spec: ServiceSpec, old_spec: ServiceSpec | None) -> int:
     """Return the replica count for a deploy: an autoscaled service keeps its count, clamped to the new bounds."""
-    scaling = get_autoscale_settings(desired)
+    scaling = get_autoscale_settings(new_spec)
     if scaling is None:
-        return desired.replicas
-    if before is None or before.mode is not ServiceMode.REPLICATED:
-        return scaling.clamp_replicas(desired.replicas)  # there is no count to keep
-    return scaling.clamp_replicas(before.replicas)
+        return new_spec.replicas
+    if old_spec is None or old_spec.mode is not ServiceMode.REPLICATED:
+        return scaling.clamp_replicas(new_spec.replicas)  # there is no count to keep
+    return scaling.clamp_replicas(old_spec.replicas)
 
 
 def assess_autoscaling(
-    service: Service, tasks: Iterable[Task], record: AutoscalerState | None, observed: ObservedState, now: float
+    service: Service, tasks: Iterable[Task], history: AutoscalerState | None, observed: ObservedState, now: float
 ) -> AutoscaleAssessment:
     """Compute an autoscaled service's desired replica count from its metrics, windows and policies."""
     scaling = get_autoscale_settings(service.spec)
@@ -114,36 +120,45 @@ def assess_autoscaling(
     proposals = propose_replicas(scaling, current, service.spec.template, scaled_tasks)
     recommended, reasons = _recommend_replicas(scaling, proposals, current)
 
-    # Add it to the history. A missed heartbeat means that no leader was watching. The recommendations since then
-    # are unknown, so the scale-down window starts again.
-    before = record or AutoscalerState(service=service.id, levels=(_level(now, current),), seen_at=now)
-    levels = before.levels
-    if levels[-1].high < current and now > before.seen_at + 2 * HEARTBEAT_INTERVAL_S:
-        levels = (*levels, _level(before.seen_at, current))
+    # Extend the stored history of recommendations, which the stabilization windows look at.
+    old_history = history
+    if old_history is None:
+        old_history = AutoscalerState(service=service.id, levels=(_build_recommendation(now, current),), seen_at=now)
+    recommendations = old_history.levels
+    was_scale_down_pending = recommendations[-1].high < current
+    has_missed_heartbeat = now > old_history.seen_at + 2 * HEARTBEAT_INTERVAL_S
+    if was_scale_down_pending and has_missed_heartbeat:
+        # No leader has watched the metrics for a while, so the load may have been high meanwhile. Assume that the
+        # current count was needed during that gap, which restarts the scale-down window.
+        recommendations = (*recommendations, _build_recommendation(old_history.seen_at, current))
     window_s = max(scaling.scale_up.stabilization_s, scaling.scale_down.stabilization_s)
-    levels = append_recommendation(levels, recommended, now, window_s)
-    after = before.model_copy(update={"levels": levels, "seen_at": now})
+    recommendations = append_recommendation(recommendations, recommended, now, window_s)
+    new_history = old_history.model_copy(update={"levels": recommendations, "seen_at": now})
 
-    # A count outside the bounds is corrected at once. Any other change passes the window, and then the policies.
+    # A count outside the service's minimum and maximum is corrected at once. Any other change is limited first by the
+    # stabilization window, and then by the rate policies.
     timers: list[float] = []
     if scaling.clamp_replicas(current) != current:
-        desired = recommended = scaling.clamp_replicas(current)
+        recommended = scaling.clamp_replicas(current)
+        desired = recommended
         reasons = [f"its bounds are {scaling.replicas_min} and {scaling.replicas_max}"]
     else:
-        stabilized = apply_stabilization_window(scaling, levels, current, recommended, now)
+        stabilized = apply_stabilization_window(scaling, recommendations, current, recommended, now)
         rules = scaling.scale_up if stabilized.replicas > current else scaling.scale_down
-        paced = apply_rate_policies(rules, before.moves, current, stabilized.replicas, now)
-        desired = paced.replicas
-        for limit in (stabilized, paced):
+        rate_limited = apply_rate_policies(rules, old_history.moves, current, stabilized.replicas, now)
+        desired = rate_limited.replicas
+        for limit in (stabilized, rate_limited):
             if limit.reason:
                 reasons.append(limit.reason)
-            if limit.lifts_at is not None:
-                timers.append(limit.lifts_at)
+            if limit.expires_at is not None:
+                timers.append(limit.expires_at)
 
-    if record is None or desired != current:
+    # Decide when the history must be stored, and when to assess the service again.
+    if history is None or desired != current:
         write_due_at = now
     else:
-        write_due_at = _history_due_at(scaling, before, after, wants_fewer=recommended < current)
+        is_scale_down_pending = recommended < current
+        write_due_at = _history_write_due_at(scaling, old_history, new_history, is_scale_down_pending)
     timers.append(write_due_at)
     future_timers = [moment for moment in timers if now < moment < math.inf]
 
@@ -153,32 +168,38 @@ def assess_autoscaling(
         recommended=recommended,
         desired=desired,
         reasons=tuple(reasons),
-        record=after,
+        history=new_history,
         needs_write=now >= write_due_at,
         wake_at=min(future_timers, default=None),
     )
 
 
-def _history_due_at(scaling: Autoscale, before: AutoscalerState, after: AutoscalerState, wants_fewer: bool) -> float:
+def _history_write_due_at(
+    scaling: Autoscale, old_history: AutoscalerState, new_history: AutoscalerState, is_scale_down_pending: bool
+) -> float:
     """Return when the history must be written even though the replica count is unchanged."""
-    stored_level = before.levels[-1]
-    current_level = after.levels[-1]
-    if (stored_level.low, stored_level.high) != (current_level.low, current_level.high):
-        return stored_level.since + SETTLE_S
-    # The heartbeat shows a later leader that the scale-down window was watched without a gap.
-    if wants_fewer and scaling.scale_down.select is not SelectPolicy.DISABLED:
-        return before.seen_at + HEARTBEAT_INTERVAL_S
+    # `levels` holds the past recommendations, oldest first.
+    stored_recommendation = old_history.levels[-1]
+    new_recommendation = new_history.levels[-1]
+    # A changed recommendation is stored, but not too soon after the previous one.
+    if (stored_recommendation.low, stored_recommendation.high) != (new_recommendation.low, new_recommendation.high):
+        return stored_recommendation.since + WRITE_INTERVAL_MIN_S
+    # While a scale-down waits for its stabilization window, write the history regularly. These heartbeats prove to the
+    # next leader that the metrics were watched, and stayed low, for the whole time.
+    if is_scale_down_pending and scaling.scale_down.select is not SelectPolicy.DISABLED:
+        return old_history.seen_at + HEARTBEAT_INTERVAL_S
     return math.inf
 
 
-def _level(since: float, replicas: int) -> ReplicaRecommendation:
+def _build_recommendation(since: float, replicas: int) -> ReplicaRecommendation:
+    """Return a history entry that recommends exactly `replicas`, from the time `since`."""
     return ReplicaRecommendation(since=since, low=replicas, high=replicas)
 
 
 def _recommend_replicas(
     scaling: Autoscale, proposals: Sequence[ReplicaProposal], current: int
 ) -> tuple[int, list[str]]:
-    """Return the largest proposal within the bounds, and the reasons for any deviation."""
+    """Return the largest count that any metric proposes, within the service's bounds, and notes that explain it."""
     counts = []
     reasons = []
     for proposal in proposals:
@@ -189,7 +210,7 @@ def _recommend_replicas(
     if not counts:
         return current, [*reasons, "no metrics are available, so the replica count is unchanged"]
 
-    # The missing metric might call for the present count.
+    # Do not scale down while a metric is unavailable, because that metric might need all current replicas.
     largest = max(counts)
     is_metric_missing = len(counts) < len(proposals)
     if is_metric_missing and largest < current:
@@ -206,7 +227,7 @@ def _scaled_tasks(tasks: Iterable[Task], observed: ObservedState) -> Iterator[Sc
     """Yield the tasks that count for autoscaling, with their latest samples."""
     for task in tasks:
         if observed.liveness(task.node) is Liveness.DEAD:
-            continue  # its last reports are stale, and its load has moved to the other tasks
+            continue  # the node's last reports are stale, and the task's load has moved to the other tasks
         status = observed.status(task.node, task.id)
         has_exited = status is not None and status.phase is Phase.EXITED
         if task.desired is DesiredTaskState.RUN and not has_exited:
@@ -215,11 +236,11 @@ def _scaled_tasks(tasks: Iterable[Task], observed: ObservedState) -> Iterator[Sc
 
 
 def autoscale_services(
-    inputs: ReconcileInput, tasks_of: Callable[[ServiceId], Iterable[Task]], written: Collection[str]
+    inputs: ReconcileInput, tasks_of: Callable[[ServiceId], Iterable[Task]], written_keys: Collection[str]
 ) -> tuple[list[Transaction], list[float]]:
     """Return the autoscaling transactions of all services, and the times to check again.
 
-    Services whose keys are in `written` are left to the next pass.
+    A service whose key is in `written_keys` is already changed by this reconcile pass, and is left to the next one.
     """
     state = inputs.state
     transactions: list[Transaction] = []
@@ -228,13 +249,14 @@ def autoscale_services(
         service = versioned.value
         if not get_autoscale_settings(service.spec) or service.is_stopped:
             continue
-        if service.key in written or id_ in inputs.aside:
+        # Also skip the services that this pass leaves unchanged because reconciling them has failed.
+        if service.key in written_keys or id_ in inputs.aside:
             continue
-        stored_record = state.autoscaling.get(id_)
-        record = stored_record.value if stored_record else None
+        stored_history = state.autoscaling.get(id_)
+        history = stored_history.value if stored_history else None
         with wrap_errors_as_service_fault(id_):
-            assessment = assess_autoscaling(service, tasks_of(id_), record, inputs.observed, inputs.now)
-            transaction = _build_transaction(state, versioned, stored_record, assessment, inputs.now)
+            assessment = assess_autoscaling(service, tasks_of(id_), history, inputs.observed, inputs.now)
+            transaction = _build_transaction(state, versioned, stored_history, assessment, inputs.now)
         if transaction is not None:
             transactions.append(transaction)
         if assessment.wake_at is not None:
@@ -245,45 +267,50 @@ def autoscale_services(
 def _build_transaction(
     state: ClusterState,
     service: Versioned[Service],
-    stored_record: Versioned[AutoscalerState] | None,
+    stored_history: Versioned[AutoscalerState] | None,
     assessment: AutoscaleAssessment,
     now: float,
 ) -> Transaction | None:
-    """Return the write for a new replica count, or for a new recommendation once the last has settled."""
+    """Return the transaction that applies an assessment: a new replica count, only the updated history, or None."""
     id_ = service.value.id
     spec = service.value.spec
-    record = assessment.record
+    history = assessment.history
     current = assessment.current
     desired = assessment.desired
     if desired == current:
         if not assessment.needs_write:
             return None
         reason = f"autoscaling of {id_}: {assessment.recommended} recommended"
-        return build_write(record, stored_record, reason).with_preconditions(service.unchanged_precondition)
+        return build_write(history, stored_history, reason).with_preconditions(service.unchanged_precondition)
 
-    # Admission applies to the autoscaler too. A refusal is recorded once, not in every pass.
+    # Admission control may refuse the new count. The refusal is then recorded as a scaling event that changes nothing,
+    # unless the last event is the same refusal.
     summary = f"autoscaling of {id_} from {current} to {desired}"
     scaled_spec = spec.model_copy(update={"replicas": desired})
     try:
         admission = admit_change(state, DesiredChange({id_: scaled_spec}, scales=id_), Initiator.CLUSTER, now=now)
     except AdmissionError as refused:
-        why = f"{REFUSED}{refused}"[:WHY_CHARS_MAX]
+        why = f"{REFUSAL_PREFIX}{refused}"[:REASON_CHARS_MAX]
         rejection = ScaleChange(at=now, before=current, after=current, why=why)
-        if record.changes and record.changes[-1].why == rejection.why:
+        if history.changes and history.changes[-1].why == rejection.why:
             return None
-        record_write = build_write(_with_change(record, rejection), stored_record, f"{summary} is refused: {refused}")
-        return record_write.with_preconditions(service.unchanged_precondition)
+        history = _with_scaling_event(history, rejection)
+        history_write = build_write(history, stored_history, f"{summary} is refused: {refused}")
+        return history_write.with_preconditions(service.unchanged_precondition)
 
-    # `moves` feeds the rate policies, while `changes` is the history that users see.
+    # Record the change twice: in `moves` for the rate policies, and in `changes` for display to users.
     scaling = get_autoscale_settings(spec)
     assert scaling is not None
-    move = (now, desired - current)
-    record = record.model_copy(update={"moves": recent_scale_changes(scaling, (*record.moves, move), now)})
-    record = _with_change(record, ScaleChange(at=now, before=current, after=desired, why=assessment.explanation))
+    added_replicas = desired - current
+    all_moves = (*history.moves, (now, added_replicas))
+    history = history.model_copy(update={"moves": recent_scale_changes(scaling, all_moves, now)})
+    scaling_event = ScaleChange(at=now, before=current, after=desired, why=assessment.explanation)
+    history = _with_scaling_event(history, scaling_event)
     service_write = service.build_update(f"{summary}: {assessment.explanation}", spec=admission.change.services[id_])
-    return service_write.merge(build_write(record, stored_record))
+    return service_write.merge(build_write(history, stored_history))
 
 
-def _with_change(record: AutoscalerState, change: ScaleChange) -> AutoscalerState:
-    changes = (*record.changes, change)
-    return record.model_copy(update={"changes": changes[-CHANGES_KEPT_MAX:]})
+def _with_scaling_event(history: AutoscalerState, change: ScaleChange) -> AutoscalerState:
+    """Return the history with one more scaling event, dropping the oldest events beyond the limit."""
+    changes = (*history.changes, change)
+    return history.model_copy(update={"changes": changes[-CHANGES_KEPT_MAX:]})

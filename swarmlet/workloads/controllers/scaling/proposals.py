@@ -20,7 +20,7 @@ from swarmlet.model.observed import TaskUsage
 from swarmlet.model.service.autoscale import Autoscale
 from swarmlet.model.spec import TaskTemplate
 
-DIGITS = 6
+ROUNDING_DIGITS = 6
 """Decimal places kept before rounding up, so that 3.0000000004 gives 3."""
 
 
@@ -48,7 +48,7 @@ class _TaskSample(Struct, frozen=True):
     ready: bool
     value: float | None
     target: float
-    assumed: float
+    assumed_value: float
     """The usage assumed for a missing sample when scaling down."""
 
 
@@ -65,7 +65,7 @@ class _SampleGroups(Struct, frozen=True):
 def propose_replicas(
     scaling: Autoscale, current: int, template: TaskTemplate, tasks: Sequence[ScaledTask]
 ) -> list[ReplicaProposal]:
-    """Return one replica proposal per metric, in declared order. An empty slot counts as an unready task."""
+    """Return one replica proposal per metric, in declared order. A replica without a task counts as an unready task."""
     unplaced_count = max(0, current - len(tasks))
     placeholder = ScaledTask(template, ready=False, usage=None)
     all_tasks = list(tasks) + [placeholder] * unplaced_count
@@ -87,7 +87,7 @@ def propose_replicas(
         samples = []
         for task in all_tasks:
             value = task.usage.metrics.get(key) if task.usage else None
-            samples.append(_TaskSample(task.ready, value, target, assumed=target))
+            samples.append(_TaskSample(task.ready, value, target, assumed_value=target))
         proposals.append(_propose(metric.name, target, "", samples, current, scaling.tolerance, scrape_problem))
     return proposals
 
@@ -98,7 +98,10 @@ def _sample_resource(
     read_base: Callable[[TaskTemplate], float],
     read_usage: Callable[[TaskUsage], float | None],
 ) -> list[_TaskSample]:
-    """Return the tasks' samples of a resource whose target is `percent` of each task's base amount."""
+    """Return each task's usage of CPU or memory, together with its target.
+
+    The target is `percent` of the task's base amount, which is its reservation, or else its limit.
+    """
     share = percent / 100
     samples = []
     for task in tasks:
@@ -106,11 +109,13 @@ def _sample_resource(
         if not base:
             continue  # an older revision without a reservation or limit
         value = read_usage(task.usage) if task.usage else None
-        samples.append(_TaskSample(task.ready, value, target=base * share, assumed=base * max(1.0, share)))
+        # A task without a measurement is assumed to use its whole base amount, or its target if that is higher.
+        samples.append(_TaskSample(task.ready, value, target=base * share, assumed_value=base * max(1.0, share)))
     return samples
 
 
 def _find_scrape_problem(tasks: Sequence[ScaledTask]) -> str:
+    """Return the first error that a node reported when scraping the tasks' custom metrics; empty if none."""
     for task in tasks:
         if task.usage is not None and task.usage.problem:
             return task.usage.problem
@@ -129,7 +134,7 @@ def _memory_base_bytes(template: TaskTemplate) -> float:
 def _propose(
     metric: str, target: float, unit: str, samples: list[_TaskSample], current: int, tolerance: float, problem: str = ""
 ) -> ReplicaProposal:
-    """Compute one metric's proposal. `problem` is the reported reason for missing samples."""
+    """Compute the replica count that one metric calls for. `problem` is the reported reason for missing samples."""
     groups = _SampleGroups()
     for sample in samples:
         if not sample.ready:
@@ -146,10 +151,12 @@ def _propose(
         cause = f": {problem}" if problem else " yet"
         return ReplicaProposal(metric, None, f"{metric}: no samples from any of {ready_tasks}{cause}")
 
+    # A ratio above 1 means that the measured tasks use more than their target.
     measured_values = [sample.value or 0.0 for sample in groups.measured]
     ratio = _usage_ratio(measured_values, groups.measured)
     replicas = _replicas_for_ratio(ratio, groups, current, tolerance)
 
+    # Explain the result to the user.
     measured_tasks = _format_count(len(groups.measured), "task")
     explanation = f"{metric} {ratio * target:.4g}{unit} on average over {measured_tasks}, target {target:g}{unit}"
     caveats = []
@@ -163,26 +170,30 @@ def _propose(
 
 
 def _replicas_for_ratio(ratio: float, groups: _SampleGroups, current: int, tolerance: float) -> int:
-    """Return the replica count for the measured tasks' usage ratio, dampened by assumptions about the others."""
-    assumed_idle = groups.unready if ratio > 1 else []
-    if not groups.missing and not assumed_idle:
+    """Return the replica count for a ratio of usage to target, allowing for tasks that were not measured."""
+    # Unready tasks matter only when scaling up, because they will soon take over part of the load.
+    unready_samples = groups.unready if ratio > 1 else []
+    if not groups.missing and not unready_samples:
         if abs(1 - ratio) <= tolerance:
             return current
         return _ceil(ratio * len(groups.measured))
 
-    # Assume whatever speaks against the change: unmeasured tasks are busy when scaling down, and else idle.
-    is_down = ratio < 1
+    # Compute the ratio again, with assumptions that work against the change. When scaling down, tasks without a sample
+    # count as busy. When scaling up, they and the unready tasks count as idle, so they add no value.
+    is_scale_down = ratio < 1
     values = [sample.value or 0.0 for sample in groups.measured]
-    if is_down:
-        values += [sample.assumed for sample in groups.missing]
-    counted_samples = groups.measured + groups.missing + assumed_idle
-    dampened_ratio = _usage_ratio(values, counted_samples)
+    if is_scale_down:
+        values += [sample.assumed_value for sample in groups.missing]
+    counted_samples = groups.measured + groups.missing + unready_samples
+    adjusted_ratio = _usage_ratio(values, counted_samples)
 
     # The assumptions may cancel the change, but must not reverse it.
-    if abs(1 - dampened_ratio) <= tolerance or is_down != (dampened_ratio < 1):
+    is_within_tolerance = abs(1 - adjusted_ratio) <= tolerance
+    has_reversed_direction = is_scale_down != (adjusted_ratio < 1)
+    if is_within_tolerance or has_reversed_direction:
         return current
-    replicas = _ceil(dampened_ratio * len(counted_samples))
-    return min(replicas, current) if is_down else max(replicas, current)
+    replicas = _ceil(adjusted_ratio * len(counted_samples))
+    return min(replicas, current) if is_scale_down else max(replicas, current)
 
 
 def _usage_ratio(values: Sequence[float], samples: Sequence[_TaskSample]) -> float:
@@ -191,7 +202,8 @@ def _usage_ratio(values: Sequence[float], samples: Sequence[_TaskSample]) -> flo
 
 
 def _ceil(number: float) -> int:
-    return math.ceil(round(number, DIGITS))
+    """Round up to a whole number, ignoring floating-point noise."""
+    return math.ceil(round(number, ROUNDING_DIGITS))
 
 
 def _format_count(number: int, noun: str) -> str:

@@ -34,6 +34,7 @@ class CanaryAnalysisRun(Struct, frozen=True):
     service: Service
     limits: CanaryAnalysis
     window: str
+    """The name of the measurement period. Nodes label their request counts with it."""
 
     @classmethod
     def for_current_step(cls, state: ClusterState, service: Service, rollout: Rollout) -> "CanaryAnalysisRun | None":
@@ -46,8 +47,8 @@ class CanaryAnalysisRun(Struct, frozen=True):
         if state.last_healthy_revision(service.id, service.revision) is None:
             return None
 
-        # Nodes count requests per window, so a new name starts the counts again. It includes the latency limit,
-        # because that changes which requests count as slow.
+        # Nodes count requests per named window, so changing the name resets the counts. The name includes the latency
+        # limit, because a different limit changes which requests count as slow.
         counted_from = rollout.failures_count_from or rollout.started_at
         window = f"{rollout.step}/{counted_from:.3f}/{canary.analysis.latency_s_max:g}"
         return cls(service, canary.analysis, window)
@@ -80,12 +81,15 @@ def active_canary_analyses(state: ClusterState) -> dict[ServiceId, CanaryAnalysi
 
 
 def _evaluate(total: CanaryCounts, limits: CanaryAnalysis) -> CanaryVerdict:
-    # With too few requests, passing would promote an untested version, and failing would undo every night-time deploy.
+    """Compare the canary's total request counts with the limits on errors and latency."""
+    # With too few requests the verdict stays pending. Passing would promote an untested version, and failing would roll
+    # back every deploy that is made while there is little traffic.
     if total.requests < limits.requests_min:
         return CanaryVerdict(
             f"the canary has received {total.requests} of the {limits.requests_min} requests that it needs"
         )
 
+    # Each check has the number of bad requests, the allowed percentage of them, and the words for the message.
     checks = (
         (total.errors, limits.error_percent_max, "failed"),
         # A latency limit at the 99th percentile allows 1 % of the requests to be slower.

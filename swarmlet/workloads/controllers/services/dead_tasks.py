@@ -27,19 +27,25 @@ def expire_dead_tasks(view: ClusterView, plan: ServicePlan) -> None:
     refilled_slots = {creation.vacancy.key for creation in plan.creations}
     for key, dead_tasks in dead_by_slot.items():
         awaits_successor = key in desired_slots and key not in refilled_slots
+        # Sort the slot's dead tasks so that the most recently stopped one comes first.
         dead_tasks.sort(key=lambda record: (_stopped_at(view, record), record.task.created_at, record.id), reverse=True)
-        for rank, record in enumerate(dead_tasks):
-            if record is plan.newest[key] and awaits_successor:
-                continue  # its successor's id will be derived from it
-            _expire_one(view, plan, record, rank)
+        for recency_rank, record in enumerate(dead_tasks):
+            if record is plan.newest_tasks[key] and awaits_successor:
+                # The id of the slot's next task is derived from this task's id, so keep it until that task exists.
+                continue
+            _expire_task(view, plan, record, recency_rank)
 
 
-def _expire_one(view: ClusterView, plan: ServicePlan, record: TaskRecord, rank: int) -> None:
-    """Plan to delete a dead task unless it is retained. `rank` is 0 for the slot's most recently stopped task."""
+def _expire_task(view: ClusterView, plan: ServicePlan, record: TaskRecord, recency_rank: int) -> None:
+    """Plan to delete a dead task if it is too old, or its slot has too many more recent dead tasks.
+
+    `recency_rank` is 0 for the slot's most recently stopped task.
+    """
     expires_at = _stopped_at(view, record) + view.settings.dead_kept_s
-    if rank < view.settings.dead_kept_max and view.now < expires_at:
+    if recency_rank < view.settings.dead_kept_max and view.now < expires_at:
         view.schedule_reconcile(expires_at)
         return
+    # `drop` deletes the task's record instead of marking the task as stopped.
     if record.id in plan.stops:
         plan.stops[record.id].drop = True
     else:
@@ -49,27 +55,30 @@ def _expire_one(view: ClusterView, plan: ServicePlan, record: TaskRecord, rank: 
 def stop_orphaned_tasks(view: ClusterView, service: ServiceId) -> list[StopDecision]:
     """Stop the tasks of a removed service or run and delete them once dead. Garbage collection deletes the runs."""
     stored = view.state.services.get(service)
-    # Revision 0 requires the service to be still absent, so that these stops cannot hit a redeployed one.
+    # The stops commit only if the service is unchanged, so that they cannot hit the tasks of a redeployed service.
+    # Store revision 0 means that the service must still be absent.
     service_guard = RevisionPrecondition(SERVICES + service, stored.revision if stored else 0)
 
-    # A run owns its tasks only while its service exists, and a job run only while that service is a job.
+    # A run's tasks are orphaned if the run or its service no longer exists. The tasks of a job run are also orphaned if
+    # the service is no longer a job.
     is_job = stored is not None and stored.value.spec.job is not None
     job_runs = view.state.job_runs if is_job else {}
     one_off_runs = view.state.one_off_runs if stored else {}
-    orphans = []
+    orphaned_tasks = []
     for record in view.run_tasks_of(service):
         run = record.task.run
         if run not in job_runs and run not in one_off_runs:
-            orphans.append(record)
-    # A service that has become a job has no replicas any more.
+            orphaned_tasks.append(record)
+    # Ordinary replica tasks are orphaned if their service was removed or has become a job.
     if stored is None or is_job:
-        orphans += view.tasks_of(service)
+        orphaned_tasks += view.tasks_of(service)
 
     stops = []
-    for record in orphans:
+    for record in orphaned_tasks:
         guards: tuple[RevisionPrecondition, ...] = (service_guard,)
         if record.should_run:
-            # The task is deleted without confirmation because its node is lost, which must still hold at commit.
+            # A lost node cannot confirm the stop, so its task may be deleted at once. The extra guard makes the
+            # transaction fail if the node has returned meanwhile.
             if record.on_lost_node:
                 guards += (record.node_unchanged_precondition,)
             stop = StopDecision(record, "service removed", guards, drop=record.is_gone, code=StopCode.SERVICE_REMOVED)

@@ -30,7 +30,8 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.pods import pod_key_of
 from swarmlet.workloads.controllers.view.task import ReplicaSlot, TaskReadiness, TaskRecord
 
-SERVING = (TaskReadiness.READY, TaskReadiness.ENDED)
+AVAILABLE_STATES = (TaskReadiness.READY, TaskReadiness.ENDED)
+"""The states in which a task does not count as unavailable for a disruption budget."""
 
 
 class DisruptionBudget(Struct):
@@ -42,20 +43,25 @@ class DisruptionBudget(Struct):
     """
 
     allowed: int
+    """How many slots (replicas) may be unavailable at the same time."""
     unavailable: int
     """Slots not known to be serving, including those that this pass stops."""
 
     @classmethod
     def from_slots(
-        cls, limit: MaxUnavailable, slots: Collection[ReplicaSlot], desired: int, excused: Container[TaskId] = ()
+        cls,
+        limit: MaxUnavailable,
+        slots: Collection[ReplicaSlot],
+        desired_replicas: int,
+        exempt_task_ids: Container[TaskId] = (),
     ) -> "DisruptionBudget":
-        """Compute the disruption budget from the service's replicas. Tasks in `excused` count as serving."""
+        """Compute the disruption budget from the service's slots. The exempt tasks are treated as available."""
         serving_count = 0
         for slot in slots:
             task = slot.best_task
-            if task.readiness in SERVING or task.id in excused:
+            if task.readiness in AVAILABLE_STATES or task.id in exempt_task_ids:
                 serving_count += 1
-        return cls(allowed=limit.count_for(desired), unavailable=max(0, desired - serving_count))
+        return cls(allowed=limit.count_for(desired_replicas), unavailable=max(0, desired_replicas - serving_count))
 
     def allows_stop(self, record: TaskRecord) -> bool:
         """Return whether the replica slot's only task may be stopped now."""
@@ -65,8 +71,8 @@ class DisruptionBudget(Struct):
         """Return whether the task may be stopped, and if so count its slot as unavailable."""
         if not self.allows_stop(record):
             return False
-        # The slot of any other task is already counted as unavailable.
-        if record.readiness in SERVING:
+        # A task that is not available is already included in `unavailable`, so stopping it changes nothing.
+        if record.readiness in AVAILABLE_STATES:
             self.unavailable += 1
         return True
 
@@ -74,9 +80,9 @@ class DisruptionBudget(Struct):
         return f"max_unavailable is {self.allowed}, and {self.unavailable} are unavailable"
 
 
-def request_eviction(task: Versioned[Task], reason: str, to: NodeId = NO_NODE) -> Transaction:
-    """Return the transaction that asks a task to move to node `to`, or to wherever the scheduler chooses."""
-    return task.build_update(relocate=reason, relocate_to=to)
+def request_eviction(task: Versioned[Task], reason: str, target_node: NodeId = NO_NODE) -> Transaction:
+    """Return the transaction that asks a task to move to `target_node`, by default to any suitable node."""
+    return task.build_update(relocate=reason, relocate_to=target_node)
 
 
 def is_drain_overdue(view: ClusterView, task: TaskRecord) -> bool:
@@ -86,7 +92,10 @@ def is_drain_overdue(view: ClusterView, task: TaskRecord) -> bool:
 
 
 def may_stop_first(view: ClusterView, task: TaskRecord, services: Collection[Service]) -> bool:
-    """Return whether the task may stop before it is replaced: it must leave, or another node is eligible."""
+    """Return whether an evicted task may stop before its replacement has been placed.
+
+    It may if it cannot stay on its node in any case, or if some node accepts all of `services`, which move together.
+    """
     if task.node is None or any(must_leave_node(task.node.node, service.spec) for service in services):
         return True
     return has_eligible_node(view, services)
@@ -111,24 +120,26 @@ def is_evicted_with_pod(view: ClusterView, service: Service, slot: ReplicaSlot) 
     evicted = evicted_tasks(slot)
     if not evicted:
         return False
+    # `view.pods.leaving` has the pod instances that are being evicted.
     return pod_key_of(evicted[0].task) in view.pods.leaving and view.requires_stop_first(service)
 
 
 def slots_needing_replacement(
     view: ClusterView, service: Service, slots: Iterable[ReplicaSlot], context: RolloutContext
 ) -> list[tuple[ReplicaSlot, TaskRecord]]:
-    """Return the replicas, each with its evicted task, whose replacement must start while that task still runs."""
+    """Return each slot, with its evicted task, that needs a replacement to start while that task is still running."""
     if service.spec.mode is ServiceMode.GLOBAL or view.requires_stop_first(service):
-        return []
-    replicas = []
+        return []  # a global task gets no replacement, and a stop-first task gets one only after it has stopped
+    slots_with_evicted_task = []
     for slot in slots:
         evicted = evicted_tasks(slot)
-        # A slot may hold one more task besides the evicted one: a new task that cannot take over.
+        # Besides the evicted task, the slot may have one task that cannot take over, such as a failed task of the new
+        # revision. With more tasks than that, no further one is started.
         if len(evicted) != 1 or len(slot) > 2:
             continue
         if find_replacement_task(slot, context) is None and not is_stopped_by_blue_green_switch(slot, context):
-            replicas.append((slot, evicted[0]))
-    return replicas
+            slots_with_evicted_task.append((slot, evicted[0]))
+    return slots_with_evicted_task
 
 
 def evicted_tasks(slot: ReplicaSlot) -> list[TaskRecord]:

@@ -4,7 +4,7 @@
   primary. An exclusive task gets it only while no other task of its service is desired to run. The caller must confirm
   its leadership after receiving the request.
 - A stopping task gets leases for its drain time and grace period plus some slack, so it can shut down cleanly.
-- Once a stopping task's lease has expired, `expiry_times` closes it for good. Only then is it replaced.
+- Once a stopping task's lease has expired, `expiry_times` revokes it for good. Only then is it replaced.
 - The table covers one Raft term. Leases of earlier terms are assumed to date from this term's start.
 """
 
@@ -22,7 +22,7 @@ Tasks = Mapping[TaskId, Versioned[Task]]
 
 
 class LeaseTable:
-    """The leases that the leader granted in the current Raft term."""
+    """The leases, or time-limited permissions to run a task, that the leader granted in the current Raft term."""
 
     def __init__(self) -> None:
         self._term = 0
@@ -30,8 +30,9 @@ class LeaseTable:
         self._granted_at: dict[TaskId, float] = {}
         """The time of each task's latest lease."""
         self._stopping_since: dict[TaskId, float] = {}
-        """When each stopping task was first seen as such."""
-        self._closed: set[TaskId] = set()
+        """When this leader first saw that each task was told to stop."""
+        self._revoked_tasks: set[TaskId] = set()
+        """Stopping tasks whose lease has expired and must never be renewed."""
 
     def begin_term(self, term: int, now: float) -> None:
         """Reset the table if the term is new. Call this first, with a `now` later than the election."""
@@ -41,13 +42,14 @@ class LeaseTable:
         self._term_began_at = now
         self._granted_at = {}
         self._stopping_since = {}
-        self._closed = set()
+        self._revoked_tasks = set()
 
     def grant(self, node: NodeId, requested: Collection[TaskId], state: ClusterState, now: float) -> list[TaskId]:
         """Renew the requested leases and return those granted. Read `state` after confirming leadership."""
-        leased_tasks = self._observe(state.tasks, now)
+        leased_tasks = self._sync_with_tasks(state.tasks, now)
 
-        # A service has at most one such task, unless it has just become exclusive.
+        # Collect each service's exclusive tasks that should be running. There is normally one, but a service that has
+        # just become exclusive may have several.
         exclusive_by_service: dict[ServiceId, set[TaskId]] = defaultdict(set)
         for task_id, task in leased_tasks.items():
             if task.desired is DesiredTaskState.RUN and task.template.exclusive:
@@ -58,7 +60,8 @@ class LeaseTable:
             if task_id not in leased_tasks:
                 continue
             task = leased_tasks[task_id]
-            # Refusing the renewal fences a writer whose volume has another epoch or primary by now.
+            # If the task's volume was restored or moved to another node, refuse the renewal. The task's node then kills
+            # it, so that it cannot keep writing to an obsolete copy.
             if volume_problem(state, task):
                 continue
             if self._may_run(node, task, exclusive_by_service[task.service], now):
@@ -67,21 +70,21 @@ class LeaseTable:
         return granted
 
     def expiry_times(self, tasks: Tasks, now: float, wall_now: float) -> ExclusiveTaskLeases:
-        """Return each lease's wall-clock expiry, and close the expired leases of stopping tasks."""
+        """Return each lease's wall-clock expiry, and permanently revoke the expired leases of stopping tasks."""
         wall_expiries = {}
-        for task_id, task in self._observe(tasks, now).items():
+        for task_id, task in self._sync_with_tasks(tasks, now).items():
             expires_at = self._expiry_of(task)
-            # The caller may start a successor on this result, so a late request must not revive the lease.
+            # The caller may start a replacement because this lease has expired, so a late renewal must be refused.
             if task_id in self._stopping_since and expires_at <= now:
-                self._closed.add(task_id)
+                self._revoked_tasks.add(task_id)
             wall_expiries[task_id] = wall_now + expires_at - now
 
         # A task that this leader does not know yet may hold a lease from an earlier term.
         default_expiry = wall_now + self._term_began_at + LEASE_S * LEADER_WAIT_FACTOR - now
         return ExclusiveTaskLeases(wall_expiries, default_expiry)
 
-    def _observe(self, tasks: Tasks, now: float) -> dict[TaskId, Task]:
-        """Drop stale entries and return the tasks that need a lease."""
+    def _sync_with_tasks(self, tasks: Tasks, now: float) -> dict[TaskId, Task]:
+        """Update the table to match the stored tasks, and return the tasks that need a lease."""
         leased_tasks = {}
         stopping_since = {}
         for task_id, stored in tasks.items():
@@ -93,25 +96,30 @@ class LeaseTable:
                 stopping_since[task_id] = self._stopping_since.get(task_id, now)
 
         self._stopping_since = stopping_since
-        self._closed.intersection_update(stopping_since)
+        self._revoked_tasks.intersection_update(stopping_since)
         self._granted_at = {task_id: at for task_id, at in self._granted_at.items() if task_id in leased_tasks}
         return leased_tasks
 
-    def _may_run(self, node: NodeId, task: Task, desired: set[TaskId], now: float) -> bool:
-        """Return whether the task may get a lease. `desired` holds its service's exclusive tasks that should run."""
-        if task.node != node or task.id in self._closed:
+    def _may_run(self, node: NodeId, task: Task, exclusive_ids: set[TaskId], now: float) -> bool:
+        """Return whether `node` may get a lease for the task.
+
+        `exclusive_ids` are the exclusive tasks of the same service that should be running.
+        """
+        if task.node != node or task.id in self._revoked_tasks:
             return False
-        rivals = desired - {task.id}
-        if task.template.exclusive and rivals:
+        competing_ids = exclusive_ids - {task.id}
+        if task.template.exclusive and competing_ids:
             return False
         if task.id not in self._stopping_since:
             return True
-        # Without a limit, a task that never finishes stopping would block its successor forever.
-        patience_s = task.template.stop_timeout_s + STOPPING_SLACK_S
-        return now < self._stopping_since[task.id] + patience_s
+        # A stopping task gets leases only for as long as a clean shutdown may take. Otherwise a task that never
+        # finishes stopping would block its replacement forever.
+        stopping_s_max = task.template.stop_timeout_s + STOPPING_SLACK_S
+        return now < self._stopping_since[task.id] + stopping_s_max
 
     def _expiry_of(self, task: Task) -> float:
-        # No entry does not mean no lease: the previous leader may have granted one just before this term.
+        """Return the monotonic time after which the task's lease has certainly expired on its node."""
+        # A task without an entry may still have a lease, which the previous leader granted just before this term.
         granted_at = self._granted_at.get(task.id, self._term_began_at)
         # The leader waits longer than the lease lasts, because the node's clock may run at another rate.
         return granted_at + task.template.lease_s * LEADER_WAIT_FACTOR

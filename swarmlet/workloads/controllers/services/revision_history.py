@@ -38,9 +38,9 @@ from swarmlet.workloads.stack_isolation import restrict_earlier_service
 HISTORY_MAX = 10
 """Revisions kept per service besides the last healthy one. Each is a full spec with configs and secrets."""
 BASELINE_NODES_MAX = 16
-"""A service that was healthy on more nodes than this hardly depends on specific ones."""
+"""The most node names to record for a healthy revision. A service on more nodes hardly depends on specific ones."""
 TIMESTAMP_STEP_S = 0.001
-"""The minimum gap that orders a timestamp after its cause."""
+"""The amount added to a timestamp to get one that sorts strictly after it."""
 
 History = Mapping[int, Versioned[Revision]]
 
@@ -59,7 +59,7 @@ def service_at_revision(state: ClusterState, service: Service, revision: Revisio
     """Return the service at an earlier revision, to replace one of its tasks; None if unknown or incompatible."""
     if revision == service.revision:
         return None
-    # A rollback repeats a revision hash under a new number.
+    # The history can have the same revision hash several times, because a rollback adds it again under a new number.
     history = revisions_of(state, service.id)
     matches = [stored.value for stored in history.values() if stored.value.revision == revision]
     latest = max(matches, key=lambda match: match.number, default=None)
@@ -67,13 +67,14 @@ def service_at_revision(state: ClusterState, service: Service, revision: Revisio
 
 
 def _with_revision(service: Service, earlier: Revision | None) -> Service | None:
+    """Return a copy of the service with an earlier revision's spec, or None if that is missing or incompatible."""
     if earlier is None or not _has_compatible_slots(earlier.spec, service.spec):
         return None
     return service.model_copy(update={"spec": earlier.spec, "revision": earlier.revision})
 
 
 def _has_compatible_slots(earlier: ServiceSpec, current: ServiceSpec) -> bool:
-    """Return whether a task of the earlier spec can fill a slot of the current one."""
+    """Return whether a task of the earlier spec can serve as a replica of the service with its current spec."""
     return (
         earlier.mode == current.mode
         and (earlier.job is None) == (current.job is None)
@@ -105,12 +106,13 @@ def capture_healthy_baseline(state: ClusterState, service: Service, now: float) 
     return RevisionBaseline(policy=summarize_policy(state, service, now), nodes=tuple(node_names))
 
 
-def new_rollout(state: ClusterState, service: Service, now: float, **more: Any) -> Rollout:
+def new_rollout(state: ClusterState, service: Service, now: float, **extra_fields: Any) -> Rollout:
     """Create the rollout record for the service's new revision."""
     stored = state.rollouts.get(service.id)
     previous = stored.value if stored else None
 
-    # Blue-green keeps the traffic on the single revision that gets all connections now, if there is one.
+    # In a blue-green rollout, the traffic stays on the revision that has all of it now. If an unfinished rolling update
+    # has left the traffic split between revisions, `serving` stays unset and this is a normal rollout.
     serving = NO_REVISION
     if previous is not None and service.spec.rollout.blue_green:
         if previous.serving:
@@ -122,7 +124,8 @@ def new_rollout(state: ClusterState, service: Service, now: float, **more: Any) 
     if previous is not None:
         last_number = max(last_number, previous.number)
 
-    # Start later than all existing tasks, which a leader with a fast clock may have created.
+    # Tasks are attributed to a rollout by their creation time. So the rollout must start after all existing tasks, even
+    # if an earlier leader whose clock was ahead has created them.
     started_at = now
     for task in state.tasks_of(service.id):
         started_at = max(started_at, task.value.created_at + TIMESTAMP_STEP_S)
@@ -134,7 +137,7 @@ def new_rollout(state: ClusterState, service: Service, now: float, **more: Any) 
         started_at=started_at,
         replicas=service.spec.replicas,
         serving=serving,
-        **more,
+        **extra_fields,
     )
 
 
@@ -143,10 +146,13 @@ def record_rollout_start(
     service: Service,
     rollout: Rollout,
     outcome: RevisionOutcome = RevisionOutcome.ROLLING,
-    closing: RevisionOutcome = RevisionOutcome.SUPERSEDED,
+    previous_outcome: RevisionOutcome = RevisionOutcome.SUPERSEDED,
     why: str = "",
 ) -> Transaction:
-    """Return the step that stores a rollout and its revision, closes the previous one and prunes the history."""
+    """Return the transaction that stores a new rollout, adds its revision to the history and prunes the history.
+
+    `outcome` is recorded for the new revision. `previous_outcome` and `why` are recorded for the revision it replaces.
+    """
     baseline = None
     if outcome is RevisionOutcome.HEALTHY:
         baseline = capture_healthy_baseline(state, service, rollout.started_at)
@@ -162,52 +168,56 @@ def record_rollout_start(
         baseline=baseline,
     )
     previous_rollout = state.rollouts.get(service.id)
-    step = build_write(rollout, previous_rollout).merge(build_write(revision, None))
+    transaction = build_write(rollout, previous_rollout).merge(build_write(revision, None))
 
-    # The previous revision keeps an outcome that it already has, unless it has failed since.
+    # Record how the previous revision ended. An outcome that it already has is overwritten only by a failure.
     history = revisions_of(state, service.id)
     previous = history.get(previous_rollout.value.number) if previous_rollout else None
     if previous is not None:
         is_unfinished = previous.value.outcome is RevisionOutcome.ROLLING
-        if is_unfinished or closing is RevisionOutcome.FAILED:
-            step = step.merge(previous.build_update(outcome=closing, reason=why[:REASON_CHARS_MAX]))
+        if is_unfinished or previous_outcome is RevisionOutcome.FAILED:
+            outcome_update = previous.build_update(outcome=previous_outcome, reason=why[:REASON_CHARS_MAX])
+            transaction = transaction.merge(outcome_update)
 
     for old in _revisions_to_prune(history):
-        step = step.merge(old.build_delete())
-    return step
+        transaction = transaction.merge(old.build_delete())
+    return transaction
 
 
 def build_rollback(
     state: ClusterState,
     service: Versioned[Service],
-    to: int,
+    target_number: int,
     now: float,
     why: str,
-    who: Initiator,
+    initiator: Initiator,
     *,
     keep_replicas: bool,
 ) -> Transaction:
-    """Return the step that starts a rollback of the whole service to revision number `to`.
+    """Return the transaction that starts a rollback of the whole service to revision `target_number`.
 
     Raises `AdmissionError` if admission rejects the old spec, for example because another service now has its ports.
     """
     current = service.value
-    target = revisions_of(state, current.id)[to]
+    target = revisions_of(state, current.id)[target_number]
     spec = restrict_earlier_service(state, current.stack, target.value.spec)
 
-    # The replica count is not part of a revision, so keep any scaling done since the rollout began.
+    # The replica count is not part of a revision. If the service was scaled after the rollout began, the rollback keeps
+    # the current count.
     current_rollout = state.rollouts.get(current.id)
     was_scaled = current_rollout is not None and current_rollout.value.replicas != current.spec.replicas
     replicas = _replicas_after_rollback(state, current, spec, keep_replicas=keep_replicas or was_scaled)
     spec = spec.model_copy(update={"replicas": replicas})
 
-    # The old spec may predate the stop-first order that keeps two tasks from writing to the same files.
+    # If two tasks of the old spec would write to the same files, they must not overlap. The old spec may date from
+    # before the service was made stop-first, so carry the current stop-first order over to it.
     may_stop_task = spec.max_unavailable.count_for(spec.replicas) > 0
     is_stop_first_now = current.spec.rollout.update.order is UpdateOrder.STOP_FIRST
     if spec.has_overlapping_writes and may_stop_task and is_stop_first_now:
         spec = spec.model_copy(update={"rollout": spec.rollout.with_stop_first_order()})
 
-    admission = admit_change(state, DesiredChange({current.id: spec}), who, now=now)
+    # The old spec must pass admission again, because the cluster may have changed since it was deployed.
+    admission = admit_change(state, DesiredChange({current.id: spec}), initiator, now=now)
     spec = admission.change.services[current.id]
     restored = current.model_copy(update={"spec": spec, "revision": target.value.revision, "is_skipped": False})
     service_write = Transaction(
@@ -215,11 +225,14 @@ def build_rollback(
     )
 
     # A rollback is a rollout to the old spec, begun in the same transaction.
-    reason = f"back to revision {to}: {why}"[:REASON_CHARS_MAX]
-    rollout = new_rollout(state, restored, now, rollback=True, reverts=current.revision, rollback_to=to, reason=reason)
+    reason = f"back to revision {target_number}: {why}"[:REASON_CHARS_MAX]
+    rollout = new_rollout(
+        state, restored, now, rollback=True, reverts=current.revision, rollback_to=target_number, reason=reason
+    )
     # A manual rollback does not mark the revision as failed.
-    closing = RevisionOutcome.FAILED if who is Initiator.CLUSTER else RevisionOutcome.ABORTED
-    return service_write.merge(record_rollout_start(state, restored, rollout, closing=closing, why=why))
+    previous_outcome = RevisionOutcome.FAILED if initiator is Initiator.CLUSTER else RevisionOutcome.ABORTED
+    rollout_start = record_rollout_start(state, restored, rollout, previous_outcome=previous_outcome, why=why)
+    return service_write.merge(rollout_start)
 
 
 def _replicas_after_rollback(state: ClusterState, current: Service, spec: ServiceSpec, *, keep_replicas: bool) -> int:
@@ -228,7 +241,7 @@ def _replicas_after_rollback(state: ClusterState, current: Service, spec: Servic
         spec = spec.model_copy(update={"replicas": current.spec.replicas})
     if spec.template.exclusive:
         return min(spec.replicas, 1)
-    # All members of a pod have the same count, and the others are not rolled back.
+    # All services in a pod must have the same replica count, so use that of a member that is not being rolled back.
     for member in services_by_pod(state).get((current.stack, spec.template.pod), ()):
         if member.id != current.id:
             return member.spec.replicas
@@ -236,18 +249,18 @@ def _replicas_after_rollback(state: ClusterState, current: Service, spec: Servic
 
 
 def _revisions_to_prune(history: History) -> Iterator[Versioned[Revision]]:
-    """Yield the revisions to delete so that one more fits."""
+    """Yield the oldest revisions, which must be deleted so that the history has room for one more."""
     numbers = sorted(history)
     healthy_numbers = [number for number in numbers if history[number].value.outcome is RevisionOutcome.HEALTHY]
     last_healthy_number = max(healthy_numbers, default=0)
     excess = max(0, len(numbers) + 1 - HISTORY_MAX)
     for number in numbers[:excess]:
-        if number != last_healthy_number:  # the target of the next rollback
+        if number != last_healthy_number:  # keep the revision that a rollback would return to
             yield history[number]
 
 
 def update_revision(history: History, number: int, changes: Mapping[str, object]) -> Transaction:
-    """Return the step that updates a stored revision; empty if nothing changes."""
+    """Return the transaction that updates a stored revision; empty if nothing changes."""
     stored = history.get(number)
     if stored is None or stored.value.model_copy(update=changes) == stored.value:
         return Transaction((), ())
@@ -258,7 +271,7 @@ def pause_rollout(state: ClusterState, service: ServiceId) -> Transaction:
     """Return the transaction that pauses a running rollout at a user's request."""
     stored = _require_rollout(state, service, "pause")
     if stored.value.state is not RolloutState.RUNNING:
-        raise _nothing_to(service, "pause")
+        raise _no_rollout_error(service, "pause")
     return stored.build_update(
         f"pause the rollout of {service}", state=RolloutState.PAUSED, reason="by hand", is_paused_manually=True
     )
@@ -269,19 +282,20 @@ def resume_rollout(state: ClusterState, service: ServiceId, now: float) -> Trans
     stored = _require_rollout(state, service, "resume")
     rollout = stored.value
     why = f"resume the rollout of {service}"
-    # Failures count from now, or the ones that paused the rollout would pause it again at once.
+    # Ignore failures from before the resume. Otherwise the failures that paused the rollout would pause it again.
     if rollout.state is RolloutState.PAUSED:
         return stored.build_update(why, state=RolloutState.RUNNING, reason="", failures_count_from=now)
+    # A canary that has reached its current step is promoted to the next step.
     if rollout.state is RolloutState.RUNNING and rollout.step_reached_at:
         return stored.build_update(why, step=rollout.step + 1, step_reached_at=0.0, failures_count_from=now)
-    raise _nothing_to(service, "resume")
+    raise _no_rollout_error(service, "resume")
 
 
 def abort_rollout(state: ClusterState, service: ServiceId, now: float) -> Transaction:
     """Return the transaction that aborts an unfinished rollout and restores the last healthy revision."""
     stored = _require_rollout(state, service, "abort")
     if stored.value.state is RolloutState.DONE or stored.value.rollback:
-        raise _nothing_to(service, "abort")
+        raise _no_rollout_error(service, "abort")
     target = state.last_healthy_revision(service, state.services[service].value.revision)
     return _build_manual_rollback(state, service, target, now, "aborted", keep_replicas=False)
 
@@ -294,40 +308,46 @@ def roll_back_service(state: ClusterState, service: ServiceId, number: int | Non
     else:
         target = _require_revision(service, revisions_of(state, service), number)
     if target is not None and target.revision == current.revision:
-        raise _refused("already-at-revision", service, f"already matches revision {target.number}")
+        raise _build_admission_error("already-at-revision", service, f"already matches revision {target.number}")
     return _build_manual_rollback(state, service, target, now, "requested", keep_replicas=True)
 
 
 def _build_manual_rollback(
     state: ClusterState, service: ServiceId, target: Revision | None, now: float, why: str, *, keep_replicas: bool
 ) -> Transaction:
+    """Return the transaction for a rollback that a user has requested. Raises `AdmissionError` if `target` is None."""
     if target is None:
-        raise _refused("no-healthy-revision", service, "has no other healthy revision in its history to roll back to")
+        raise _build_admission_error(
+            "no-healthy-revision", service, "has no other healthy revision in its history to roll back to"
+        )
     current = state.services[service]
-    step = build_rollback(state, current, target.number, now, why, Initiator.PERSON, keep_replicas=keep_replicas)
-    return replace(step, reason=f"{service} back to revision {target.number}: {why}")
+    transaction = build_rollback(state, current, target.number, now, why, Initiator.PERSON, keep_replicas=keep_replicas)
+    return replace(transaction, reason=f"{service} back to revision {target.number}: {why}")
 
 
 def _require_revision(service: ServiceId, history: History, number: int) -> Revision:
     if number not in history:
         available = ", ".join(map(str, sorted(history))) or "none"
-        raise _refused("unknown-revision", service, f"has no revision {number} in its history; available: {available}")
+        raise _build_admission_error(
+            "unknown-revision", service, f"has no revision {number} in its history; available: {available}"
+        )
     return history[number].value
 
 
 def _require_rollout(state: ClusterState, service: ServiceId, action: str) -> Versioned[Rollout]:
+    """Return the rollout of the service's current revision, or raise an error that there is none to `action`."""
     current = require_service(state, service)
     stored = state.rollouts.get(service)
     if stored is None or stored.value.revision != current.value.revision:
-        raise _nothing_to(service, action)
+        raise _no_rollout_error(service, action)
     return stored
 
 
-def _nothing_to(service: ServiceId, action: str) -> AdmissionError:
-    return _refused(
+def _no_rollout_error(service: ServiceId, action: str) -> AdmissionError:
+    return _build_admission_error(
         "no-rollout", service, f"has no rollout to {action}: see 'swarmlet service rollout status {service}'"
     )
 
 
-def _refused(rule: str, service: ServiceId, why: str) -> AdmissionError:
+def _build_admission_error(rule: str, service: ServiceId, why: str) -> AdmissionError:
     return AdmissionError(AdmissionRefusal(rule, SERVICES + service, f"'{service}' {why}"))

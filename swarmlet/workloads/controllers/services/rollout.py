@@ -1,13 +1,14 @@
-"""Rolling updates: decide which old tasks stop and which slots are updated next. `plan` applies the result.
+"""Rolling updates: decide which old tasks stop and which slots are updated next. `planner` applies the result.
 
+A slot is the place of one replica. The surge is the number of tasks that may run above the desired replica count.
 - Start-first: a new task starts beside the old one, which stops when the new one is available (or has exited, if the
-  old one is not serving either). No ready slot is lost. At most `surge` slots hold more than one task.
+  old one is not serving either). No ready slot is lost. At most `surge_max` slots hold two tasks.
 - Stop-first: the old task stops within the disruption budget, once its node has pulled the new image. Then the empty
   slot gets a new one.
 - Blue-green: every slot gets a new task, and all old ones stop when all new ones are available.
 - Replacements for evicted tasks (see `eviction`) do not count against the surge, so a stuck rollout never blocks a
   drain.
-- At most `at_once` slots are in transition, until their new task is available and the delay has passed. A task that
+- At most `parallelism` slots are in transition, until their new task is available and the delay has passed. A task that
   never becomes ready thus halts the rollout while the old ones keep serving.
 - If a newer revision arrives midway, the intermediate revision's unfinished tasks stop first. Of several old tasks in a
   slot the newest ready one is kept.
@@ -39,61 +40,71 @@ class RolloutContext(Struct, frozen=True):
     """The effective parameters of a rollout, combined from its policy and its stored state."""
 
     revision: RevisionHash
+    """The new revision, which is being rolled out."""
     policy: UpdatePolicy
-    desired: int
-    at_once: int
-    surge: int
-    held: bool = False
-    """The rollout must not update further slots."""
-    new_max: int | None = None
-    """The current limit on slots with a task of the new revision."""
-    blue_green: bool = False
-    serving: RevisionHash = NO_REVISION
-    """Blue-green: the revision that receives the traffic."""
-    before: Service | None = None
-    """The service at its last healthy revision, if one is usable."""
-    failed: frozenset[TaskId] = frozenset()
-    """New tasks that are considered failed."""
+    desired_replicas: int
+    parallelism: int
+    """How many slots (replicas) may be updated at the same time."""
+    surge_max: int
+    """How many tasks may run above the desired replica count, like `maxSurge` in Kubernetes."""
+    is_halted: bool = False
+    """Whether the rollout must not update further slots, because it is paused or waits for dependencies."""
+    canary_slots_max: int | None = None
+    """How many slots the current canary step allows to run the new revision; None outside a canary step."""
+    is_blue_green: bool = False
+    serving_revision: RevisionHash = NO_REVISION
+    """In a blue-green rollout, the only revision that receives traffic."""
+    last_healthy_service: Service | None = None
+    """The service at its last healthy revision; None if no task of that revision may be started."""
+    failed_task_ids: frozenset[TaskId] = frozenset()
+    """The tasks of the new revision that count as failed."""
     has_next_batch: bool = False
-    """Some slots still wait for their new task."""
+    """Whether some slots have no task of the new revision yet."""
 
     @property
     def has_switched_traffic(self) -> bool:
         """Whether blue-green traffic has switched to the new revision."""
-        return self.serving == self.revision
+        return self.serving_revision == self.revision
 
     @property
     def awaits_blue_green_switch(self) -> bool:
         """Whether this is a blue-green rollout whose new tasks do not receive traffic yet."""
-        return self.blue_green and not self.has_switched_traffic
+        return self.is_blue_green and not self.has_switched_traffic
 
     @property
     def fallback_service(self) -> Service | None:
-        """The old revision that replaces lost tasks while the rollout is partial; otherwise None."""
-        # With the new revision, a node failure could grow a 10 % canary to 40 %.
-        is_partial = self.held or self.new_max is not None or self.awaits_blue_green_switch
-        return self.before if is_partial else None
+        """The service at its last healthy revision, while the new revision is limited to some slots; else None.
+
+        Lost tasks are then replaced with this fallback revision. If they got the new revision instead, a node failure
+        could grow a 10 % canary to 40 %.
+        """
+        is_partial = self.is_halted or self.canary_slots_max is not None or self.awaits_blue_green_switch
+        return self.last_healthy_service if is_partial else None
 
     @property
-    def stop_first(self) -> bool:
+    def is_stop_first(self) -> bool:
         """Whether an old task stops before its replacement starts."""
-        return self.policy.order is UpdateOrder.STOP_FIRST and not self.blue_green
+        return self.policy.order is UpdateOrder.STOP_FIRST and not self.is_blue_green
 
 
 def stop_obsolete_tasks(
-    view: ClusterView, slots: Collection[ReplicaSlot], context: RolloutContext, service: RevisionPrecondition
+    view: ClusterView, slots: Collection[ReplicaSlot], context: RolloutContext, service_guard: RevisionPrecondition
 ) -> list[StopDecision]:
-    """Return stop decisions for the tasks that the rollout no longer needs. The slots are not modified."""
+    """Return stop decisions for the tasks that the rollout no longer needs. The slots are not modified.
+
+    `service_guard` makes each stop fail at commit time if the stored service has changed meanwhile.
+    """
     stops: list[StopDecision] = []
     surge_tasks: list[TaskRecord] = []
     eviction_replacements: list[TaskRecord] = []
     for slot in slots:
         stopped_ids: set[TaskId] = set()
-        for stop in _stop_replaced_tasks(view, slot, context, service):
+        for stop in _stop_replaced_tasks(view, slot, context, service_guard):
             stops.append(stop)
             stopped_ids.add(stop.record.id)
 
-        # One remaining task is the slot's own. Each further one counts against one of two limits.
+        # One of the slot's remaining tasks, the primary task, is the replica itself. Every other task is an extra one:
+        # either the replacement for an evicted task, or a surge task of the rollout.
         remaining_old_tasks = [record for record in slot.outdated if record.id not in stopped_ids]
         primary = _primary_task(slot, remaining_old_tasks, context)
         replacement = find_replacement_task(slot, context)
@@ -105,145 +116,179 @@ def stop_obsolete_tasks(
             else:
                 surge_tasks.append(record)
 
-    stops += _stop_above_limit(eviction_replacements, context.at_once, service)
-    stops += _stop_above_limit(surge_tasks, context.surge, service)
+    # The two kinds of extra tasks have separate limits, so that a stuck rollout cannot block a drain.
+    stops += _stop_above_limit(eviction_replacements, context.parallelism, service_guard)
+    stops += _stop_above_limit(surge_tasks, context.surge_max, service_guard)
     return stops
 
 
 def _stop_replaced_tasks(
-    view: ClusterView, slot: ReplicaSlot, context: RolloutContext, service: RevisionPrecondition
+    view: ClusterView, slot: ReplicaSlot, context: RolloutContext, service_guard: RevisionPrecondition
 ) -> Iterator[StopDecision]:
-    """Yield stop decisions for the slot's old tasks whose place another task has taken."""
-    # Blue-green: tasks of other revisions stop at the switch and not before. Only evicted tasks of the new
-    # revision are replaced one by one.
+    """Yield stop decisions for the old tasks in one slot (replica) that are no longer needed to serve traffic."""
+    # Find the old tasks that stop as soon as this slot's new task takes over. Normally these are all of them.
+    # In a blue-green rollout, the tasks of earlier revisions stop together instead, when the traffic switches. That
+    # leaves the tasks that already run the new revision, and are outdated only because they are being evicted.
     replaceable_tasks = slot.outdated
-    if context.blue_green:
+    if context.is_blue_green:
         replaceable_tasks = []
-        for old in slot.outdated:
-            if old.task.revision == context.revision:
-                replaceable_tasks.append(old)
+        for old_task in slot.outdated:
+            if old_task.task.revision == context.revision:
+                replaceable_tasks.append(old_task)
             elif context.has_switched_traffic:
-                yield StopDecision(old, "replaced by a new revision", (service,))
+                yield StopDecision(old_task, "replaced by a new revision", (service_guard,))
 
     new_task = slot.new_task
-    if new_task is not None and any(has_replaced_old_task(view, new_task, old, context) for old in replaceable_tasks):
-        for old in replaceable_tasks:
-            reason = old.eviction_reason or "replaced by a new revision"
-            # If the new task is stopped meanwhile, this stop must fail, or the slot would have no task.
-            yield StopDecision(old, reason, (service, new_task.unchanged_precondition))
-    elif not (context.blue_green and context.has_switched_traffic):
-        yield from _stop_superseded_tasks(slot, context, service)
+    has_new_task_taken_over = new_task is not None and any(
+        has_replaced_old_task(view, new_task, old_task, context) for old_task in replaceable_tasks
+    )
+    is_after_blue_green_switch = context.is_blue_green and context.has_switched_traffic
+    if new_task is not None and has_new_task_taken_over:
+        for old_task in replaceable_tasks:
+            reason = old_task.eviction_reason or "replaced by a new revision"
+            # The stop commits only if the new task is unchanged. If something else has stopped the new task meanwhile,
+            # stopping the old task too would leave the slot empty.
+            yield StopDecision(old_task, reason, (service_guard, new_task.unchanged_precondition))
+    elif not is_after_blue_green_switch:
+        # No new task has taken over yet, so the slot still needs an old task, but only one.
+        yield from _stop_superseded_tasks(slot, context, service_guard)
 
 
 def _stop_superseded_tasks(
-    slot: ReplicaSlot, context: RolloutContext, service: RevisionPrecondition
+    slot: ReplicaSlot, context: RolloutContext, service_guard: RevisionPrecondition
 ) -> Iterator[StopDecision]:
-    """Yield stop decisions for all old tasks of a slot but one, which serves until a new task has taken over."""
-    survivor = _old_task_to_keep(slot.outdated, context)
-    if survivor is None:
+    """Yield stop decisions for all of a slot's old tasks except one, which serves until a new task has taken over.
+
+    A slot has several old tasks if, for example, another revision was deployed in the middle of a rollout.
+    """
+    retained_task = _old_task_to_keep(slot.outdated, context)
+    if retained_task is None:
         return
-    for old in slot.outdated:
-        if old is survivor:
+    for old_task in slot.outdated:
+        if old_task is retained_task:
             continue
-        if old.readiness is TaskReadiness.UNKNOWN and survivor.readiness is not TaskReadiness.READY:
-            continue  # its node has not reported yet, and it may be the serving task
-        if _is_eviction_replacement(old, survivor, context):
-            continue  # it will become ready
-        reason = old.eviction_reason or "superseded by a newer revision"
-        yield StopDecision(old, reason, (service, survivor.unchanged_precondition))
+        if old_task.readiness is TaskReadiness.UNKNOWN and retained_task.readiness is not TaskReadiness.READY:
+            # This task's status is not known yet, and it may be the only task in the slot that is serving.
+            continue
+        if _is_eviction_replacement(old_task, retained_task, context):
+            # The retained task must leave its node, and this task was started to take over from it.
+            continue
+        reason = old_task.eviction_reason or "superseded by a newer revision"
+        yield StopDecision(old_task, reason, (service_guard, retained_task.unchanged_precondition))
 
 
-def _is_eviction_replacement(old: TaskRecord, survivor: TaskRecord, context: RolloutContext) -> bool:
-    """Return whether `survivor` is evicted and `old` replaces it, with the same revision or the fallback revision."""
-    if not survivor.eviction_reason or old.eviction_reason:
+def _is_eviction_replacement(old_task: TaskRecord, retained_task: TaskRecord, context: RolloutContext) -> bool:
+    """Return whether `retained_task` is being evicted and `old_task` is the replacement that was started for it.
+
+    Such a replacement runs either the evicted task's revision or the fallback (last healthy) revision.
+    """
+    if not retained_task.eviction_reason or old_task.eviction_reason:
         return False
-    if old.task.revision == survivor.task.revision:
+    if old_task.task.revision == retained_task.task.revision:
         return True
     fallback = context.fallback_service
-    return fallback is not None and old.task.revision == fallback.revision
+    return fallback is not None and old_task.task.revision == fallback.revision
 
 
 def find_replacement_task(slot: ReplicaSlot, context: RolloutContext) -> TaskRecord | None:
-    """Return the task that replaces the replica slot's evicted task, or None."""
-    if not any(old.eviction_reason for old in slot.outdated):
+    """Return the task that will take over from the slot's evicted task; None if either of the two does not exist."""
+    if not any(old_task.eviction_reason for old_task in slot.outdated):
         return None
-    # Before a blue-green switch the new task gets no traffic, so it cannot take over.
+    # Before a blue-green switch the new revision gets no traffic, so only a task of an old revision can take over.
     candidates = slot.outdated if context.awaits_blue_green_switch else slot
     for record in candidates:
-        if not record.eviction_reason and record.id not in context.failed:
+        if not record.eviction_reason and record.id not in context.failed_task_ids:
             return record
     return None
 
 
 def is_stopped_by_blue_green_switch(slot: ReplicaSlot, context: RolloutContext) -> bool:
-    """Return whether the pending blue-green switch will stop the replica slot's old tasks anyway."""
-    has_failed = slot.new_task is not None and slot.new_task.id in context.failed
-    return context.awaits_blue_green_switch and not context.held and not has_failed
+    """Return whether a blue-green switch is expected to stop the slot's old tasks, so they need no replacement."""
+    has_new_task_failed = slot.new_task is not None and slot.new_task.id in context.failed_task_ids
+    return context.awaits_blue_green_switch and not context.is_halted and not has_new_task_failed
 
 
-def has_replaced_old_task(view: ClusterView, new_task: TaskRecord, old: TaskRecord, context: RolloutContext) -> bool:
+def has_replaced_old_task(
+    view: ClusterView, new_task: TaskRecord, old_task: TaskRecord, context: RolloutContext
+) -> bool:
     """Return whether the new task has taken over, so that the old one can stop."""
-    # A serving task stays through the new one's window in case that crashes, unless its room is needed.
-    may_overlap = context.has_next_batch or bool(old.eviction_reason) or old.readiness is not TaskReadiness.READY
-    if is_available(view, new_task, context.policy, may_overlap=may_overlap):
+    # The old task normally keeps serving while the new task is watched for crashes (its observation window). It may
+    # stop earlier if the next batch needs its share of the surge, if it must leave its node, or if it is not ready.
+    is_old_task_ready = old_task.readiness is TaskReadiness.READY
+    may_skip_window = context.has_next_batch or bool(old_task.eviction_reason) or not is_old_task_ready
+    if is_available(view, new_task, context.policy, may_skip_window=may_skip_window):
         return True
     if new_task.readiness is not TaskReadiness.ENDED:
         return False
-    # An exited task serves nothing, so it only replaces one that has also exited or is unready.
-    return old.readiness is TaskReadiness.ENDED or (new_task.succeeded and old.readiness is TaskReadiness.UNREADY)
+    # The new task has exited and serves nothing, so it must not displace an old task that may be serving.
+    if old_task.readiness is TaskReadiness.ENDED:
+        return True
+    return new_task.succeeded and old_task.readiness is TaskReadiness.UNREADY
 
 
 def _old_task_to_keep(outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
-    """Choose the old task to keep: from the serving revision, the newest ready unevicted one, else the oldest."""
+    """Choose which of a slot's old tasks keeps serving. `outdated` must be sorted oldest first.
+
+    The first choice is the newest ready task that may stay on its node, then the newest ready task that is being
+    evicted, then the oldest task. In a blue-green rollout, tasks of the revision that has the traffic come first.
+    """
     candidates = outdated
-    if context.blue_green:
-        serving_tasks = [old for old in outdated if old.task.revision == context.serving]
+    if context.is_blue_green:
+        serving_tasks = [old_task for old_task in outdated if old_task.task.revision == context.serving_revision]
         candidates = serving_tasks or outdated
     if not candidates:
         return None
 
-    # The candidates are sorted oldest first.
-    newest_ready = None
-    for old in reversed(candidates):
-        if old.readiness is not TaskReadiness.READY:
+    newest_ready_evicted_task = None
+    for old_task in reversed(candidates):
+        if old_task.readiness is not TaskReadiness.READY:
             continue
-        if not old.eviction_reason:
-            return old
-        if newest_ready is None:
-            newest_ready = old
-    return newest_ready or candidates[0]
+        if not old_task.eviction_reason:
+            return old_task
+        if newest_ready_evicted_task is None:
+            newest_ready_evicted_task = old_task
+    return newest_ready_evicted_task or candidates[0]
 
 
 def _primary_task(slot: ReplicaSlot, outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
-    """Return the replica slot's primary task, preferring a ready one. All others count as surge."""
+    """Return the task that counts as the slot's replica rather than as an extra task.
+
+    This is the old task, unless only the new task is serving. `outdated` has the old tasks that keep running.
+    """
     old_task = _old_task_to_keep(outdated, context)
     new_task = slot.new_task
     if old_task is None:
         return new_task
-    is_new_serving = new_task is not None and not context.blue_green and new_task.readiness is TaskReadiness.READY
+    is_new_serving = new_task is not None and not context.is_blue_green and new_task.readiness is TaskReadiness.READY
     if is_new_serving and old_task.readiness is not TaskReadiness.READY:
         return new_task
     return old_task
 
 
-def _stop_above_limit(extra_tasks: list[TaskRecord], limit: int, service: RevisionPrecondition) -> list[StopDecision]:
-    """Stop the extra tasks that exceed their limit after a scale-down, least healthy and newest first."""
+def _stop_above_limit(
+    extra_tasks: list[TaskRecord], limit: int, service_guard: RevisionPrecondition
+) -> list[StopDecision]:
+    """Return stop decisions that reduce the extra tasks to `limit`, least healthy and newest first.
+
+    The limit can be exceeded because it shrinks with the replica count when a service is scaled down mid-rollout.
+    """
     excess = max(len(extra_tasks) - limit, 0)
     stop_order = sorted(extra_tasks, key=lambda record: (record.readiness, -record.task.created_at, record.id))
     reason = "held back: fewer tasks may be replaced at a time"
-    return [StopDecision(record, reason, (service,)) for record in stop_order[:excess]]
+    return [StopDecision(record, reason, (service_guard,)) for record in stop_order[:excess]]
 
 
 def remaining_surge(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
     """Return how many more tasks a rollout may start above the desired replica count."""
-    extra_tasks = sum(len(slot) - 1 for slot in slots)
-    # Replacements for evicted tasks have their own limit.
-    surge_tasks = extra_tasks - count_eviction_replacements(slots, context)
-    return context.surge - surge_tasks
+    # Every task beyond the first in a slot is above the desired replica count.
+    extra_count = sum(len(slot) - 1 for slot in slots)
+    # Replacements for evicted tasks have their own limit, and so do not count as surge.
+    surge_count = extra_count - count_eviction_replacements(slots, context)
+    return context.surge_max - surge_count
 
 
 def count_eviction_replacements(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
-    """Count the replacements in progress for evicted tasks. At most `at_once` are allowed."""
+    """Count the replacements in progress for evicted tasks. At most `parallelism` are allowed."""
     count = 0
     for slot in slots:
         if len(slot) > 1 and find_replacement_task(slot, context) is not None:
@@ -252,41 +297,43 @@ def count_eviction_replacements(slots: Collection[ReplicaSlot], context: Rollout
 
 
 def next_slots_to_update(
-    view: ClusterView, slots: Collection[ReplicaSlot], context: RolloutContext, among: Collection[ReplicaSlot]
+    view: ClusterView, slots: Collection[ReplicaSlot], context: RolloutContext, candidates: Collection[ReplicaSlot]
 ) -> list[ReplicaSlot]:
-    """Return the slots to update next, least healthy first, then by index."""
-    if context.blue_green:
-        batch_size = context.desired
+    """Return the rollout's next batch: the slots among `candidates` to update now, least healthy first."""
+    if context.is_blue_green:
+        batch_size = context.desired_replicas
     else:
-        # New tasks hold their places until they are available, so a broken revision halts after one batch.
-        available = available_new_tasks(view, slots, context.policy, may_overlap=True, delay_s=context.policy.delay_s)
+        # A new task counts against the parallelism until it is available, so a broken revision halts after one batch.
+        policy = context.policy
+        available = available_new_tasks(view, slots, policy, may_skip_window=True, delay_s=policy.delay_s)
         started_count = sum(slot.new_task is not None for slot in slots)
         in_transition_count = started_count - len(available)
-        batch_size = context.at_once - in_transition_count
+        batch_size = context.parallelism - in_transition_count
 
     empty_count = count_empty_slots(slots, context)
-    if context.stop_first:
-        # An empty slot is between its old and its new task, and so is in transition too.
+    if context.is_stop_first:
+        # An empty slot has lost its old task and still waits for the new one, so it counts against the parallelism.
         batch_size -= empty_count
     else:
         batch_size = min(batch_size, remaining_surge(slots, context))
 
-    # At a canary step, empty slots are the first to get the new revision's share.
-    if context.new_max is not None:
+    # A canary step limits how many slots run the new revision. Empty slots will be refilled with the new revision
+    # first, so only the rest of that limit is available for this batch.
+    if context.canary_slots_max is not None:
         batch_size = min(batch_size, remaining_new_slots(slots, context) - empty_count)
 
-    waiting_slots = [slot for slot in among if not slot.updated]
+    waiting_slots = [slot for slot in candidates if not slot.updated]
     waiting_slots.sort(key=lambda slot: (slot.best_task.readiness, slot.key))
     return waiting_slots[: max(batch_size, 0)]
 
 
 def remaining_new_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
     """Return how many more slots may get a task of the new revision now."""
-    if context.held or context.awaits_blue_green_switch:
+    if context.is_halted or context.awaits_blue_green_switch:
         return 0
-    remaining = context.desired if context.new_max is None else context.new_max
+    remaining = context.desired_replicas if context.canary_slots_max is None else context.canary_slots_max
     for slot in slots:
-        # An evicted task counts as outdated whatever its revision, so `slot.updated` is not enough.
+        # Compare the revisions directly: `slot.updated` omits a task of the new revision that is being evicted.
         if any(record.task.revision == context.revision for record in slot):
             remaining -= 1
     return remaining
@@ -294,23 +341,26 @@ def remaining_new_slots(slots: Collection[ReplicaSlot], context: RolloutContext)
 
 def count_empty_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
     """Count the desired slots that have no task."""
-    return max(0, context.desired - len(slots))
+    return max(0, context.desired_replicas - len(slots))
 
 
 FAILING_RESTARTS = 3
 """Restarts without becoming ready after which a task counts as failing."""
 
 
-def observation_window_s(state: ClusterState, task: Task, default_s: float, *, is_inherited: bool) -> float:
-    """Return for how long a node must observe a task. `is_inherited` means that the task predates the node's agent."""
+def observation_window_s(state: ClusterState, task: Task, default_s: float, *, predates_agent: bool) -> float:
+    """Return for how long a node must watch a newly ready task for crashes before the task counts as available.
+
+    `predates_agent` means that the task was already there when the node's agent started.
+    """
     service = state.services.get(task.service)
     if service is None or task.run:
-        return 0.0
+        return 0.0  # tasks of removed services and of job runs take no part in rollouts
 
     stored = state.rollouts.get(task.service)
     rollout = stored.value if stored and stored.value.revision == task.revision else None
     is_done = rollout is not None and rollout.state is RolloutState.DONE
-    if is_inherited and is_done:
+    if predates_agent and is_done:
         return 0.0  # a restart of the agent does not put a finished rollout's tasks under observation again
 
     is_rollback = rollout is not None and rollout.rollback and not is_done
@@ -323,7 +373,7 @@ def available_new_tasks(
     slots: Iterable[ReplicaSlot],
     policy: UpdatePolicy,
     *,
-    may_overlap: bool = False,
+    may_skip_window: bool = False,
     delay_s: float = 0.0,
 ) -> list[TaskRecord]:
     """Return the new tasks that are available or have exited successfully."""
@@ -332,38 +382,44 @@ def available_new_tasks(
         task = slot.new_task
         if task is None:
             continue
-        if task.succeeded or is_available(view, task, policy, may_overlap=may_overlap, delay_s=delay_s):
+        if task.succeeded or is_available(view, task, policy, may_skip_window=may_skip_window, delay_s=delay_s):
             available.append(task)
     return available
 
 
 def is_available(
-    view: ClusterView, record: TaskRecord, policy: UpdatePolicy, *, may_overlap: bool = False, delay_s: float = 0.0
+    view: ClusterView, record: TaskRecord, policy: UpdatePolicy, *, may_skip_window: bool = False, delay_s: float = 0.0
 ) -> bool:
-    """Return whether the task has passed its observation window, and has been ready for `monitor` plus `delay_s`.
+    """Return whether a ready task has proved stable enough for the rollout to rely on it.
 
-    With `may_overlap`, a task need not finish the default window, provided that it has not crashed in it.
+    The task must have passed its observation window, in which its node watches it for crashes, and have been ready for
+    the policy's `monitor` time plus `delay_s`. With `may_skip_window`, a task that has not crashed need not finish the
+    window, unless the policy sets `monitor` explicitly.
     """
     status = record.status
     if status is None or record.readiness is not TaskReadiness.READY:
         return False
-    # The node ends the window, because news of a crash can take longer than the window to reach the leader.
+    # The node, not the leader, decides when the window is over, because the report of a crash can take longer than the
+    # window to reach the leader.
     if status.in_observation:
-        may_skip_window = may_overlap and policy.monitor_s is None and not status.early_crashes
-        if not may_skip_window:
+        skips_window = may_skip_window and policy.monitor_s is None and not status.early_crashes
+        if not skips_window:
             return False
 
-    monitor_s = policy.batch_monitor_s + delay_s
-    available_at = task_changed_at(view, record) + monitor_s
-    # No event marks this moment, so the rollout would otherwise wait for the next full pass.
+    required_ready_s = policy.batch_monitor_s + delay_s
+    available_at = task_changed_at(view, record) + required_ready_s
+    # No event occurs when this time has passed, so a timer must trigger the reconcile pass that continues the rollout.
     view.schedule_reconcile(available_at)
-    return monitor_s <= 0 or view.now >= available_at
+    return required_ready_s <= 0 or view.now >= available_at
 
 
 def rollout_failure_reason(
     view: ClusterView, record: TaskRecord, policy: RolloutPolicy, failures_count_from: float
 ) -> str:
-    """Return why a new task counts as failed for the rollout; empty if it does not yet."""
+    """Return why a new task counts as failed for the rollout; empty if it does not yet.
+
+    The grace period and the deadline begin no earlier than `failures_count_from`, such as the time of a resume.
+    """
     if record.readiness is TaskReadiness.ENDED:
         return "" if record.succeeded else describe_task_failure(record)
     if record.readiness not in (TaskReadiness.UNREADY, TaskReadiness.READY):
@@ -388,22 +444,24 @@ def rollout_failure_reason(
 def is_readiness_overdue(
     view: ClusterView, record: TaskRecord, policy: RolloutPolicy, failures_count_from: float
 ) -> bool:
-    """Return whether an unready task has missed its readiness deadline, which restarts if it was ready before.
+    """Return whether an unready task has missed the rollout's deadline for becoming ready.
 
-    The time of a pull does not count, as long as the node reports its progress.
+    The time spent pulling the image does not count, as long as the node reports the pull's progress.
     """
     if record.readiness is not TaskReadiness.UNREADY:
         return False
     status = record.status
-    node = record.node.observed if record.node else None
-    if status and status.is_awaiting_container and node and node.find_pull(record.task.template.image):
-        return False
+    observed_node = record.node.observed if record.node else None
+    is_awaiting_container = status is not None and status.is_awaiting_container
+    if is_awaiting_container and observed_node and observed_node.find_pull(record.task.template.image):
+        return False  # the node is still pulling the image
 
     pull_s = status.pull_s if status else 0
     counted_from = max(record.task.created_at + pull_s, failures_count_from)
+    # A task that was ready before, and is not failing, gets the full time again from when it became unready.
     if status is not None and not status.never_ready and not is_failing(status):
         if is_in_future(status.changed_at, view.now):
-            return False  # it has served, but its node's clock cannot tell when it stopped
+            return False  # the node's clock is ahead, so it is unknown when the task became unready
         counted_from = max(counted_from, task_changed_at(view, record))
 
     deadline = counted_from + policy.deadline_s
@@ -416,9 +474,11 @@ def is_failing(status: TaskStatus | None) -> bool:
     if status is None or status.is_unobserved:
         return False
     if status.ready:
+        # A task that keeps crashing soon after it starts may be ready at this moment, between two crashes.
         return status.in_observation and status.early_crashes >= FAILING_RESTARTS
     lacks_image = status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.missing_image)
-    # A slow start can outlast the health check's retries. Only the deadline ends it.
+    # A slow start can use up the health check's retries. So "unhealthy" counts only for a task that was ready before,
+    # and a task that never was fails by its readiness deadline instead.
     is_unhealthy = status.health is Health.UNHEALTHY and not status.never_ready
     return status.parked or status.restarts >= FAILING_RESTARTS or is_unhealthy or lacks_image
 
@@ -427,12 +487,15 @@ def is_stuck(status: TaskStatus | None) -> bool:
     """Return whether the task is failing, or its node currently cannot start it."""
     if status is None or status.is_unobserved:
         return False
-    return is_failing(status) or (status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.message))
+    # Before the container exists, a status message is the node's explanation of why it cannot start the task.
+    cannot_start = status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.message)
+    return is_failing(status) or cannot_start
 
 
 def is_stuck_since_creation(view: ClusterView, record: TaskRecord, policy: RolloutPolicy) -> bool:
     """Return whether the replica slot's first task has been stuck from the start, beyond the failure grace period."""
-    if record.status is None or not record.status.never_ready or record.task.generation:
+    has_predecessor = record.task.generation > 0
+    if record.status is None or not record.status.never_ready or has_predecessor:
         return False
     return is_stuck(record.status) and view.now >= record.task.created_at + policy.failure_grace_period_s
 

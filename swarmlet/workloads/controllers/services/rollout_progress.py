@@ -5,7 +5,7 @@
   The policy then either rolls back to the last healthy revision or pauses. A rollback is never rolled back, and a
   paused rollout is not evaluated.
 - One crash in the observation window fails a new task, unless starting too early could explain it.
-- A crash loop within `CRASH_LOOP_PROBATION_S` of a finished rollout's start marks its revision as failed until the
+- A crash loop within `CRASH_LOOP_BLAME_PERIOD_S` of a finished rollout's start marks its revision as failed until the
   tasks recover. With `on_crash_loop: rollback` it also rolls the revision back.
 - Canary: the current step limits the updated slots. It is reached when they are all available, and ends after its hold
   time or on manual promotion. With `canary_analysis`, each step must also pass that, even at 100 %.
@@ -44,8 +44,9 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.task import ReplicaSlot, TaskReadiness, TaskRecord
 
 FAILURES_SHOWN_MAX = 3
-CRASH_LOOP_PROBATION_S = 3600.0
-"""A revision that has worked this long is rarely the cause of a crash loop."""
+"""How many failed tasks a failure message lists."""
+CRASH_LOOP_BLAME_PERIOD_S = 3600.0
+"""How long after a rollout's start a crash loop is blamed on the new revision. Later ones rarely are its fault."""
 
 
 class _TaskFailure(Struct, frozen=True):
@@ -60,36 +61,37 @@ class RolloutProgress(Struct):
 
     view: ClusterView
     service: Versioned[Service]
-    desired: int
+    desired_replicas: int
     rollout: Rollout
     """The rollout record as it will be after this pass."""
     rollback_transaction: Transaction | None = None
-    """The rollback transaction if the rollout has failed; this pass then changes nothing else of the service."""
+    """The transaction that rolls the service back, if the rollout has failed. The pass then makes no other change."""
     message: str = ""
     """A human-readable reason why the rollout is blocked."""
     has_available_task: bool = False
-    """A task of the revision is available. A rollout to zero replicas does not prove that it works."""
+    """Whether a task of the new revision is available. Without one, a finished rollout does not prove it healthy."""
     has_recovered: bool = False
-    """Every slot has an available task that is not in a crash loop."""
-    crash_loop: str = ""
+    """Whether every slot (replica) has an available task that is not in a crash loop."""
+    crash_loop_description: str = ""
     """A description of the revision's crash loop, if it has one."""
 
     @classmethod
-    def load_or_start(cls, view: ClusterView, service: Versioned[Service], desired: int) -> "RolloutProgress":
+    def load_or_start(cls, view: ClusterView, service: Versioned[Service], desired_replicas: int) -> "RolloutProgress":
         """Load the service's rollout, or start a new one if its revision has changed."""
         stored = view.state.rollouts.get(service.value.id)
         if stored is None or stored.value.revision != service.value.revision:
             current = revision_history.new_rollout(view.state, service.value, view.now)
         else:
-            current = _end_undeclared_blue_green(stored.value, service.value)
+            current = _end_blue_green_if_disabled(stored.value, service.value)
             current = _restart_timers_after_clock_jump(current, view.clock_jumped_at)
-        # Blue-green runs both revisions at once, which would put two writers on one volume.
+        # A rollout is blue-green while its `serving` revision is set. That runs both revisions at once, which would put
+        # two writers on one volume, so a service that writes to a volume gets a normal rollout.
         if current.serving != NO_REVISION and service.value.id in view.volumes.writers:
             current = current.model_copy(update={"serving": NO_REVISION})
-        return cls(view, service, desired, current)
+        return cls(view, service, desired_replicas, current)
 
     @property
-    def _strategy(self) -> RolloutPolicy:
+    def _rollout_policy(self) -> RolloutPolicy:
         """The declared rollout policy, made stop-first if two tasks of a replica would write to the same volume."""
         declared = self.service.value.spec.rollout
         if self.service.value.id not in self.view.volumes.writers:
@@ -104,24 +106,26 @@ class RolloutProgress(Struct):
     @property
     def policy(self) -> UpdatePolicy:
         """The update or rollback policy in effect, with parallelism 1 during a rolling restart."""
-        policy = self._strategy.effective_update_policy(self._is_rolling_back)
+        policy = self._rollout_policy.effective_update_policy(self._is_rolling_back)
         if self.rollout.one_at_a_time and self.rollout.state is not RolloutState.DONE:
             return policy.model_copy(update={"parallelism": 1})
         return policy
 
     @property
     def _can_fail(self) -> bool:
+        """Whether a failure would pause or roll back the rollout, rather than being ignored."""
         return self.rollout.state is RolloutState.RUNNING and self.policy.failure_action is not FailureAction.CONTINUE
 
     @property
-    def _analysis(self) -> CanaryAnalysisRun | None:
+    def _canary_analysis(self) -> CanaryAnalysisRun | None:
         """The current canary analysis; None for a service without replicas, which gets no requests."""
-        if not self.desired:
+        if not self.desired_replicas:
             return None
         return CanaryAnalysisRun.for_current_step(self.view.state, self.service.value, self.rollout)
 
     def _canary_verdict(self) -> CanaryVerdict:
-        analysis = self._analysis
+        """Return the result of the current canary analysis. Without an analysis, the result is a pass."""
+        analysis = self._canary_analysis
         if analysis is None:
             return CanaryVerdict()
         return analysis.verdict(node.observed for node in self.view.nodes.values() if node.observed is not None)
@@ -129,22 +133,25 @@ class RolloutProgress(Struct):
     def advance(self, slots: Collection[ReplicaSlot]) -> RolloutContext:
         """Advance the canary step or blue-green switch, and return the rollout's current parameters."""
         context = self._build_context(slots)
-        if context.held:
+        if context.is_halted:
             self.message = f"the rollout is paused: {self.rollout.reason}".removesuffix(": ")
             return context
 
         # Blue-green: switch the traffic once every slot has an available new task.
         if context.awaits_blue_green_switch:
-            available = rollout.available_new_tasks(self.view, slots, context.policy)
-            if len(available) == len(slots) >= self.desired:
-                self._change(serving=context.revision)
+            available_tasks = rollout.available_new_tasks(self.view, slots, context.policy)
+            if len(available_tasks) == len(slots) and len(slots) >= self.desired_replicas:
+                self._update_rollout(serving=context.revision)
+                # Start over, because the context was built before the switch.
                 return self.advance(slots)
         return self._advance_canary(context, slots)
 
     def _build_context(self, slots: Collection[ReplicaSlot]) -> RolloutContext:
+        """Combine the policy, the stored rollout and the tasks' failures into the rollout's current parameters."""
         is_done = self.rollout.state is RolloutState.DONE
         last_healthy = None
-        # A rollback must not fall back to the revision that it undoes.
+        # Lost tasks may be replaced with the last healthy revision, but not during a rollback: the last healthy
+        # revision could be the one that is being rolled back.
         if not is_done and not self.rollout.rollback and self._may_fall_back():
             last_healthy = revision_history.service_at_last_healthy(self.view.state, self.service.value)
 
@@ -153,88 +160,92 @@ class RolloutProgress(Struct):
         return RolloutContext(
             revision=self.service.value.revision,
             policy=policy,
-            desired=self.desired,
-            at_once=policy.max_parallel_updates(self.desired),
-            surge=compute_max_surge(self._strategy, self.desired, is_rollback=self._is_rolling_back),
-            held=self.rollout.state is RolloutState.PAUSED,
-            blue_green=self.rollout.serving != NO_REVISION,
-            serving=self.rollout.serving,
-            before=last_healthy,
-            failed=frozenset(failure.record.id for failure in failures),
+            desired_replicas=self.desired_replicas,
+            parallelism=policy.max_parallel_updates(self.desired_replicas),
+            surge_max=compute_max_surge(self._rollout_policy, self.desired_replicas, is_rollback=self._is_rolling_back),
+            is_halted=self.rollout.state is RolloutState.PAUSED,
+            is_blue_green=self.rollout.serving != NO_REVISION,
+            serving_revision=self.rollout.serving,
+            last_healthy_service=last_healthy,
+            failed_task_ids=frozenset(failure.record.id for failure in failures),
             has_next_batch=any(not slot.updated for slot in slots),
         )
 
     def _may_fall_back(self) -> bool:
         """Return whether lost tasks may be replaced with the last healthy revision while the rollout is partial."""
         if is_init_service(self.service.value.spec):
-            return False  # an older migration would not undo a newer one
+            # An init service is typically a migration, and running an older migration would not undo a newer one.
+            return False
         target = self._rollback_target()
         return target is None or not self._may_have_upgraded_files(target)
 
     def _may_have_upgraded_files(self, target: Revision) -> bool:
+        """Return whether the service is a database whose files may now be in a format too new for `target`'s image."""
         observed = ObservedState({id_: node.observed for id_, node in self.view.nodes.items() if node.observed})
         return may_have_upgraded_files(self.view.state, observed, self.service.value, target.spec.template)
 
     def _advance_canary(self, context: RolloutContext, slots: Collection[ReplicaSlot]) -> RolloutContext:
-        """Pass the canary steps that are complete, and limit the updated slots to the share of the current step."""
+        """Move past completed canary steps, and return `context` with the current step's limit on updated slots."""
         canary = self.service.value.spec.rollout.canary
         if canary is None or self.rollout.rollback or self.rollout.state is RolloutState.DONE:
             return context
         while self.rollout.step < len(canary.steps):
             percent = canary.steps[self.rollout.step]
-            new_max = math.ceil(self.desired * percent / 100)
-            step_context = replace(context, new_max=new_max)
+            canary_slots_max = math.ceil(self.desired_replicas * percent / 100)
+            step_context = replace(context, canary_slots_max=canary_slots_max)
 
-            # A step is reached while its share of the new tasks is available.
-            available = rollout.available_new_tasks(self.view, slots, context.policy)
-            if len(available) < new_max:
+            # The step counts as reached only while its percentage of the replicas has an available new task.
+            available_tasks = rollout.available_new_tasks(self.view, slots, context.policy)
+            if len(available_tasks) < canary_slots_max:
                 if self.rollout.step_reached_at:
-                    self._change(step_reached_at=0.0)
+                    self._update_rollout(step_reached_at=0.0)
                 return step_context
             if not self.rollout.step_reached_at:
-                self._change(step_reached_at=self.view.now)
+                self._update_rollout(step_reached_at=self.view.now)
 
             # Without a hold time, only a manual promotion ends the step.
             if canary.hold_s is None:
-                if self._analysis or any(slot.outdated for slot in slots):
+                if self._canary_analysis or any(slot.outdated for slot in slots):
                     self.message = f"the rollout waits at {percent} % until it is resumed"
                 return step_context
 
-            # A task that becomes ready again restarts the hold, so a flapping canary does not pass.
-            held_since = self.rollout.step_reached_at
-            for record in available:
-                held_since = max(held_since, task_changed_at(self.view, record))
-            hold_until = held_since + canary.hold_s
-            self.view.schedule_reconcile(hold_until)
-            if self.view.now < hold_until:
+            # The step must last for its hold time. A task that becomes ready again restarts that time, so that a canary
+            # which alternates between ready and unready does not pass.
+            hold_started_at = self.rollout.step_reached_at
+            for record in available_tasks:
+                hold_started_at = max(hold_started_at, task_changed_at(self.view, record))
+            hold_ends_at = hold_started_at + canary.hold_s
+            self.view.schedule_reconcile(hold_ends_at)
+            if self.view.now < hold_ends_at:
                 return step_context
 
-            if objection := self._canary_verdict().blocking_reason:
-                self.message = f"the rollout waits at {percent} %: {objection}"
+            # Finally, the canary's error rate and latency must be within the limits.
+            if blocking_reason := self._canary_verdict().blocking_reason:
+                self.message = f"the rollout waits at {percent} %: {blocking_reason}"
                 return step_context
-            self._change(step=self.rollout.step + 1, step_reached_at=0.0, failures_count_from=self.view.now)
+            self._update_rollout(step=self.rollout.step + 1, step_reached_at=0.0, failures_count_from=self.view.now)
         return context
 
     # Failure
 
     def check_for_failure(self, slots: Collection[ReplicaSlot]) -> None:
         """Check for failure, and pause or roll back if needed. Call it before any task is changed."""
-        # A crash loop can undo even a finished rollout, if the service asks for that.
-        self.crash_loop = self._describe_crash_loop(slots)
+        # With `on_crash_loop: rollback`, a crash loop rolls the revision back even if its rollout has finished.
+        self.crash_loop_description = self._describe_crash_loop(slots)
         wants_rollback = self.service.value.spec.template.restart.on_crash_loop is CrashLoopAction.ROLLBACK
         may_roll_back = not self.rollout.rollback and self.rollout.state is not RolloutState.PAUSED
-        if self.crash_loop and wants_rollback and may_roll_back:
+        if self.crash_loop_description and wants_rollback and may_roll_back:
             target = self._rollback_target()
             if target is not None:
-                self._roll_back(target, f"{self.crash_loop} (on_crash_loop: rollback)")
+                self._roll_back(target, f"{self.crash_loop_description} (on_crash_loop: rollback)")
                 return
         if not self._can_fail:
             return
 
-        # A rollout must end with all tasks new or all old. So failures within the allowed ratio are tolerated
-        # only until a failed task's deadline.
+        # The policy tolerates a ratio of failed tasks. But the rollout cannot finish while any new task is unready, so
+        # even a tolerated task fails the rollout once it has missed its readiness deadline.
         failures = self._list_failures(slots)
-        exceeds_ratio = len(failures) > self.policy.failure_ratio_max * self.desired
+        exceeds_ratio = len(failures) > self.policy.failure_ratio_max * self.desired_replicas
         declared_policy = self.service.value.spec.rollout
         is_overdue = any(
             is_readiness_overdue(self.view, failure.record, declared_policy, self.rollout.failures_count_from)
@@ -249,6 +260,7 @@ class RolloutProgress(Struct):
             self._fail(verdict.blocking_reason)
 
     def _list_failures(self, slots: Collection[ReplicaSlot]) -> list[_TaskFailure]:
+        """Return the tasks of the new revision that count as failed, each with the reason."""
         failures = []
         for slot in slots:
             new_task = slot.new_task
@@ -259,13 +271,14 @@ class RolloutProgress(Struct):
         return failures
 
     def _describe_failures(self, failures: list[_TaskFailure]) -> str:
+        """Return a message with the number of failed tasks, a few examples and any diagnosed cause."""
         examples = []
         for failure in failures[:FAILURES_SHOWN_MAX]:
             node_name = self.view.node_name(failure.record.task.node)
             examples.append(f"{node_name}: task {failure.record.id} {failure.reason}")
         diagnosis = _diagnosis_suffix(failure.record for failure in failures)
         noun = "task" if len(failures) == 1 else "tasks"
-        return f"{len(failures)} new {noun} of {self.desired} failed: {'; '.join(examples)}{diagnosis}"
+        return f"{len(failures)} new {noun} of {self.desired_replicas} failed: {'; '.join(examples)}{diagnosis}"
 
     def _describe_crash_loop(self, slots: Collection[ReplicaSlot]) -> str:
         """Describe a crash loop for which the revision is to blame; empty if there is none."""
@@ -275,20 +288,21 @@ class RolloutProgress(Struct):
             if record and record.status and record.status.crash_looping:
                 looping_tasks.append(record)
 
-        is_on_probation = self.view.now < self.rollout.started_at + CRASH_LOOP_PROBATION_S
-        if not is_on_probation or len(looping_tasks) <= self.policy.failure_ratio_max * self.desired:
+        is_revision_recent = self.view.now < self.rollout.started_at + CRASH_LOOP_BLAME_PERIOD_S
+        tolerated_count = self.policy.failure_ratio_max * self.desired_replicas
+        if not is_revision_recent or len(looping_tasks) <= tolerated_count:
             return ""
 
         first = looping_tasks[0]
         example = f"{self.view.node_name(first.task.node)}: task {first.id} {rollout.describe_task_failure(first)}"
         diagnosis = _diagnosis_suffix(looping_tasks)
-        return f"{len(looping_tasks)} of {self.desired} tasks are in a crash loop: {example}{diagnosis}"
+        return f"{len(looping_tasks)} of {self.desired_replicas} tasks are in a crash loop: {example}{diagnosis}"
 
     def _new_task_failure(self, slot: ReplicaSlot, new_task: TaskRecord) -> str:
         """Return why the slot's new task counts as failed; empty if it does not."""
         declared_policy = self.service.value.spec.rollout
 
-        # Even an exit with status 0 is a failure if the task was meant to take over from a server.
+        # Even an exit with status 0 is a failure if the new task was meant to replace a task that is still serving.
         if new_task.succeeded and any(old.readiness is TaskReadiness.READY for old in slot.outdated):
             counted_from = max(new_task.task.created_at, self.rollout.failures_count_from)
             grace_ends_at = counted_from + declared_policy.failure_grace_period_s
@@ -296,146 +310,170 @@ class RolloutProgress(Struct):
             if self.view.now >= grace_ends_at:
                 return "has exited, while the task that it should replace is still serving"
 
+        # `early_crashes` counts crashes in the observation window, the period in which a node watches a new task.
         status = new_task.status
-        if status is not None and status.early_crashes and self._is_crash_conclusive(new_task):
+        if status is not None and status.early_crashes and self._is_single_crash_a_failure(new_task):
             with_status = "" if status.exit_code is None else f" with status {status.exit_code}"
             return f"exited{with_status} within its observation window"
         return rollout_failure_reason(self.view, new_task, declared_policy, self.rollout.failures_count_from)
 
-    def _is_crash_conclusive(self, record: TaskRecord) -> bool:
-        """Return whether a single crash in the task's observation window fails it.
+    def _is_single_crash_a_failure(self, record: TaskRecord) -> bool:
+        """Return whether one crash during the task's observation window is enough to count the task as failed.
 
-        Programs often crash because they start before their dependencies. That is likely in a first deploy, and while
-        a dependency is replaced. Such a task gets further attempts, and must still pass a whole window.
+        Programs often crash only because they start before their dependencies are up. That is likely in a first deploy,
+        and while a dependency is being replaced. In those cases the task gets further attempts.
         """
         counted_from = max(self.rollout.started_at, self.rollout.failures_count_from)
-        if self.rollout.rollback or record.task.created_at < counted_from or self._rollback_target() is None:
+        if self.rollout.rollback or record.task.created_at < counted_from:
+            # The strict rule does not apply to a rollback, or to a task from before the rollout was started or last
+            # resumed.
             return False
-        for server_id in _server_dependencies(self.service.value):
-            for server_task in self.view.tasks_of(server_id):
-                last_change_at = max(server_task.task.created_at, server_task.task.stopped_at)
+        if self._rollback_target() is None:
+            return False  # no earlier revision was healthy, as in a first deploy
+
+        # Check whether a task of any dependency was started or stopped during this rollout.
+        for dependency_id in _long_running_dependencies(self.service.value):
+            for dependency_task in self.view.tasks_of(dependency_id):
+                last_change_at = max(dependency_task.task.created_at, dependency_task.task.stopped_at)
                 if last_change_at >= self.rollout.started_at:
                     return False
         return True
 
-    def fail_if_stalled(self, why: str) -> None:
+    def fail_if_stalled(self, reason: str) -> None:
         """Fail a blocked rollout that has made no progress for a task's whole deadline."""
         if not self._can_fail:
             return
         service = self.service.value
         tasks = self.view.tasks_of(service.id)
 
+        # Do not fail the rollout while a node may still unblock it.
         nodes_with_tasks = {record.task.node for record in tasks}
         for node in self.view.up_nodes():
             observed = node.observed
             if observed is None or observed.facts is None:
                 return  # a node that has not reported yet may have capacity
             if observed.id in nodes_with_tasks and observed.find_pull(service.spec.template.image):
-                return  # the node fails a pull that stalls
+                return  # the image is being pulled, and the node itself fails a pull that stalls
 
         # Any step of the rollout and any change of a task counts as progress.
         last_progress_at = max(self.rollout.started_at, self.rollout.failures_count_from, self.rollout.step_reached_at)
         for record in tasks:
             last_progress_at = max(last_progress_at, record.task.stopped_at, task_changed_at(self.view, record))
 
-        # The pause between two batches is no stall.
+        # The configured wait between two batches is added to the deadline, because it is intended.
         deadline_s = service.spec.rollout.deadline_s
         stalled_at = last_progress_at + self.policy.batch_monitor_s + self.policy.delay_s + deadline_s
         self.view.schedule_reconcile(stalled_at)
         if self.view.now < stalled_at:
             return
+        # Without a revision to roll back to or a policy to pause, the rollout keeps waiting.
         if self._rollback_target() or self.policy.failure_action is FailureAction.PAUSE:
-            self._fail(f"no progress for {deadline_s:g} s: {why}")
+            self._fail(f"no progress for {deadline_s:g} s: {reason}")
 
-    def fail_permanently(self, why: str) -> None:
-        """Fail the rollout because a dependency can never be met, unless its policy is to continue."""
+    def fail_permanently(self, reason: str) -> None:
+        """Fail the rollout for a cause that waiting will not fix, unless its policy is to continue after failures."""
         if self._can_fail:
-            self._fail(why)
+            self._fail(reason)
 
-    def _fail(self, why: str) -> None:
+    def _fail(self, reason: str) -> None:
         """Pause the failed rollout or roll it back. If neither applies, it continues and only reports the failure."""
         target = self._rollback_target()
         if self.policy.failure_action is FailureAction.PAUSE:
-            self._pause(why)
+            self._pause(reason)
         elif target is not None:
-            self._roll_back(target, why)
-        elif self._fails_its_stack():
-            # `stacks.revisions` takes the pause for a failure of the whole deploy.
-            self._pause(why)
+            self._roll_back(target, reason)
+        elif self._should_fail_stack_deploy():
+            # This service has no revision to return to, but its stack has. `stacks.revisions` treats the paused rollout
+            # as a failure of the whole deploy.
+            self._pause(reason)
         else:
-            self.message = f"{why}; there is no healthy revision to roll back to"
+            self.message = f"{reason}; there is no healthy revision to roll back to"
 
-    def _pause(self, why: str) -> None:
-        self._change(state=RolloutState.PAUSED, is_paused_manually=False, reason=why[:REASON_CHARS_MAX])
+    def _pause(self, reason: str) -> None:
+        self._update_rollout(state=RolloutState.PAUSED, is_paused_manually=False, reason=reason[:REASON_CHARS_MAX])
 
-    def _fails_its_stack(self) -> bool:
-        """Return whether a new service's failure is that of a deploy which can be rolled back as a whole."""
+    def _should_fail_stack_deploy(self) -> bool:
+        """Return whether this service's failure should fail the stack's deploy, so that the stack can be rolled back.
+
+        This matters for a service that the deploy has added, which has no healthy revision of its own.
+        """
         state = self.view.state
         service = self.service.value
         stored = state.current_stack_revision(service.stack)
         if stored is None or stored.value.rollback_to:
-            return False
+            return False  # a rollback of a stack is never rolled back
         deploy = stored.value
         if deploy.changed.get(service.spec.name) != service.revision:
-            return False
+            return False  # this revision of the service does not come from that deploy
 
-        # It may crash until its servers are up.
-        for server_id in _server_dependencies(service):
-            server_rollout = state.rollouts.get(server_id)
-            if server_rollout is not None and server_rollout.value.state is RolloutState.RUNNING:
+        # While a dependency is still rolling out, the service may be crashing only because the dependency is not up.
+        for dependency_id in _long_running_dependencies(service):
+            dependency_rollout = state.rollouts.get(dependency_id)
+            if dependency_rollout is not None and dependency_rollout.value.state is RolloutState.RUNNING:
                 return False
         return state.last_healthy_stack_revision(service.stack, deploy.number) is not None
 
     def _rollback_target(self) -> Revision | None:
-        """Return the revision to roll back to."""
+        """Return the service's last healthy revision other than the current one, or None."""
         service = self.service.value
         return self.view.state.last_healthy_revision(service.id, service.revision)
 
-    def _roll_back(self, target: Revision, why: str) -> None:
+    def _roll_back(self, target: Revision, reason: str) -> None:
+        """Prepare the transaction that rolls the service back to `target`, or pause if that is unsafe or refused."""
         if self._may_have_upgraded_files(target):
-            self._pause(f"its old image is not started again, because the new one may have converted its files; {why}")
+            self._pause(
+                f"its old image is not started again, because the new one may have converted its files; {reason}"
+            )
             return
         try:
             self.rollback_transaction = revision_history.build_rollback(
-                self.view.state, self.service, target.number, self.view.now, why, Initiator.CLUSTER, keep_replicas=False
+                self.view.state,
+                self.service,
+                target.number,
+                self.view.now,
+                reason,
+                Initiator.CLUSTER,
+                keep_replicas=False,
             )
         except AdmissionError as refused:
-            self._pause(f"it cannot roll back to revision {target.number}, {refused}; it has failed: {why}")
+            self._pause(f"it cannot roll back to revision {target.number}, {refused}; it has failed: {reason}")
         else:
-            self.message = f"revision {self.rollout.number} is rolled back: {why}"
+            self.message = f"revision {self.rollout.number} is rolled back: {reason}"
 
     # Completion and persistence
 
     def mark_done_if_complete(self, slots: Collection[ReplicaSlot], context: RolloutContext) -> None:
         """Mark the rollout as done if every slot holds only an available new task."""
-        available = rollout.available_new_tasks(self.view, slots, context.policy)
-        stable_count = sum(not (task.status and task.status.crash_looping) for task in available)
-        self.has_available_task = bool(available)
-        self.has_recovered = stable_count >= self.desired
+        available_tasks = rollout.available_new_tasks(self.view, slots, context.policy)
+        stable_count = sum(not (task.status and task.status.crash_looping) for task in available_tasks)
+        self.has_available_task = bool(available_tasks)
+        self.has_recovered = stable_count >= self.desired_replicas
 
-        are_all_available = len(available) == len(slots) >= self.desired
+        are_all_available = len(available_tasks) == len(slots) and len(slots) >= self.desired_replicas
         is_complete = are_all_available and not any(slot.outdated for slot in slots)
         # A canary analysis can still fail the rollout when every slot has been updated.
-        if self.rollout.state is not RolloutState.DONE and is_complete and self._analysis is None:
-            self._change(state=RolloutState.DONE, serving=NO_REVISION)
+        if self.rollout.state is not RolloutState.DONE and is_complete and self._canary_analysis is None:
+            self._update_rollout(state=RolloutState.DONE, serving=NO_REVISION)
             self.message = ""
 
-    def _change(self, **changes: FieldOf[Rollout]) -> None:
+    def _update_rollout(self, **changes: FieldOf[Rollout]) -> None:
+        """Change fields of the rollout record in memory. `to_transaction` stores them."""
         self.rollout = self.rollout.model_copy(update=changes)
 
     def _image_digests(self) -> dict[str, str]:
-        """Pin the image, per architecture, to the digest that the first task pulled.
+        """Return the digest that the revision's image is pinned to for each architecture, adding newly reported ones.
 
-        A compromised worker could report any digest, so a second node must agree unless that worker runs all of the
-        service's tasks.
+        The first digest that a node reports is pinned. But a worker (a node without write access to the cluster state)
+        could be compromised and report any digest. So a second node must confirm a worker's report, unless that worker
+        runs all of the service's tasks.
         """
         service = self.service.value
         digests = revision_history.image_digests(self.view.state, service.id, service.revision)
         tasks = self.view.tasks_of(service.id)
         nodes_with_tasks = {record.task.node for record in tasks}
-        witnesses_needed = min(2, len(nodes_with_tasks))
+        required_node_count = min(2, len(nodes_with_tasks))
 
-        witnesses_by_report: dict[tuple[str, str], set[NodeId]] = {}
+        nodes_by_reported_digest: dict[tuple[str, str], set[NodeId]] = {}
         for record in tasks:
             if not record.status or not record.status.image_digest or record.task.revision != service.revision:
                 continue
@@ -444,9 +482,9 @@ class RolloutProgress(Struct):
                 continue
             architecture = node.observed.facts.architecture
             digest = record.status.image_digest
-            witnesses = witnesses_by_report.setdefault((architecture, digest), set())
-            witnesses.add(record.task.node)
-            if not node.node.is_worker or len(witnesses) >= witnesses_needed:
+            reporting_nodes = nodes_by_reported_digest.setdefault((architecture, digest), set())
+            reporting_nodes.add(record.task.node)
+            if not node.node.is_worker or len(reporting_nodes) >= required_node_count:
                 digests.setdefault(architecture, digest)
         return digests
 
@@ -463,73 +501,79 @@ class RolloutProgress(Struct):
             return self.rollback_transaction
         state = self.view.state
         service = self.service.value
-        # The verdict is about this version of the service, so a deploy in the meantime must void it.
-        step = Transaction((self.service.unchanged_precondition,), ())
+        # These decisions apply to this version of the service, so the transaction must fail if a deploy has changed it.
+        transaction = Transaction((self.service.unchanged_precondition,), ())
 
         # A new rollout also adds its revision to the history.
         stored = state.rollouts.get(service.id)
         if stored is None or stored.value.number != self.rollout.number:
             outcome = RevisionOutcome.HEALTHY if self._is_healthy else RevisionOutcome.ROLLING
-            return step.merge(revision_history.record_rollout_start(state, service, self.rollout, outcome))
+            return transaction.merge(revision_history.record_rollout_start(state, service, self.rollout, outcome))
 
         if self.rollout != stored.value:
-            step = step.merge(build_write(self.rollout, stored))
+            transaction = transaction.merge(build_write(self.rollout, stored))
 
         # Keep the revision's entry in the history up to date.
         history = revision_history.revisions_of(state, service.id)
         entry = history.get(self.rollout.number)
         changes: dict[str, object] = {"spec": service.spec, "image_digests": self._image_digests()}
         changes |= self._outcome_changes(entry.value.outcome if entry else None)
-        step = step.merge(revision_history.update_revision(history, self.rollout.number, changes))
-        return step if step.operations else None
+        transaction = transaction.merge(revision_history.update_revision(history, self.rollout.number, changes))
+        return transaction if transaction.operations else None
 
     @property
     def _is_healthy(self) -> bool:
+        """Whether the rollout has finished with at least one available task, which proves that the revision works."""
         return self.rollout.state is RolloutState.DONE and self.has_available_task
 
     def _outcome_changes(self, recorded_outcome: RevisionOutcome | None) -> dict[str, object]:
         """Return the fields of the revision's history entry that change with its outcome."""
-        if self.rollout.state is RolloutState.DONE and self.crash_loop:
+        # A crash loop marks the revision as failed even though its rollout has finished.
+        if self.rollout.state is RolloutState.DONE and self.crash_loop_description:
             if recorded_outcome is RevisionOutcome.FAILED:
-                return {}  # the description changes with every restart
-            return {"outcome": RevisionOutcome.FAILED, "reason": self.crash_loop[:REASON_CHARS_MAX]}
+                return {}  # keep the first reason, or every restart of a task would cause a write
+            return {"outcome": RevisionOutcome.FAILED, "reason": self.crash_loop_description[:REASON_CHARS_MAX]}
 
-        # A crash loop counts only while it lasts. Otherwise an outage of a database would make the next failed
-        # deploy return to a much older release.
+        # A revision whose tasks recover is healthy again. Otherwise a crash loop caused by a database outage would rule
+        # it out as a rollback target, and the next failed deploy would return to a much older release.
         if recorded_outcome is RevisionOutcome.FAILED:
             if self._is_healthy and self.has_recovered:
                 return {"outcome": RevisionOutcome.HEALTHY, "reason": self.rollout.reason}
             return {}
 
+        # The revision has just become healthy. Record its nodes and network policy for the diagnosis of later failures.
         if self._is_healthy and recorded_outcome is not RevisionOutcome.HEALTHY:
             baseline = revision_history.capture_healthy_baseline(self.view.state, self.service.value, self.view.now)
             return {"baseline": baseline, "outcome": RevisionOutcome.HEALTHY}
         return {}
 
 
-def _server_dependencies(service: Service) -> list[ServiceId]:
-    """Return the service's dependencies that keep running, as opposed to its init services."""
+def _long_running_dependencies(service: Service) -> list[ServiceId]:
+    """Return the service's dependencies, without the init services, which run once and exit."""
     names = service.spec.depends_on.keys() - init_dependencies(service.spec)
     return [service_id(service.stack, name) for name in names]
 
 
-def _diagnosis_suffix(failed: Iterable[TaskRecord]) -> str:
+def _diagnosis_suffix(failed_tasks: Iterable[TaskRecord]) -> str:
     """Return a message suffix with the failure cause that a node diagnosed, if any."""
-    for record in failed:
+    for record in failed_tasks:
         if record.status and record.status.failure_summary:
             return f"; {record.status.failure_summary}"
     return ""
 
 
-def _end_undeclared_blue_green(rollout: Rollout, service: Service) -> Rollout:
-    """Continue an unswitched blue-green rollout as a normal one if the service is no longer blue-green."""
+def _end_blue_green_if_disabled(rollout: Rollout, service: Service) -> Rollout:
+    """Turn a blue-green rollout into a normal one if blue-green was disabled before the traffic switched."""
     if service.spec.rollout.blue_green or rollout.serving in (NO_REVISION, rollout.revision):
         return rollout
     return rollout.model_copy(update={"serving": NO_REVISION})
 
 
 def _restart_timers_after_clock_jump(rollout: Rollout, jumped_at: float) -> Rollout:
-    """Restart deadlines and the canary hold after a clock jump. This is stored for the next leader."""
+    """Return the rollout with its deadlines and its canary hold time counting from the last clock jump.
+
+    The new times are part of the stored rollout, so the next leader uses them too.
+    """
     counted_from = max(rollout.started_at, rollout.failures_count_from)
     if rollout.state is not RolloutState.RUNNING or jumped_at <= counted_from:
         return rollout

@@ -1,4 +1,4 @@
-"""Decide when the tasks of a silent node are replaced, and when they are given up.
+"""Decide when the tasks of an unresponsive node ("lost" tasks) are replaced, and when they are told to stop.
 
 A silent node is usually not a dead one, so the reactions come in the order of their cost:
 
@@ -31,25 +31,26 @@ from swarmlet.workloads.controllers.volumes.writers import volume_stop_reason
 class LostTasks(Struct, frozen=True):
     """A service's tasks on silent or removed nodes, by what happens to them."""
 
-    awaited: list[TaskRecord] = field(default_factory=list)
-    """They keep their slots."""
-    vacating: list[TaskRecord] = field(default_factory=list)
-    """They leave their slots, but keep running if their node returns."""
-    given_up: list[TaskRecord] = field(default_factory=list)
-    """They leave their slots and must stop."""
+    keeping_slot: list[TaskRecord] = field(default_factory=list)
+    """Tasks that are not replaced yet, because their node may still return."""
+    vacating_slot: list[TaskRecord] = field(default_factory=list)
+    """Tasks that give up their slot (replica) to a replacement, but are not told to stop until that is ready."""
+    to_stop: list[TaskRecord] = field(default_factory=list)
+    """Tasks that give up their slot and are told to stop."""
 
 
-def classify_lost_tasks(view: ClusterView, service: Service, running: Sequence[TaskRecord]) -> LostTasks:
+def classify_lost_tasks(view: ClusterView, service: Service, running_tasks: Sequence[TaskRecord]) -> LostTasks:
     """Decide what happens to each lost task among the tasks of a service that should run."""
     classified = LostTasks()
-    lost_tasks = [record for record in running if _is_lost(record, service)]
+    lost_tasks = [record for record in running_tasks if _is_lost(record, service)]
     if not lost_tasks:
         return classified
 
+    # Find the slots that have a serving task. A lost task in such a slot has already been replaced.
     mode = service.spec.mode
     tasks_by_slot: dict[SlotKey, list[TaskRecord]] = defaultdict(list)
     serving_slots: set[SlotKey] = set()
-    for record in running:
+    for record in running_tasks:
         key = slot_key(record.task, mode)
         tasks_by_slot[key].append(record)
         if _is_serving(view, record):
@@ -64,22 +65,23 @@ def classify_lost_tasks(view: ClusterView, service: Service, running: Sequence[T
 
     for record in lost_tasks:
         key = slot_key(record.task, mode)
+        is_replaced = key in serving_slots or has_all_replicas
         if _must_stop_anyway(view, service, record):
-            classified.given_up.append(record)
+            classified.to_stop.append(record)
         elif record is not urgent_task and not _must_vacate(view, service, record, tasks_by_slot[key]):
-            classified.awaited.append(record)
-        elif (key in serving_slots or has_all_replicas) and _is_pod_serving(view, record):
-            classified.given_up.append(record)  # it has been replaced
+            classified.keeping_slot.append(record)
+        elif is_replaced and _is_pod_serving(view, record):
+            classified.to_stop.append(record)
         else:
-            classified.vacating.append(record)
+            classified.vacating_slot.append(record)
     return classified
 
 
-def describe_awaited_tasks(view: ClusterView, service: Service, awaited: Sequence[TaskRecord]) -> str:
+def describe_awaited_tasks(view: ClusterView, service: Service, lost_tasks: Sequence[TaskRecord]) -> str:
     """Describe the wait for the nodes of lost tasks that keep their slots."""
-    node_names = {view.node_name(record.task.node) for record in awaited}
+    node_names = {view.node_name(record.task.node) for record in lost_tasks}
     nodes = ", ".join(sorted(node_names))
-    if _is_in_leased_pod(view, service) or _needs_any_lease(awaited):
+    if _is_in_leased_pod(view, service) or _needs_any_lease(lost_tasks):
         return f"waits for {nodes} to respond, until its lease has expired"
     return f"waits for {nodes} to respond, for up to {view.replace_after_s(service):g} s"
 
@@ -89,12 +91,14 @@ def _needs_any_lease(tasks: Sequence[TaskRecord]) -> bool:
 
 
 def _is_lost(record: TaskRecord, service: Service) -> bool:
+    """Return whether a task must be treated as lost with its node."""
     if record.readiness is TaskReadiness.LOST:
         return True
-    # An exited task stays ended when its node is lost. But a global service has no slot on such a node.
+    # An exited task has the readiness ENDED instead of LOST, even on a lost node. That is right for a replicated
+    # service. But a global service has slots only on live nodes, so its exited task must be cleaned up.
     if service.spec.mode is not ServiceMode.GLOBAL or not record.on_lost_node:
         return False
-    # A success is kept for as long as its node may return, so that the work is not repeated there.
+    # A task that has succeeded is kept for as long as its node may return, so that the node does not repeat the work.
     is_valid_result = record.succeeded and record.task.revision == service.revision and record.node is not None
     return not is_valid_result
 
@@ -104,46 +108,51 @@ def _must_stop_anyway(view: ClusterView, service: Service, record: TaskRecord) -
     if record.node is None or record.is_retired(service) or volume_stop_reason(view, service, record):
         return True
     if record.eviction_reason and not record.task.relocate:
-        return True
-    # A task whose lease has expired has stopped itself.
+        return True  # it is evicted by a drain, taint or constraint, rather than just asked to move
+    # A task that needs a lease, a time-limited permission to run, is killed by its own node when the lease expires.
     view.schedule_reconcile(record.lease_end)
     return record.task.template.needs_lease and record.lease_end <= view.now
 
 
-def _must_vacate(view: ClusterView, service: Service, record: TaskRecord, slot: Sequence[TaskRecord]) -> bool:
-    """Return whether a lost task has waited long enough, or waiting makes no difference."""
+def _must_vacate(view: ClusterView, service: Service, record: TaskRecord, slot_tasks: Sequence[TaskRecord]) -> bool:
+    """Return whether a lost task must give up its slot: the wait for its node is over, or would gain nothing."""
     assert record.node is not None
     node = record.node.node
     if service.spec.mode is ServiceMode.GLOBAL:
-        return True  # a node that is not up has no slot
+        return True  # a global service has slots only on nodes that are up
     if record.task.template.needs_lease:
-        return False  # it must not overlap with a replacement
+        return False  # a task with a lease must never run at the same time as its replacement
     if view.data_of(service, record.task.slot):
-        return True  # the replacement waits for the data, and placement reports that
+        # The replacement cannot start without the data on the lost node. Placing it anyway reports that to the user.
+        return True
 
-    # Waiting saves nothing once a replacement exists, or another member already ties the task's pod to a node.
-    has_replacement = any(other.task.created_at >= node.status_since for other in slot if other is not record)
+    # Waiting for the node gains nothing once a replacement has been created. The same holds once another member of the
+    # task's pod has a task that determines the pod's node (its "anchor").
+    has_replacement = any(other.task.created_at >= node.status_since for other in slot_tasks if other is not record)
     if has_replacement or pod_key_of(record.task) in view.pods.anchors:
         return True
     return not _is_in_leased_pod(view, service) and view.is_overdue(record.node, service)
 
 
 def _is_in_leased_pod(view: ClusterView, service: Service) -> bool:
-    """Return whether a member of the service's pod needs a lease. The other members move only after that one."""
+    """Return whether a member of the service's pod needs a lease, so that the pod cannot move until it expires."""
     members = view.pods.members.get((service.stack, service.spec.template.pod), ())
     return any(member.spec.template.needs_lease for member in members)
 
 
 def _is_serving(view: ClusterView, record: TaskRecord) -> bool:
-    """Return whether a task is ready or has finished, and does not wait for a blue-green switch."""
+    """Return whether a task is ready or has succeeded, and its revision is not waiting for a blue-green switch."""
     rollout = view.state.rollouts.get(record.task.service)
     has_traffic = rollout is None or rollout.value.serving in (NO_REVISION, record.task.revision)
     return has_traffic and (record.readiness is TaskReadiness.READY or record.succeeded)
 
 
-def _is_pod_serving(view: ClusterView, lost: TaskRecord) -> bool:
-    """Return whether no new member of a lost task's pod is still starting. A pod is given up as a whole."""
-    pod = pod_key_of(lost.task)
+def _is_pod_serving(view: ClusterView, lost_task: TaskRecord) -> bool:
+    """Return False while any member of the lost task's pod has a replacement that is still starting.
+
+    The lost tasks of a pod are stopped together, and only when the whole replacement pod is up.
+    """
+    pod = pod_key_of(lost_task.task)
     if pod is None:
         return True
     for member in view.pods.members.get((pod.stack, pod.pod), ()):

@@ -55,18 +55,20 @@ from swarmlet.workloads.controllers.view import pods
 
 
 class Release(Struct, frozen=True):
-    """What a deploy records besides its services, and how they start."""
+    """The options of a deploy besides its services: its origin, its snapshots and which services may start."""
 
     author: str = ""
     source: str = ""
-    """Encrypted."""
+    """The encrypted Compose files and variables."""
     snapshots: SnapshotChoice = SnapshotChoice.NONE
     skipped: Collection[str] = ()
-    """The services that have already run to completion on the stack's data."""
+    """The names of the services that do not run, because they have already run to completion on the stack's data."""
     holds: Mapping[str, str] = {}
-    """The reasons for which services may not start yet, by name."""
+    """For each service that may not start yet, by name, the reason to show."""
     commit: str = ""
+    """The Git commit that the files come from, if known."""
     is_edit: bool = False
+    """Whether the files were edited in the cluster, rather than sent from a project directory."""
     small_volumes: frozenset[str] = frozenset()
     """The names of the volumes that are small enough for a default snapshot to copy."""
 
@@ -85,63 +87,69 @@ def build_deploy(
 ) -> Transaction:
     """Return the transaction that deploys a stack. Raises `AdmissionError`.
 
-    `salt` is a random value for new revisions. Without `starts`, new services are stopped and stopped ones stay so.
+    `salt` is a random value that goes into the hashes of new service revisions. If `starts` is false, new services are
+    created stopped, and stopped services are not started.
     """
     stack = StackName(spec.name)
     specs, guards = admit_stack(state, spec, now, context, salt)
-    before = services_of_stack(state, stack)
-    after = {}
+    old_services = services_of_stack(state, stack)
+    new_services = {}
     for id_, service_spec in specs.items():
-        after[id_] = _build_service(id_, service_spec, before.get(id_), starts, release)
+        new_services[id_] = _build_service(id_, service_spec, old_services.get(id_), starts, release)
 
-    # Unchanged specs need no new stack revision, unless the current one was abandoned: its snapshot has failed,
-    # and it could not be rolled back.
+    # A deploy with unchanged specs needs no new stack revision. The exception is a current revision that was never
+    # applied and no longer waits for anything: its snapshot has failed, and it could not be rolled back.
     current = state.current_stack_revision(stack)
-    is_abandoned = current is not None and not (current.value.applied_at or current.value.pending)
-    stored_specs = {id_: stored.value.spec for id_, stored in before.items()}
-    if current is None or is_abandoned or specs != stored_specs:
+    was_never_applied = current is not None and not (current.value.applied_at or current.value.pending)
+    stored_specs = {id_: stored.value.spec for id_, stored in old_services.items()}
+    if current is None or was_never_applied or specs != stored_specs:
         revisions.check_no_pending_revision(state, stack)
-        revision = _describe_revision(state, stack, after, now, release)
-        after = {id_: _with_hold(service, revision, release) for id_, service in after.items()}
-        revision_write = revisions.build_succession(state, revision, now)
+        revision = _build_stack_revision(state, stack, new_services, now, release)
+        new_services = {id_: _with_hold(service, revision, release) for id_, service in new_services.items()}
+        revision_write = revisions.build_revision_activation(state, revision, now)
     elif release.source and (release.source, release.is_edit) != (current.value.source, current.value.is_edit):
-        # The files differ, although they yield the same services.
+        # The Compose files have changed but yield the same services, so only update the stored copy of the files.
         revision_write = current.build_update(source=release.source, is_edit=release.is_edit)
     else:
         revision_write = Transaction((), ())
-    steps = [guards, build_service_writes(state, stack, after), revision_write]
+    steps = [guards, build_service_writes(state, stack, new_services), revision_write]
 
     # Even an unchanged deploy starts stopped services, and gives failed init services and jobs another attempt.
-    for id_ in after:
-        if starts and id_ in before and before[id_].value.is_stopped:
+    for id_ in new_services:
+        if starts and id_ in old_services and old_services[id_].value.is_stopped:
             steps += restart_rollout_deadlines(state, id_, now)
-    steps += dependencies.rerun_failed_init_services(state, after.values(), now)
-    steps += jobs.rerun_failed_jobs(state, after.values())
+    steps += dependencies.rerun_failed_init_services(state, new_services.values(), now)
+    steps += jobs.rerun_failed_jobs(state, new_services.values())
 
-    changed_count = len(_list_changed_services(before, after))
-    removed_count = len(before.keys() - after.keys())
+    changed_count = len(_list_changed_services(old_services, new_services))
+    removed_count = len(old_services.keys() - new_services.keys())
     return merge_all(steps, f"deploy {stack}: {changed_count} services changed, {removed_count} removed")
 
 
 def _with_hold(service: Service, revision: StackRevision, release: Release) -> Service:
-    """Return the service with the reason why its tasks may not start yet, which is empty if they may."""
+    """Return the service with its `hold` set to the reason why its tasks may not start yet, or cleared if they may."""
     name = service.spec.name
     hold = ""
     if name in release.holds:
         hold = release.holds[name]
     elif revision.pending and name in revision.changed:
-        # A service whose rollout an earlier deploy began goes on, unless that deploy was still holding it.
-        has_begun = name in revision.inherited and not service.hold
-        if not has_begun:
+        # Changed services wait until the volumes have a snapshot. A service that is already rolling out because of an
+        # earlier deploy is not interrupted, unless that deploy had not let it start either.
+        is_already_rolling_out = name in revision.inherited and not service.hold
+        if not is_already_rolling_out:
             hold = f"waits for the snapshot before revision {revision.number}"
     return service.model_copy(update={"hold": hold})
 
 
 def _list_changed_services(
-    before: Mapping[ServiceId, Versioned[Service]], after: Mapping[ServiceId, Service]
+    old_services: Mapping[ServiceId, Versioned[Service]], new_services: Mapping[ServiceId, Service]
 ) -> list[Service]:
-    """Return the services in `after` that are new or differ from the stored ones."""
-    return [service for id_, service in after.items() if id_ not in before or before[id_].value != service]
+    """Return the services in `new_services` that are new or differ from the stored ones."""
+    return [
+        service
+        for id_, service in new_services.items()
+        if id_ not in old_services or old_services[id_].value != service
+    ]
 
 
 def admit_stack(
@@ -150,19 +158,23 @@ def admit_stack(
     now: float,
     context: AdmissionContext,
     salt: str = "",
-    who: Initiator = Initiator.PERSON,
+    initiator: Initiator = Initiator.PERSON,
 ) -> tuple[dict[ServiceId, ServiceSpec], Transaction]:
-    """Return the specs to store for a stack, and the guards under which they are valid. Raises `AdmissionError`."""
-    admission = admit_change(state, DesiredChange.for_stack_deploy(spec), who, context, now)
-    level = state.active_feature_level
+    """Run admission control, and return the specs to store and a transaction with their preconditions.
 
-    # The salt is part of a revision, so it must be set before the services are linked to each other's revisions.
+    Raises `AdmissionError`.
+    """
+    admission = admit_change(state, DesiredChange.for_stack_deploy(spec), initiator, context, now)
+    feature_level = state.active_feature_level
+
+    # Convert each spec to the format that all nodes understand, and set its salt. The salt is part of the revision
+    # hash, so it must be set before dependent services record each other's hashes (`link_service_revisions`).
     salted_specs = {}
     for id_, admitted in admission.change.services.items():
-        downgraded = downgrade_to_level(admitted, level)
+        downgraded = downgrade_to_level(admitted, feature_level)
         salted_specs[admitted.name] = _with_salt(state, id_, downgraded, salt or admitted.template.salt)
     salted_stack = spec.model_copy(update={"services": salted_specs})
-    linked_stack = link_service_revisions(downgrade_to_level(salted_stack, level))
+    linked_stack = link_service_revisions(downgrade_to_level(salted_stack, feature_level))
 
     # An autoscaled service keeps its replica count.
     specs = {}
@@ -174,17 +186,24 @@ def admit_stack(
     return specs, Transaction(admission.compares, admission.operations)
 
 
-def build_service_writes(state: ClusterState, stack: StackName, after: Mapping[ServiceId, Service]) -> Transaction:
-    """Return the writes that give a stack exactly these services, and wake them. `admit_stack` has their guards."""
-    before = services_of_stack(state, stack)
-    removed_ids = [id_ for id_ in before if id_ not in after]
-    operations: list[Operation] = [put(service.key, service) for service in _list_changed_services(before, after)]
+def build_service_writes(
+    state: ClusterState, stack: StackName, new_services: Mapping[ServiceId, Service]
+) -> Transaction:
+    """Return the writes that give a stack exactly these services, and wake any that are scaled to zero.
+
+    The writes have no preconditions: the caller must add those from `admit_stack`.
+    """
+    old_services = services_of_stack(state, stack)
+    removed_ids = [id_ for id_ in old_services if id_ not in new_services]
+    changed_services = _list_changed_services(old_services, new_services)
+    operations: list[Operation] = [put(service.key, service) for service in changed_services]
     operations += _delete_services(state, removed_ids)
-    operations += [Delete(ASLEEP + id_) for id_ in after if id_ in state.asleep]
+    operations += [Delete(ASLEEP + id_) for id_ in new_services if id_ in state.asleep]
     return Transaction((), tuple(operations))
 
 
 def _delete_services(state: ClusterState, ids: Collection[ServiceId]) -> list[Operation]:
+    """Return the operations that delete the services, and the job records of those that are jobs."""
     operations: list[Operation] = [Delete(SERVICES + id_) for id_ in ids]
     # A redeployed job starts fresh, as if it had never run.
     operations += [Delete(JOBS + id_) for id_ in ids if id_ in state.jobs]
@@ -192,7 +211,7 @@ def _delete_services(state: ClusterState, ids: Collection[ServiceId]) -> list[Op
 
 
 def build_hold_release(state: ClusterState, stack: StackName, now: float) -> Transaction:
-    """Return the step that lets a stack's held services start."""
+    """Return the transaction that clears the holds of a stack's services, so that their tasks may start."""
     releases: list[Transaction] = []
     deadline_restarts: list[Transaction] = []
     for stored in services_of_stack(state, stack).values():
@@ -203,8 +222,8 @@ def build_hold_release(state: ClusterState, stack: StackName, now: float) -> Tra
     return merge_all(releases + deadline_restarts)
 
 
-def _describe_revision(
-    state: ClusterState, stack: StackName, after: Mapping[ServiceId, Service], now: float, release: Release
+def _build_stack_revision(
+    state: ClusterState, stack: StackName, new_services: Mapping[ServiceId, Service], now: float, release: Release
 ) -> StackRevision:
     """Return the stack revision that records a deploy: its changed services and the snapshots to take first."""
     current = state.current_stack_revision(stack)
@@ -212,10 +231,11 @@ def _describe_revision(
     if current and current.value.outcome is not RevisionOutcome.HEALTHY:
         unfinished_names = current.value.changed
 
-    # The revision is judged by the services that it changes, and by those whose rollout it inherits unfinished.
+    # The outcome of the stack revision depends on the services in `changed`. These are the services that get a new
+    # revision, and the "inherited" ones, whose rollout from the previous deploy is still unfinished.
     changed = {}
     inherited = []
-    for id_, service in after.items():
+    for id_, service in new_services.items():
         name = service.spec.name
         stored = state.services.get(id_)
         if stored is None or stored.value.revision != service.revision:
@@ -224,22 +244,25 @@ def _describe_revision(
             changed[name] = service.revision
             inherited.append(name)
 
-    writers = tuple(revisions.find_data_writers(state, after))
+    # Choose the volumes to snapshot first. Data writers are the services that may migrate or upgrade the data.
+    data_writers = tuple(revisions.find_data_writers(state, new_services))
     volumes: list[Volume] = []
     if stack in state.stacks and release.snapshots is SnapshotChoice.ALL:
         for group in revisions.list_volume_groups(state, stack):
             volumes += group
     elif stack in state.stacks and release.snapshots is SnapshotChoice.AUTO:
-        volumes = revisions.select_default_snapshots(state, stack, after.values(), writers, release.small_volumes)
+        volumes = revisions.select_default_snapshots(
+            state, stack, new_services.values(), data_writers, release.small_volumes
+        )
 
-    # The numbers start again if a stack is removed, while its volumes keep their snapshots. So the store's revision
-    # makes the name unique.
+    # Revision numbers restart when a stack is removed and redeployed, but its volumes keep their snapshots. Adding the
+    # store's revision counter keeps the snapshot name unique.
     number = revisions.next_revision_number(state, stack)
     snapshot_name = f"{DEPLOY_SNAPSHOT_PREFIX}{number}-{state.revision}"
     return StackRevision(
         stack=stack,
         number=number,
-        services=revisions.index_specs_by_name(after.values()),
+        services=revisions.index_specs_by_name(new_services.values()),
         source=release.source,
         author=release.author,
         commit=release.commit,
@@ -248,14 +271,18 @@ def _describe_revision(
         applied_at=0.0 if volumes else now,
         changed=changed,
         inherited=tuple(inherited),
-        data_writers=writers,
+        data_writers=data_writers,
         snapshots={volume.name: SnapshotRef(volume=volume.id, name=snapshot_name) for volume in volumes},
         pending=PendingStep.SNAPSHOT if volumes else PendingStep.NONE,
     )
 
 
 def _with_salt(state: ClusterState, service: ServiceId, requested: ServiceSpec, salt: str) -> ServiceSpec:
-    """Reuse the salt of an identical earlier template, so that it yields the same revision. Otherwise use `salt`."""
+    """Return the spec with a salt, the random value that is included in its revision hash.
+
+    If the service has had an identical template before, that template's salt is reused, so that the hash is the same
+    and an unchanged deploy replaces no tasks. Otherwise `salt` is used.
+    """
     stored = state.services.get(service)
     earlier_templates = [stored.value.spec.template] if stored else []
     history = revision_history.revisions_of(state, service)
@@ -278,30 +305,31 @@ def _as_declared(template: TaskTemplate) -> TaskTemplate:
 def _build_service(
     id_: ServiceId, spec: ServiceSpec, stored: Versioned[Service] | None, starts: bool, release: Release
 ) -> Service:
-    """Return the service that a deploy stores: the new spec, with the state that outlasts a deploy."""
-    before = stored.value if stored else None
+    """Return the service that a deploy stores: the new spec, plus the state that carries over from the stored one."""
+    old_service = stored.value if stored else None
     revision = spec.template.revision()
+    # A skipped service has already run to completion at this revision, and gets no task.
     is_skipped = spec.name in release.skipped
-    if before is not None and before.revision == revision:
-        is_skipped = before.is_skipped
+    if old_service is not None and old_service.revision == revision:
+        is_skipped = old_service.is_skipped
     return Service(
         id=id_,
         stack=stack_of(id_),
         spec=spec,
         revision=revision,
-        is_stopped=not starts and (before is None or before.is_stopped),
-        incarnation=before.incarnation if before else 0,
-        hold=before.hold if before else "",
+        is_stopped=not starts and (old_service is None or old_service.is_stopped),
+        incarnation=old_service.incarnation if old_service else 0,
+        hold=old_service.hold if old_service else "",
         is_skipped=is_skipped,
     )
 
 
 def revisions_after_deploy(
-    state: ClusterState, stack: StackName, deployed: Transaction
+    state: ClusterState, stack: StackName, deploy_transaction: Transaction
 ) -> dict[ServiceId, RevisionHash]:
     """Return each service's revision after the deploy transaction, which must be based on `state`."""
     hashes = {id_: stored.value.revision for id_, stored in services_of_stack(state, stack).items()}
-    for operation in deployed.operations:
+    for operation in deploy_transaction.operations:
         if not operation.key.startswith(SERVICES):
             continue
         id_ = ServiceId(operation.key.removeprefix(SERVICES))
@@ -321,7 +349,7 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     keeps_data = bool(state.volumes_of_stack(stack)) and stack not in state.clones
     prefixes = (GIT_SOURCES,) if keeps_data else (GIT_SOURCES, GIT_KEYS, STACK_VARIABLES)
     settings_keys = [prefix + stack for prefix in prefixes if stack in state.tables[prefix].objects]
-    # A stack that consists only of such settings can be removed too.
+    # A stack that has only such settings and no services can be removed too. With neither, the stack must exist.
     if not services and not settings_keys:
         require_stack(state, stack)
     admission = admit_change(state, DesiredChange(deployed_stack=stack))
@@ -343,20 +371,24 @@ def build_scale(state: ClusterState, service: ServiceId, replicas: int, now: flo
     admission = admit_change(state, DesiredChange(requested_specs, scales=service), now=now)
 
     # Scaling wakes a sleeping service, even if its count stays the same.
-    wake_ups = tuple(Delete(ASLEEP + member.id) for member in pod_members if member.id in state.asleep)
+    sleep_record_deletions = tuple(Delete(ASLEEP + member.id) for member in pod_members if member.id in state.asleep)
     if replicas == current.spec.replicas:
-        return Transaction(admission.compares, wake_ups, reason=f"scale {service}: it has {replicas} replicas already")
+        reason = f"scale {service}: it has {replicas} replicas already"
+        return Transaction(admission.compares, sleep_record_deletions, reason=reason)
 
     writes = []
     for member in pod_members:
         scaled = member.model_copy(update={"spec": admission.change.services[member.id]})
         writes.append(put(scaled.key, scaled))
     reason = f"scale {service} from {current.spec.replicas} to {replicas}"
-    return Transaction(admission.compares, (*writes, *wake_ups), reason=reason)
+    return Transaction(admission.compares, (*writes, *sleep_record_deletions), reason=reason)
 
 
 def build_restart(state: ClusterState, service: ServiceId, salt: str) -> Transaction:
-    """Return the transaction that replaces all tasks of a service by changing its `salt`. Raises `AdmissionError`."""
+    """Return the transaction that replaces all tasks of a service. Raises `AdmissionError`.
+
+    A new `salt` changes the service's revision hash, which starts a rollout although nothing else has changed.
+    """
     current = require_service(state, service).value
     stack_services = services_of_stack(state, current.stack)
     specs = revisions.index_specs_by_name(stored.value for stored in stack_services.values())
@@ -377,7 +409,7 @@ def build_rolling_restart(state: ClusterState, service: ServiceId, salt: str, no
         message = f"'{service}' is blue-green, which switches all tasks at once: restart it without --rolling"
         raise AdmissionError(AdmissionRefusal("not-rolling", SERVICES + service, message))
 
-    # The pace is a field of the rollout, so that starts here instead of in the next reconcile pass.
+    # `one_at_a_time` is stored in the rollout record, so create that record here instead of in the next reconcile pass.
     rollout = revision_history.new_rollout(state, restarted, now, one_at_a_time=True)
     return restart.merge(revision_history.record_rollout_start(state, restarted, rollout))
 
@@ -397,24 +429,28 @@ def build_secret_rollout(state: ClusterState, stack: StackName, secret: str, val
     return _build_new_revisions(state, StackSpec(name=stack, services=specs), DesiredChange(rotates_to=value))
 
 
-def _build_new_revisions(state: ClusterState, spec: StackSpec, cause: DesiredChange) -> Transaction:
-    """Write new revisions of the changed services and of those bound to them."""
-    before = services_of_stack(state, StackName(spec.name))
+def _build_new_revisions(state: ClusterState, spec: StackSpec, change: DesiredChange) -> Transaction:
+    """Return the transaction that stores changed specs outside a deploy. Raises `AdmissionError`.
+
+    Services whose revisions are linked to a changed service, such as its init services, get a new revision too.
+    `change` tells admission control what kind of request this is.
+    """
+    old_services = services_of_stack(state, StackName(spec.name))
     linked_stack = link_service_revisions(spec)
     changed_specs = {}
-    for id_, stored in before.items():
+    for id_, stored in old_services.items():
         linked_spec = linked_stack.services[stored.value.spec.name]
         if linked_spec != stored.value.spec:
             changed_specs[id_] = linked_spec
-    admission = admit_change(state, replace(cause, services=changed_specs))
+    admission = admit_change(state, replace(change, services=changed_specs))
 
     writes = []
     for id_, admitted in admission.change.services.items():
         fields = {"spec": admitted, "revision": admitted.template.revision(), "is_skipped": False}
-        service = before[id_].value.model_copy(update=fields)
+        service = old_services[id_].value.model_copy(update=fields)
         writes.append(put(service.key, service))
     # The links were computed from all of the stack's services, so none of them may have changed.
-    compares = tuple(RevisionPrecondition(SERVICES + id_, stored.revision) for id_, stored in before.items())
+    compares = tuple(RevisionPrecondition(SERVICES + id_, stored.revision) for id_, stored in old_services.items())
     return Transaction(compares, tuple(writes))
 
 

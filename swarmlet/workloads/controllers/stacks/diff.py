@@ -30,12 +30,14 @@ from swarmlet.model.spec import Mount, ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Versioned
 
 NO_IMAGE = "-"
-"""A placeholder, because `image` is required."""
+"""The image of the all-defaults spec that `declared_fields` compares with, since a spec must have an image."""
 TEXT_CHARS_MAX = 200
 """Length limit of a value in a diff. `declared_fields` returns full values."""
-_USERS = re.compile(r"ingress\..*\.users\..*")
-_MAPPINGS = ("template.environment.", "template.labels.")
-_NAMES = (
+_INGRESS_USER_PATH = re.compile(r"ingress\..*\.users\..*")
+"""Matches the field path of an ingress user's password hash."""
+_USER_DEFINED_KEY_PREFIXES = ("template.environment.", "template.labels.")
+"""The field paths under which users choose the keys: environment variables and labels."""
+_COMPOSE_NAMES = (
     ("template.health_check", "healthcheck"),
     ("template.image_health_check", "healthcheck"),
     ("template.readiness", "x-swarmlet.readiness"),
@@ -67,7 +69,7 @@ _NAMES = (
     ("rollout", "x-swarmlet.rollout"),
 )
 """Internal field paths and their Compose names. The first matching prefix is replaced."""
-_IDENTITIES = ("published", "target", "name", "key")
+_IDENTITY_KEYS = ("published", "target", "name", "key")
 """Keys that identify list items, used if every item has a distinct value."""
 
 
@@ -122,7 +124,7 @@ def declared_fields(spec: ServiceSpec) -> dict[str, str]:
 def diff_service_specs(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldChange, ...]:
     """Diff two service specs field by field, with secrets redacted and long values truncated."""
     changes = []
-    # The same image may be written in another way, which the stored templates do not show.
+    # The template has the resolved image. Also report if only its spelling in the Compose file has changed.
     if old.template.image == new.template.image and old.written_image != new.written_image:
         changes.append(FieldChange("image", old.image_as_written, new.image_as_written))
 
@@ -137,6 +139,7 @@ def diff_service_specs(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldChange,
 
 
 def _truncate_change(change: FieldChange) -> FieldChange:
+    """Return the change with both values cut to the length limit, and still distinguishable."""
     before = _truncate_text(change.before)
     after = _truncate_text(change.after)
     # Two values that differ look the same if they are hidden, or differ only in the part that was cut off.
@@ -212,21 +215,22 @@ def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
     if before == after:
         return
 
-    # Files that are sent with the deploy have changed. Their contents are never shown.
-    is_relative_path = _is_file(path) and before and after and before["path"] and before["path"] == after["path"]
-    if is_relative_path or path.endswith(".seed_value"):
+    # A file from the project directory, or the initial content of a volume (`seed_value`), has changed. Report only
+    # that fact, because the contents are never shown.
+    is_same_project_file = _is_file(path) and before and after and before["path"] and before["path"] == after["path"]
+    if is_same_project_file or path.endswith(".seed_value"):
         key = _compose_name(path.removesuffix(".seed_value"))
         yield FieldChange(key, "the files sent earlier", "the changed files")
         return
 
     # Lists whose items have an identity, such as a port's number, are compared item by item, like mappings.
     if isinstance(before, list) and isinstance(after, list):
-        identity = _find_identity_key(before, after)
-        if identity:
-            before = {str(item[identity]): item for item in before}
-            after = {str(item[identity]): item for item in after}
+        identity_key = _find_identity_key(before, after)
+        if identity_key:
+            before = {str(item[identity_key]): item for item in before}
+            after = {str(item[identity_key]): item for item in after}
 
-    # A file is shown as a whole, since its fields include its contents.
+    # Compare mappings key by key. A config or secret file is not descended into, since one field has its contents.
     if isinstance(before, dict) and isinstance(after, dict) and not _is_file(path):
         for key in before | after:
             yield from _diff_values(f"{path}.{key}".lstrip("."), before.get(key), after.get(key))
@@ -238,23 +242,26 @@ def _find_identity_key(before: list[Any], after: list[Any]) -> str:
     """Return the first key that identifies the items of both lists; empty if there is none."""
     if not before and not after:
         return ""
-    for key in _IDENTITIES:
+    for key in _IDENTITY_KEYS:
         if _identifies_items(key, before) and _identifies_items(key, after):
             return key
     return ""
 
 
 def _identifies_items(key: str, items: list[Any]) -> bool:
+    """Return whether every item is a mapping with its own distinct value for `key`."""
     values = [item.get(key) if isinstance(item, dict) else None for item in items]
     return None not in values and len(set(values)) == len(values)
 
 
 def _is_file(path: str) -> bool:
+    """Return whether a field path refers to a config or secret file of the service."""
     return path.startswith("template.files.")
 
 
 def _compose_name(path: str) -> str:
-    for prefix, name in _NAMES:
+    """Translate an internal field path to the name that the field has in a Compose file."""
+    for prefix, name in _COMPOSE_NAMES:
         if path == prefix or path.startswith(f"{prefix}."):
             return f"{name}{path.removeprefix(prefix)}".lstrip(".")
     return path
@@ -262,10 +269,10 @@ def _compose_name(path: str) -> str:
 
 def _display_value(path: str, value: Any) -> str | None:
     """Return a value as text without secrets, or None if it is unset."""
-    # An empty value means unset, except in these two places.
+    # An empty value counts as unset, except for a network's list of aliases, a variable and a label.
     if value == [] and path.startswith("networks."):
         return "[]"  # attached to the network without aliases
-    if value == "" and path.startswith(_MAPPINGS):
+    if value == "" and path.startswith(_USER_DEFINED_KEY_PREFIXES):
         return '""'
     if value is None or value == [] or value == {} or value == "":
         return None
@@ -273,12 +280,12 @@ def _display_value(path: str, value: Any) -> str | None:
     # Hide file contents, password hashes, and variables and labels whose names suggest a secret.
     if _is_file(path):
         return _describe_file(value)
-    if _USERS.fullmatch(path):
+    if _INGRESS_USER_PATH.fullmatch(path):
         return HIDDEN
     if path.startswith("ingress.") and isinstance(value, dict) and "users" in value:
         value = {**value, "users": dict.fromkeys(value["users"], HIDDEN)}
-    for mapping in _MAPPINGS:
-        if path.startswith(mapping) and SOUNDS_SECRET.search(path.removeprefix(mapping)):
+    for prefix in _USER_DEFINED_KEY_PREFIXES:
+        if path.startswith(prefix) and SOUNDS_SECRET.search(path.removeprefix(prefix)):
             return HIDDEN
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     return redact(text)

@@ -30,9 +30,10 @@ from swarmlet.workloads.controllers.reconcile import reconcile
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release
 
 PASSES_MAX = 500
-"""Covers half of a one-by-one rollout of 1,000 tasks; more would take too long."""
+"""The most reconcile passes to simulate: about half of a one-by-one rollout of 1,000 tasks. More take too long."""
 HORIZON_S = 24 * 3_600.0
-PASS_S = 1.0
+"""How far simulated time may jump ahead to reach a controller's timer."""
+PASS_INTERVAL_S = 1.0
 """Simulated time between passes, since some decisions depend on task age."""
 
 
@@ -44,13 +45,13 @@ class DryRun(Struct):
     created: dict[TaskId, Task] = field(default_factory=dict)
     """New tasks, in order of creation."""
     stopped: dict[TaskId, Task] = field(default_factory=dict)
-    """Existing tasks that were stopped, with their stop reason, or deleted with their node."""
+    """Tasks from before the deploy that were stopped, or were deleted because their node is lost."""
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
     """The problems that remain at the end."""
     settled: bool = False
-    """The watched services reached their desired state."""
+    """Whether the watched services have reached their desired state."""
     truncated: bool = False
-    """The pass limit was reached before the watched services had any problem."""
+    """Whether the simulation was cut off at the pass limit, without any watched service having a problem."""
     passes: int = 0
 
     def apply(self, transaction: Transaction) -> None:
@@ -116,7 +117,7 @@ def simulate_deploy(
     dry_run = DryRun(before=state, after=state.copy())
     if transaction is not None:
         dry_run.apply(transaction)
-        # Go on as if each stack's snapshot or restore had succeeded.
+        # Services may be on hold until a snapshot or restore has finished. Assume that it has, and let them start.
         stacks = {stack_of(service) for service in watched}
         for stack in stacks:
             dry_run.apply(build_hold_release(dry_run.after, stack, now))
@@ -125,7 +126,7 @@ def simulate_deploy(
     for pass_number in range(1, (passes_max or PASSES_MAX) + 1):
         dry_run.passes = pass_number
 
-        # The leader's turn. A rollback ends the dry run, and is reported instead of applied.
+        # Simulate the leader. If it would roll a service back, report that and end the dry run.
         result = _reconcile(dry_run.after, observed, now, voters)
         rollback_problems = _rollback_problems(dry_run, result.transactions, watched)
         if rollback_problems:
@@ -138,16 +139,17 @@ def simulate_deploy(
             dry_run.apply(step)
         dry_run.problems = result.problems
 
-        # The nodes' turn.
-        jobs = {id_ for id_, stored in dry_run.after.services.items() if stored.value.spec.job is not None}
-        next_observed = simulate_node_convergence(dry_run.after, observed, jobs | init_services(dry_run.after), now)
-        is_quiet = not result.transactions and not volume_steps and next_observed == observed
+        # Simulate the nodes, which start and stop the tasks as they were told.
+        job_ids = {id_ for id_, stored in dry_run.after.services.items() if stored.value.spec.job is not None}
+        next_observed = simulate_node_convergence(dry_run.after, observed, job_ids | init_services(dry_run.after), now)
+        is_unchanged = not result.transactions and not volume_steps and next_observed == observed
         observed = next_observed
-        if not is_quiet:
-            now += PASS_S
+        if not is_unchanged:
+            now += PASS_INTERVAL_S
             continue
 
-        # Nothing has changed, so the deploy is either complete or waits. Only a timer could end that wait.
+        # Nothing has changed, so the deploy is either complete or waiting. If a controller has set a timer, such as a
+        # rollout's delay, jump to that time and continue.
         dry_run.settled = all(_has_converged(dry_run, service) for service in watched)
         if dry_run.settled or result.wake_at is None or result.wake_at > horizon:
             return dry_run
@@ -158,6 +160,7 @@ def simulate_deploy(
 
 
 def _reconcile(state: ClusterState, observed: ObservedState, now: float, voters: Collection[NodeId]) -> ReconcileResult:
+    """Run one real reconcile pass on the simulated state. As on the leader, a service that raises is left out."""
     down_nodes = frozenset(id_ for id_, node in state.nodes.items() if node.value.status is NodeStatus.DOWN)
     inputs = ReconcileInput(state, observed, now, gone=down_nodes, voters=frozenset(voters))
     return run_with_fault_isolation(lambda aside: reconcile(replace(inputs, aside=aside)))
@@ -198,32 +201,35 @@ def _has_converged(dry_run: DryRun, service: ServiceId) -> bool:
     running_tasks = [task.value for task in state.tasks_of(service) if task.value.desired is DesiredTaskState.RUN]
     if service not in state.services:
         return not running_tasks
-    declared = state.services[service].value
-    if declared.is_stopped:
+    service_record = state.services[service].value
+    if service_record.is_stopped:
         return True
 
-    if declared.spec.job is not None:
-        if declared.spec.job.schedule:
+    if service_record.spec.job is not None:
+        if service_record.spec.job.schedule:
             return True  # a deploy does not run a scheduled job
-        run = job_run_awaited_by_deploy(state, declared)
+        run = job_run_awaited_by_deploy(state, service_record)
         return run is not None and run.state is RunState.SUCCEEDED
 
-    if declared.spec.mode is ServiceMode.GLOBAL:
+    if service_record.spec.mode is ServiceMode.GLOBAL:
         has_all_tasks = service not in dry_run.problems
     else:
-        has_all_tasks = len(running_tasks) == state.desired_replicas_of(declared)
-    return has_all_tasks and all(task.revision == declared.revision for task in running_tasks)
+        has_all_tasks = len(running_tasks) == state.desired_replicas_of(service_record)
+    return has_all_tasks and all(task.revision == service_record.revision for task in running_tasks)
 
 
 def simulate_node_convergence(
-    state: ClusterState, observed: ObservedState, completing: Collection[ServiceId], now: float
+    state: ClusterState, observed: ObservedState, run_once_services: Collection[ServiceId], now: float
 ) -> ObservedState:
-    """Simulate the observed state after all live nodes have converged. Tasks of `completing` services exit with 0."""
-    # Nodes check a host path only once it is deployed. Assume that a path without a report has no content.
+    """Return the observed state after all live nodes have started and stopped their tasks without any failure.
+
+    The tasks of `run_once_services` exit with status 0, and all others become healthy.
+    """
+    # Nodes report whether a host path has content only after it is deployed. Assume that unreported paths are empty.
     assumed_paths = dict.fromkeys(unassigned_host_paths(state), False)
     nodes = {}
     for node_id, node in observed.nodes.items():
-        converged = _converged_node(node, state.tasks_on(node_id), completing, now)
+        converged = _converged_node(node, state.tasks_on(node_id), run_once_services, now)
         if assumed_paths:
             converged = replace(converged, host_paths={**assumed_paths, **converged.host_paths})
         nodes[node_id] = converged
@@ -231,25 +237,27 @@ def simulate_node_convergence(
 
 
 def _converged_node(
-    node: ObservedNode, tasks: list[Task], completing: Collection[ServiceId], now: float
+    node: ObservedNode, tasks: list[Task], run_once_services: Collection[ServiceId], now: float
 ) -> ObservedNode:
+    """Return a node's observed state after it has started and stopped its tasks. A dead node does not change."""
     if node.liveness is not Liveness.ALIVE:
         return node
     statuses = {}
     for task in tasks:
-        statuses[task.id] = _converged_status(task, node.tasks.get(task.id), task.service in completing, now)
-    if node.facts is not None and node.facts.prepulls is not None:  # pulls take no time here
+        statuses[task.id] = _converged_status(task, node.tasks.get(task.id), task.service in run_once_services, now)
+    # Without a report of advance image pulls, a stop-first rollout does not wait for them.
+    if node.facts is not None and node.facts.prepulls is not None:
         node = replace(node, facts=node.facts.model_copy(update={"prepulls": None}))
     return node if statuses == node.tasks else replace(node, tasks=statuses)
 
 
-def _converged_status(task: Task, reported: TaskStatus | None, completes: bool, now: float) -> TaskStatus:
+def _converged_status(task: Task, reported: TaskStatus | None, runs_once: bool, now: float) -> TaskStatus:
     """Return the status that a task reaches if all goes well."""
     if task.desired is DesiredTaskState.STOP:
         phase = Phase.STOPPED
     elif reported is not None and reported.phase is Phase.EXITED:
         return reported
-    elif completes:
+    elif runs_once:
         phase = Phase.EXITED
     else:
         phase = Phase.RUNNING

@@ -1,4 +1,4 @@
-"""Record stack revisions, and judge their outcome from committed state.
+"""Record stack revisions (one per deploy or rollback of a stack), and decide whether each is healthy or has failed.
 
 A revision is healthy once every service that it has changed has completed its rollout or its run. The last
 `REVISIONS_MAX` revisions are kept, and always the last healthy one.
@@ -28,15 +28,16 @@ from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deplo
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
 REVISIONS_MAX = 10
+"""How many revisions of a stack are kept."""
 SMALL_VOLUME_BYTES = 512 << 20
-"""A plain volume of this size is copied in seconds."""
+"""The size up to which a volume counts as small: even without btrfs, copying it for a snapshot takes seconds."""
 
 
 class SnapshotChoice(StrEnum):
     """Which volumes get a snapshot before a deploy."""
 
     AUTO = "auto"
-    """If the deploy may convert data: those on btrfs, where it is instant, and those of a small database."""
+    """Only if the deploy may migrate data: volumes on btrfs, where a snapshot is instant, and small databases."""
     ALL = "all"
     NONE = "none"
 
@@ -47,18 +48,23 @@ class Verdict(Struct, frozen=True):
     outcome: RevisionOutcome
     reason: str = ""
     needs_rollback: bool = False
+    """Whether the cluster should roll the whole stack back."""
 
 
 class EndangeredDatabase(Struct, frozen=True):
-    """A database service, the service that may convert its data, and the names of its volumes."""
+    """A database service whose data a deploy may change in a way that the previous release cannot read."""
 
     name: str
     writer: str
+    """The service that may change the data: a migration, or the database itself with a new image."""
     volumes: set[str]
 
 
 def judge_revision(state: ClusterState, revision: StackRevision) -> Verdict:
-    """Return the outcome of a stack's current revision. One that has failed can still become healthy."""
+    """Return the outcome of a stack's current revision, derived from the services that it has changed.
+
+    The outcome is not final: a failed revision can still become healthy.
+    """
     if not revision.applied_at:
         return Verdict(revision.outcome, revision.reason)  # its services have not been allowed to start
 
@@ -68,10 +74,11 @@ def judge_revision(state: ClusterState, revision: StackRevision) -> Verdict:
         failure = _find_failure(state, revision, service)
         if failure is not None:
             failures.append(failure)
+    # Prefer a failure that calls for a rollback over one that does not.
     worst_failure = max(failures, key=lambda failure: failure.needs_rollback, default=None)
 
     if revision.outcome is RevisionOutcome.HEALTHY:
-        # Only `on_crash_loop: rollback` revokes that.
+        # A healthy revision stays healthy, unless a service was rolled back later by `on_crash_loop: rollback`.
         if worst_failure is not None and worst_failure.needs_rollback:
             return worst_failure
         return Verdict(RevisionOutcome.HEALTHY)
@@ -82,7 +89,7 @@ def judge_revision(state: ClusterState, revision: StackRevision) -> Verdict:
 
 
 def is_rolled_out(state: ClusterState, service: Service) -> bool:
-    """Return whether all tasks of a service's revision have been healthy, or its job has succeeded."""
+    """Return whether a service has finished its rollout, or a job has succeeded. A scheduled job always counts."""
     if service.spec.job is not None:
         return bool(service.spec.job.schedule) or has_completed(state, service)
     rollout = _current_rollout(state, service)
@@ -90,9 +97,9 @@ def is_rolled_out(state: ClusterState, service: Service) -> bool:
 
 
 def has_completed(state: ClusterState, service: Service) -> bool:
-    """Return whether a service or job has run to its end at its current revision."""
+    """Return whether a service or job has run to a successful end at its current revision."""
     if service.is_skipped:
-        return True
+        return True  # this revision has run on the stack's data before, and so is not run again
     if service.spec.job is not None:
         run = job_run_awaited_by_deploy(state, service)
         return run is not None and run.state is RunState.SUCCEEDED
@@ -100,9 +107,10 @@ def has_completed(state: ClusterState, service: Service) -> bool:
 
 
 def refresh_revision(state: ClusterState, revision: StackRevision) -> StackRevision:
-    """Return a stack's current revision with its services as they run now.
+    """Return a stack's current revision, updated with its outcome and with the specs that its services have now.
 
-    Otherwise a rollback would, for example, undo the rotation of a password. A failed revision keeps what has failed.
+    Specs also change between deploys, for example when a password is rotated. A later rollback to this revision must
+    not undo that. A failed or aborted revision keeps its original specs, as the record of what went wrong.
     """
     verdict = judge_revision(state, revision)
     services = list_services(state, revision.stack)
@@ -141,32 +149,39 @@ def check_no_pending_revision(state: ClusterState, stack: StackName) -> None:
             raise AdmissionError(AdmissionRefusal("revision-pending", stored.key, message, RefusalKind.CONFLICT))
 
 
-def find_data_writers(state: ClusterState, after: Mapping[ServiceId, Service]) -> Iterator[str]:
-    """Yield the names of the services that may convert a stack's data when they change to `after`."""
-    init_names = _list_init_services(index_specs_by_name(after.values()))
-    for id_, service in after.items():
+def find_data_writers(state: ClusterState, new_services: Mapping[ServiceId, Service]) -> Iterator[str]:
+    """Yield the names of the "data writers" of a deploy: the services that may migrate or upgrade the stack's data.
+
+    `new_services` are the services as the deploy will store them.
+    """
+    init_names = _list_init_services(index_specs_by_name(new_services.values()))
+    for id_, service in new_services.items():
         spec = service.spec
         stored = state.services.get(id_)
-        before = stored.value if stored else None
-        # A service that was held has not started its revision yet, so it counts as changed.
-        is_unchanged = before is not None and before.revision == service.revision and not before.hold
+        old_service = stored.value if stored else None
+        # A service with a hold was deployed earlier but has not been allowed to start yet, so it counts as changed.
+        is_unchanged = old_service is not None and old_service.revision == service.revision and not old_service.hold
         if service.is_skipped or is_unchanged:
             continue
 
-        # Any service that runs to completion may be a migration.
+        # Any service that runs once and exits may be a migration: an init service, an unscheduled job, or a service
+        # whose previous revision has exited successfully.
         is_run_by_deploy = spec.name in init_names or (spec.job is not None and not spec.job.schedule)
-        if is_run_by_deploy or (before is not None and has_completed(state, before)):
+        if is_run_by_deploy or (old_service is not None and has_completed(state, old_service)):
             yield spec.name
             continue
 
-        # A new image may convert the files that it finds.
-        has_new_image = before is None or bool(before.hold) or before.spec.template.image != spec.template.image
-        if has_new_image and list_written_volumes(state, service):
+        # A new image may upgrade the format of the files in the volumes that it writes to.
+        old_image = old_service.spec.template.image if old_service and not old_service.hold else None
+        if spec.template.image != old_image and list_written_volumes(state, service):
             yield spec.name
 
 
 def list_volume_groups(state: ClusterState, stack: StackName) -> list[list[Volume]]:
-    """Return the managed volumes with data that a stack owns and mounts, by placement group."""
+    """Return the stack's provisioned, mounted volumes that the cluster manages, by placement group.
+
+    A placement group consists of the volumes that must be on one node because services mount them together.
+    """
     usage = VolumeUsage(state)
     groups: dict[str, list[Volume]] = {}
     for volume in sorted(state.volumes_of_stack(stack), key=lambda volume: volume.name):
@@ -178,23 +193,26 @@ def list_volume_groups(state: ClusterState, stack: StackName) -> list[list[Volum
 
 
 def find_endangered_databases(
-    state: ClusterState, stack: StackName, specs: Mapping[str, ServiceSpec], writers: Sequence[str]
+    state: ClusterState, stack: StackName, specs: Mapping[str, ServiceSpec], data_writers: Sequence[str]
 ) -> Iterator[EndangeredDatabase]:
-    """Yield the running databases whose data one of a deploy's data writers may convert."""
-    if not writers:
+    """Yield the deployed databases whose data a deploy may change incompatibly.
+
+    `data_writers` are the names of the services that may migrate or upgrade data, from `find_data_writers`.
+    """
+    if not data_writers:
         return
-    migrations = _list_init_services(specs)
+    init_names = _list_init_services(specs)
     for name, spec in specs.items():
         stored = state.services.get(service_id(stack, name))
-        # Migrations often use the database's image.
-        is_database = owns_file_format(spec) and name not in migrations
+        # An init service is not a database even if it has a database's image, which migrations often use as a client.
+        is_database = owns_file_format(spec) and name not in init_names
         if stored is None or not is_database:
             continue
-        # The data may be converted by the database's own new image, or by any migration.
-        converters = [writer for writer in writers if writer == name or writer in migrations]
-        if converters:
-            volume_names = {claim.name for claim in claims_of(state, stored.value, 1)}
-            yield EndangeredDatabase(name, converters[0], volume_names)
+        # The data may be changed by the database's own new image, or by an init service, which may be a migration.
+        migrating_names = [writer for writer in data_writers if writer == name or writer in init_names]
+        if migrating_names:
+            volume_names = {claim.name for claim in claims_of(state, stored.value, slot=1)}
+            yield EndangeredDatabase(name, migrating_names[0], volume_names)
 
 
 def list_small_volumes(state: ClusterState, observed: ObservedState, stack: StackName) -> frozenset[str]:
@@ -208,43 +226,58 @@ def list_small_volumes(state: ClusterState, observed: ObservedState, stack: Stac
 
 
 def select_default_snapshots(
-    state: ClusterState, stack: StackName, after: Collection[Service], writers: Sequence[str], small: frozenset[str]
+    state: ClusterState,
+    stack: StackName,
+    new_services: Collection[Service],
+    data_writers: Sequence[str],
+    small_volumes: frozenset[str],
 ) -> list[Volume]:
-    """Return the volumes for `SnapshotChoice.AUTO`. A part of a placement group would be of no use."""
-    if not writers:
+    """Return the volumes that get a snapshot before a deploy under `SnapshotChoice.AUTO`.
+
+    Volumes that are used together (a placement group) are selected as a whole, since restoring only some of them would
+    leave the data inconsistent.
+    """
+    if not data_writers:
         return []
     endangered_names: set[str] = set()
-    for database in find_endangered_databases(state, stack, index_specs_by_name(after), writers):
+    for database in find_endangered_databases(state, stack, index_specs_by_name(new_services), data_writers):
         endangered_names |= database.volumes
-    # The snapshot waits for a conversion to btrfs, so such a volume counts as converted already.
-    converting_names = list_pending_conversions(state, after)
+    # A volume that is about to be converted to btrfs counts as btrfs, because its snapshot waits for the conversion.
+    becoming_btrfs_names = list_pending_conversions(state, new_services)
 
     selected: list[Volume] = []
     for group in list_volume_groups(state, stack):
-        plain_names = {volume.name for volume in group if volume.volume_class is not VolumeClass.BTRFS}
-        plain_names -= converting_names
-        # On btrfs a snapshot is instant. Plain volumes must be copied, which is done only for a small database.
-        is_instant = not plain_names
+        names_to_copy = {volume.name for volume in group if volume.volume_class is not VolumeClass.BTRFS}
+        names_to_copy -= becoming_btrfs_names
+        # A snapshot on btrfs is instant, so it is always taken. Other volumes must be copied in full, which is done
+        # only if the group has an endangered database and all volumes to copy are small.
+        is_snapshot_instant = not names_to_copy
         is_endangered = any(volume.name in endangered_names for volume in group)
-        if is_instant or (is_endangered and plain_names <= small):
+        if is_snapshot_instant or (is_endangered and names_to_copy.issubset(small_volumes)):
             selected += group
     return selected
 
 
-def build_succession(state: ClusterState, revision: StackRevision, now: float) -> Transaction:
-    """Return the step that makes a revision the current one, closes its predecessor and prunes the history."""
+def build_revision_activation(state: ClusterState, revision: StackRevision, now: float) -> Transaction:
+    """Return the transaction that makes `revision` the stack's current one, and prunes the history."""
     history = state.stack_revisions.get(revision.stack, {})
     service_names = tuple(sorted(revision.services))
     stack = Stack(name=revision.stack, services=service_names, deployed_at=now, revision_number=revision.number)
     steps = [build_write(stack, state.stacks.get(stack.name)), build_write(revision, history.get(revision.number))]
 
-    # The predecessor keeps its specs as they ran last, which is what a rollback should return to.
+    # Finalize the previous revision's record. Store its services' specs as they are now, because those are what a
+    # rollback to it should restore.
     predecessor = state.current_stack_revision(revision.stack)
     if predecessor:
-        closed = refresh_revision(state, predecessor.value)
-        outcome = RevisionOutcome.SUPERSEDED if closed.outcome is RevisionOutcome.ROLLING else closed.outcome
-        fields = {"outcome": outcome, "ended_at": closed.ended_at or now, "pending": PendingStep.NONE, "operations": ()}
-        steps.append(build_write(closed.model_copy(update=fields), predecessor))
+        refreshed = refresh_revision(state, predecessor.value)
+        outcome = RevisionOutcome.SUPERSEDED if refreshed.outcome is RevisionOutcome.ROLLING else refreshed.outcome
+        fields = {
+            "outcome": outcome,
+            "ended_at": refreshed.ended_at or now,
+            "pending": PendingStep.NONE,
+            "operations": (),
+        }
+        steps.append(build_write(refreshed.model_copy(update=fields), predecessor))
 
     steps += prune_revisions(state, revision.stack)
     return merge_all(steps)
@@ -258,7 +291,7 @@ def prune_revisions(state: ClusterState, stack: StackName) -> Iterator[Transacti
     protected_numbers = {state.stacks[stack].value.revision_number}
     last_healthy = state.last_healthy_stack_revision(stack, next_revision_number(state, stack))
     if last_healthy is not None:
-        protected_numbers.add(last_healthy.number)  # the target of the next rollback
+        protected_numbers.add(last_healthy.number)  # the revision that a rollback would return to
 
     excess = max(0, len(history) + 1 - REVISIONS_MAX)
     for number in sorted(history)[:excess]:
@@ -277,6 +310,7 @@ def _list_named_services(state: ClusterState, stack: StackName, names: Iterable[
 
 
 def _list_init_services(specs: Mapping[str, ServiceSpec]) -> set[str]:
+    """Return the names of the services that others wait for with `service_completed_successfully`."""
     names: set[str] = set()
     for spec in specs.values():
         names.update(init_dependencies(spec))
@@ -300,46 +334,53 @@ def _list_exit_codes(state: ClusterState, service: Service) -> list[int | None]:
 
 
 def _find_failure(state: ClusterState, revision: StackRevision, service: Service) -> Verdict | None:
-    """Return the verdict on a stack revision if a service that it has changed has failed or was rolled back."""
+    """Return the stack revision's verdict if this service, which it has changed, has failed or was rolled back."""
     name = service.spec.name
     deployed_hash = revision.changed[name]
     rollout = _current_rollout(state, service)
 
-    def fail(reason: str, *, rolls_back: bool) -> Verdict:
+    def build_failure(reason: str, *, rolls_back: bool) -> Verdict:
         needs_rollback = rolls_back and not revision.rollback_to  # a rollback is never rolled back
         return Verdict(RevisionOutcome.FAILED, f"{name}: {reason}"[:REASON_CHARS_MAX], needs_rollback)
 
-    # The service has left the deployed revision. If it has rolled itself back, the rest of the stack must follow.
+    # Case 1: the service no longer has the revision that this deploy gave it. That matters only if it was rolled back
+    # from that revision. An automatic rollback marks the reverted revision as failed, and the stack must then follow.
     if service.revision != deployed_hash:
         if rollout is None or not rollout.rollback or rollout.reverts != deployed_hash:
             return None
-        undone = state.history.get(service.id, {}).get(rollout.number - 1)
-        if undone and undone.value.outcome is RevisionOutcome.FAILED:
-            return fail(undone.value.reason, rolls_back=True)
+        # The rollback added an entry to the service's history, so the entry before it is the reverted revision.
+        reverted_revision = state.history.get(service.id, {}).get(rollout.number - 1)
+        if reverted_revision and reverted_revision.value.outcome is RevisionOutcome.FAILED:
+            return build_failure(reverted_revision.value.reason, rolls_back=True)
         return Verdict(RevisionOutcome.ABORTED, f"{name} was rolled back by hand")
 
-    # Its rollout has failed and paused. A rollout that an earlier deploy began does not undo this deploy.
+    # Case 2: the service's rollout has failed and is paused. The stack is rolled back if the service's policy asks for
+    # that, unless the rollout is inherited: an earlier deploy began it, so this deploy is not to blame.
     if rollout and rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
         wants_rollback = service.spec.rollout.update.failure_action is FailureAction.ROLLBACK
-        return fail(rollout.reason, rolls_back=wants_rollback and name not in revision.inherited)
+        return build_failure(rollout.reason, rolls_back=wants_rollback and name not in revision.inherited)
 
-    # It is an init service or a job, and its run has failed.
+    # Case 3: the service is an init service or a job, and its run has failed before the stack revision became healthy.
     if revision.outcome is RevisionOutcome.HEALTHY:
         return None
     run_failure = _describe_failed_run(state, service)
     if not run_failure:
         return None
+    # The failed run rolls the stack back only if another service requires it.
     is_required = False
     for spec in revision.services.values():
         if name not in spec.depends_on or name in spec.optional_dependencies:
             continue
         if spec.name in revision.changed:
-            return None  # this dependent fails in turn, and its own policy applies
+            # The deploy has also changed this dependent service. Its rollout will fail because of the failed run, and
+            # its own failure policy then decides.
+            return None
         is_required = True
-    return fail(run_failure, rolls_back=is_required)
+    return build_failure(run_failure, rolls_back=is_required)
 
 
 def _describe_failed_run(state: ClusterState, service: Service) -> str:
+    """Return why a job's run or a service's task has ended in failure; empty if it has not."""
     if service.spec.job is not None:
         run = job_run_awaited_by_deploy(state, service)
         return f"run {run.number} has failed: {run.reason}" if run and run.state is RunState.FAILED else ""

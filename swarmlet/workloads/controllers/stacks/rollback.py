@@ -39,15 +39,16 @@ from swarmlet.workloads.controllers.stacks.commands import admit_stack, build_se
 from swarmlet.workloads.stack_isolation import restrict_earlier_stack
 
 RESTORE_HOLD = "waits until the tasks from before the restore have stopped"
+"""The reason, shown to users, why a service may not start yet after its volumes were restored."""
 
 
-class _PresentData(Struct, frozen=True):
-    """How a stack's data differs from the data that the target of a rollback ran on."""
+class _DataChanges(Struct, frozen=True):
+    """How a stack's data differs now from the data that the target revision of a rollback ran on."""
 
     writers: set[str]
-    """The services that may have converted it since."""
+    """The names of the services that may have migrated or upgraded the data since."""
     predates_target: bool = False
-    """It was restored from a time before the target had ended."""
+    """Whether the data was restored from a time before the target revision had finished deploying."""
 
 
 def require_revision(state: ClusterState, stack: StackName, number: int | None) -> StackRevision:
@@ -58,7 +59,7 @@ def require_revision(state: ClusterState, stack: StackName, number: int | None) 
     if stored is None:
         available = ", ".join(map(str, sorted(history))) or "none"
         raise refuse(stack, f"has no revision {number} in its history; available: {available}", RefusalKind.UNKNOWN)
-    # The record of the current revision may lag behind its services.
+    # The stored record of the current revision lacks changes made since its deploy, such as scaling.
     if stored.value.number == current_number:
         return revisions.refresh_revision(state, stored.value)
     return stored.value
@@ -67,12 +68,15 @@ def require_revision(state: ClusterState, stack: StackName, number: int | None) 
 def choose_target(state: ClusterState, stack: StackName, number: int | None, *, with_data: bool) -> StackRevision:
     """Return the revision to roll back to, by default the last healthy one that differs. Raises `AdmissionError`."""
     current = require_revision(state, stack, None)
+    # If the current revision is itself a rollback that restored no data, a rollback with data completes it: it has
+    # the same target. `rollback_to` is 0 for an ordinary deploy.
     if number is None and with_data and not current.data_at:
-        number = current.rollback_to or None  # the code is back already, and the data is to follow
+        number = current.rollback_to or None
     if number is not None:
         return require_revision(state, stack, number)
 
-    # Without the data, a rollback to the specs that are running would change nothing.
+    # Go back through the healthy revisions. Unless data is restored too, skip those whose specs equal the running ones,
+    # because rolling back to them would change nothing.
     running_specs = revisions.index_specs_by_name(revisions.list_services(state, stack))
     target = state.last_healthy_stack_revision(stack, current.number)
     while target and not with_data and target.services == running_specs:
@@ -83,7 +87,7 @@ def choose_target(state: ClusterState, stack: StackName, number: int | None, *, 
 
 
 def list_later_revisions(state: ClusterState, target: StackRevision) -> list[StackRevision]:
-    """Return the revisions after one whose services were allowed to start, oldest first."""
+    """Return the revisions after `target`, oldest first, leaving out any whose services never got to start."""
     history = sorted(state.stack_revisions[target.stack].items())
     return [stored.value for number, stored in history if number > target.number and stored.value.applied_at]
 
@@ -94,40 +98,45 @@ def plan_rollback(
     target: StackRevision,
     now: float,
     author: str = "",
-    restored: Collection[str] = (),
+    restored_volumes: Collection[str] = (),
 ) -> StackRevision:
-    """Return the new revision of a rollback. `restored` names the volumes that get the target's data back."""
+    """Return the new stack revision that rolls back to `target`, with notes on what it does not undo.
+
+    `restored_volumes` names the volumes whose data is restored to the target's state.
+    """
     current = require_revision(state, target.stack, None)
-    later = list_later_revisions(state, target)
+    later_revisions = list_later_revisions(state, target)
     deployed_specs = state.stack_revisions[target.stack][current.number].value.services
     running_specs = revisions.index_specs_by_name(revisions.list_services(state, target.stack))
 
-    # Take the target's specs, except for what must not go back: secrets, a database's image, and later scaling.
+    # Take the target's specs, but keep three things as they are now: the values of external secrets, the image of a
+    # database that may have upgraded its files, and a replica count that was changed by scaling since the last deploy.
     services = {}
     notes: list[str] = []
     for name, old_spec in target.services.items():
         spec = _with_current_secrets(state, old_spec)
         if spec != old_spec:
             notes.append(f"{name} keeps the present values of its external secrets and configs")
-        writer = _find_upgrading_writer(state, observed, target, old_spec, later, restored)
-        running = running_specs.get(name)
-        deployed = deployed_specs.get(name)
-        if writer is not None:
-            spec = _keep_image(spec, writer, target.services)
-            image, _, _digest = writer.template.image.partition("@")
+        database_spec = _find_upgraded_database(state, observed, target, old_spec, later_revisions, restored_volumes)
+        running_spec = running_specs.get(name)
+        deployed_spec = deployed_specs.get(name)
+        if database_spec is not None:
+            spec = _with_upgraded_image(spec, database_spec, target.services)
+            image, _, _digest = database_spec.template.image.partition("@")
             notes.append(f"{name} keeps its new image {image}, since the old one may not read the files that it wrote")
-        elif running is not None and deployed is not None and running.replicas != deployed.replicas:
-            replicas = min(running.replicas, 1) if old_spec.template.exclusive else running.replicas
+        elif running_spec is not None and deployed_spec is not None and running_spec.replicas != deployed_spec.replicas:
+            replicas = min(running_spec.replicas, 1) if old_spec.template.exclusive else running_spec.replicas
             spec = spec.model_copy(update={"replicas": replicas})
         services[name] = spec
 
-    # Without a restore, the old code meets the data as the later revisions have left it.
+    # Without a restore, the old release runs on the data as the later revisions have left it, so warn about changes.
+    # `completed` names the run-once services, such as migrations, that the rollback does not run again.
     completed = target.completed
-    if not restored:
-        data = _assess_present_data(state, observed, target, later)
-        if data.writers:
-            notes.append(_describe_changed_data(target, later[0], data.writers))
-        if data.predates_target:
+    if not restored_volumes:
+        data_changes = _assess_data_changes(state, observed, target, later_revisions)
+        if data_changes.writers:
+            notes.append(_describe_changed_data(target, later_revisions[0], data_changes.writers))
+        if data_changes.predates_target:
             completed = ()  # the data lacks what the target's init services did, so they run again
 
     if author and target.stack in state.tables[GIT_SOURCES].objects:
@@ -150,46 +159,52 @@ def plan_rollback(
 def build_rollback(state: ClusterState, revision: StackRevision, now: float, why: str = "requested") -> Transaction:
     """Return the transaction that applies a planned rollback. Raises `AdmissionError`.
 
-    After a restore, all tasks are replaced, and none starts while an earlier one could write to the restored data.
+    If the rollback restores data, all tasks are replaced. No new task starts while an earlier task could still write to
+    the restored data.
     """
     stack = revision.stack
+    # `data_at` is the time of the restored data, or 0 if the rollback restores none.
     is_restore = bool(revision.data_at)
+    # The cluster is the initiator of an automatic rollback, and of one that is applied when its volume operations end.
     initiator = Initiator.PERSON if revision.author and not revision.operations else Initiator.CLUSTER
     stack_spec = StackSpec(name=stack, services=restrict_earlier_stack(state, stack, revision.services))
-    specs, guards = admit_stack(state, stack_spec, now, EMPTY_ADMISSION_CONTEXT, who=initiator)
+    specs, guards = admit_stack(state, stack_spec, now, EMPTY_ADMISSION_CONTEXT, initiator=initiator)
 
-    after = {}
-    changed = {}
+    # Build the services. The outcome of the new stack revision will depend on those in `changed_revisions`.
+    new_services = {}
+    changed_revisions = {}
     rollout_starts: list[Transaction] = []
     for id_, spec in specs.items():
-        before = state.services[id_].value if id_ in state.services else None
-        service = _build_service(id_, spec, before, revision)
-        after[id_] = service
+        old_service = state.services[id_].value if id_ in state.services else None
+        service = _build_service(id_, spec, old_service, revision)
+        new_services[id_] = service
 
-        replaces_tasks = is_restore or before is None or before.revision != service.revision
-        if replaces_tasks or _is_rolling_back(state, service):
-            changed[spec.name] = service.revision
-        # The next reconcile pass would start an ordinary rollout, so the one that is marked as a rollback starts here.
-        if replaces_tasks and before is not None and spec.job is None:
+        # A service's tasks are replaced if the data is restored, if the service is created again, or if its revision
+        # changes.
+        replaces_tasks = is_restore or old_service is None or old_service.revision != service.revision
+        if replaces_tasks or _has_unfinished_rollout(state, service):
+            changed_revisions[spec.name] = service.revision
+        # Start the rollout here, marked as a rollback. The next reconcile pass would start an unmarked one.
+        if replaces_tasks and old_service is not None and spec.job is None:
             reason = f"back with its stack: {why}"[:REASON_CHARS_MAX]
             rollout = revision_history.new_rollout(
-                state, service, now, rollback=True, reverts=before.revision, reason=reason
+                state, service, now, rollback=True, reverts=old_service.revision, reason=reason
             )
             step = revision_history.record_rollout_start(
-                state, service, rollout, closing=RevisionOutcome.ABORTED, why=why
+                state, service, rollout, previous_outcome=RevisionOutcome.ABORTED, why=why
             )
             rollout_starts.append(step)
 
     # After a restore, the revision counts as applied only when the earlier tasks have stopped.
     fields = {
-        "services": revisions.index_specs_by_name(after.values()),
-        "changed": changed,
+        "services": revisions.index_specs_by_name(new_services.values()),
+        "changed": changed_revisions,
         "applied_at": 0.0 if is_restore else now,
         "pending": PendingStep.STOP if is_restore else PendingStep.NONE,
         "operations": (),
     }
-    succession = revisions.build_succession(state, revision.model_copy(update=fields), now)
-    transaction = merge_all([guards, build_service_writes(state, stack, after), *rollout_starts, succession])
+    activation = revisions.build_revision_activation(state, revision.model_copy(update=fields), now)
+    transaction = merge_all([guards, build_service_writes(state, stack, new_services), *rollout_starts, activation])
     return replace(transaction, reason=f"{stack} back to revision {revision.rollback_to}: {why}"[:REASON_CHARS_MAX])
 
 
@@ -198,16 +213,17 @@ def refuse(stack: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> Ad
     return AdmissionError(AdmissionRefusal("stack-rollback", STACK_REVISIONS + stack, f"stack {stack} {why}", kind))
 
 
-def _build_service(id_: ServiceId, spec: ServiceSpec, before: Service | None, revision: StackRevision) -> Service:
+def _build_service(id_: ServiceId, spec: ServiceSpec, old_service: Service | None, revision: StackRevision) -> Service:
     """Return the service that the rollback `revision` stores."""
     revision_hash = spec.template.revision()
     # A service that has completed at the old revision does not run again: an old migration cannot undo a new one.
     is_skipped = spec.name in revision.completed
-    if before is not None and before.revision == revision_hash:
-        is_skipped = before.is_skipped
+    if old_service is not None and old_service.revision == revision_hash:
+        is_skipped = old_service.is_skipped
 
-    # After a restore, a new incarnation stops all tasks, and the hold keeps new ones back until they are gone.
-    incarnation = before.incarnation if before else 0
+    # After a data restore, all tasks must be replaced. Raising `incarnation`, the service's restart counter, stops the
+    # existing tasks. The hold keeps new tasks from starting until the old ones are gone.
+    incarnation = old_service.incarnation if old_service else 0
     hold = ""
     if revision.data_at:
         incarnation += 1
@@ -217,33 +233,35 @@ def _build_service(id_: ServiceId, spec: ServiceSpec, before: Service | None, re
         stack=revision.stack,
         spec=spec,
         revision=revision_hash,
-        is_stopped=before is not None and before.is_stopped,
+        is_stopped=old_service is not None and old_service.is_stopped,
         incarnation=incarnation,
         is_skipped=is_skipped,
         hold=hold,
     )
 
 
-def _assess_present_data(
-    state: ClusterState, observed: ObservedState, target: StackRevision, later: Sequence[StackRevision]
-) -> _PresentData:
-    writers = set(_list_past_writers(state, observed, later))
-    restores = [revision for revision in later if revision.data_at]
+def _assess_data_changes(
+    state: ClusterState, observed: ObservedState, target: StackRevision, later_revisions: Sequence[StackRevision]
+) -> _DataChanges:
+    """Work out how the revisions after `target` may have changed the stack's data, by migrations or by restores."""
+    writers = set(_list_past_writers(state, observed, later_revisions))
+    restores = [revision for revision in later_revisions if revision.data_at]
     if not restores:
-        return _PresentData(writers)
+        return _DataChanges(writers)
 
-    # The last restore has brought back the data of another deploy, which may be older or newer than the target's.
+    # A later rollback has restored the data of some deploy. If that deploy is newer than the target, the data includes
+    # its migrations. If the data is from before the target had finished, it may lack the target's migrations.
     last_restore = restores[-1]
-    data_origin = _find_origin(state, last_restore)
-    target_origin = _find_origin(state, target)
+    data_origin = _find_original_deploy(state, last_restore)
+    target_origin = _find_original_deploy(state, target)
     if data_origin.number > target_origin.number:
         writers.update(data_origin.data_writers)
     predates_target = (data_origin.number, last_restore.data_at) < (target_origin.number, target_origin.ended_at)
-    return _PresentData(writers, predates_target)
+    return _DataChanges(writers, predates_target)
 
 
-def _find_origin(state: ClusterState, revision: StackRevision) -> StackRevision:
-    """Return the deploy whose release a revision runs, as far as the history reaches."""
+def _find_original_deploy(state: ClusterState, revision: StackRevision) -> StackRevision:
+    """Return the deploy that a revision goes back to, following rollbacks to their targets while those are stored."""
     while stored := state.stack_revisions[revision.stack].get(revision.rollback_to):
         revision = stored.value
     return revision
@@ -262,48 +280,51 @@ def _with_current_secrets(state: ClusterState, spec: ServiceSpec) -> ServiceSpec
     return spec.with_files(files)
 
 
-def _find_upgrading_writer(
+def _find_upgraded_database(
     state: ClusterState,
     observed: ObservedState,
     target: StackRevision,
-    old: ServiceSpec,
-    later: Sequence[StackRevision],
-    restored: Collection[str],
+    old_spec: ServiceSpec,
+    later_revisions: Sequence[StackRevision],
+    restored_volumes: Collection[str],
 ) -> ServiceSpec | None:
-    """Return the database that last wrote to an old service's volumes, if its image may have converted them.
+    """Return the spec of the database whose newer image may have upgraded the files in `old_spec`'s volumes, or None.
 
-    The writer is found by the volumes, because it may have been renamed or removed.
+    The database is identified by its volumes, because it may have been renamed or removed since the target revision.
     """
     stack = target.stack
-    # A volume that a later image has added holds nothing of the old one, and a restored one nothing of the new one.
-    succeeded_at = later[0].created_at if later else inf
+    # Find the volumes at risk. A restored volume has the old files again, and a volume that was created after the
+    # target revision was replaced never had them.
+    target_replaced_at = later_revisions[0].created_at if later_revisions else inf
     volume_names = set()
-    for name in _list_written_volumes(state, stack, old).difference(restored):
+    for name in _list_written_volumes(state, stack, old_spec).difference(restored_volumes):
         stored = state.volumes.get(name)
-        if stored and stored.value.created_at < succeeded_at:
+        if stored and stored.value.created_at < target_replaced_at:
             volume_names.add(stored.value.name)
     if not volume_names:
         return None
 
-    def is_successor(spec: ServiceSpec) -> bool:
-        # A service of another name can be the old one renamed only if that is a database and the name is new.
-        if spec.name != old.name and (spec.name in target.services or not owns_file_format(old)):
+    def is_same_database(spec: ServiceSpec) -> bool:
+        """Return whether `spec` is a later version of the old service, and a database that writes to its volumes."""
+        # A service with another name can be the old service renamed only if the old service is a database and the
+        # target revision has no service of that name.
+        if spec.name != old_spec.name and (spec.name in target.services or not owns_file_format(old_spec)):
             return False
         return owns_file_format(spec) and not volume_names.isdisjoint(_list_written_volumes(state, stack, spec))
 
-    # If the successor still exists, its tasks show whether the new image has run.
-    successors = [service for service in revisions.list_services(state, stack) if is_successor(service.spec)]
-    for service in successors:
-        if may_have_upgraded_files(state, observed, service, old.template):
+    # If the database is still deployed, its tasks show whether the new image has run.
+    current_databases = [service for service in revisions.list_services(state, stack) if is_same_database(service.spec)]
+    for service in current_databases:
+        if may_have_upgraded_files(state, observed, service, old_spec.template):
             return service.spec
-    if successors:
+    if current_databases:
         return None
 
-    # Otherwise assume that the last one in the history has run.
-    for revision in reversed(later):
+    # The database has been removed, so assume that its last image in the history has run.
+    for revision in reversed(later_revisions):
         for spec in revision.services.values():
-            if is_successor(spec):
-                return spec if spec.template.image != old.template.image else None
+            if is_same_database(spec):
+                return spec if spec.template.image != old_spec.template.image else None
     return None
 
 
@@ -313,32 +334,43 @@ def _list_written_volumes(state: ClusterState, stack: StackName, spec: ServiceSp
     return list_written_volumes(state, service)
 
 
-def _keep_image(old: ServiceSpec, writer: ServiceSpec, remaining_names: Collection[str]) -> ServiceSpec:
-    """Return the spec to roll back to, with the image of the database that last wrote to its volumes."""
-    if writer.name != old.name:
-        image_fields = {"image": writer.template.image, "signed_by": writer.template.signed_by}
-        template = old.template.model_copy(update=image_fields)
-        return old.model_copy(update={"template": template, "written_image": writer.written_image})
+def _with_upgraded_image(
+    old_spec: ServiceSpec, database_spec: ServiceSpec, remaining_names: Collection[str]
+) -> ServiceSpec:
+    """Return the spec to roll back to, but with the newer image of the database that has upgraded its files.
 
-    # Its other settings may suit only the new image, so the whole spec stays. But it cannot wait for services that
-    # the rollback removes.
+    `remaining_names` are the services that exist after the rollback.
+    """
+    # The database was renamed: go back to the old name and settings, and take only the new image.
+    if database_spec.name != old_spec.name:
+        image_fields = {"image": database_spec.template.image, "signed_by": database_spec.template.signed_by}
+        template = old_spec.template.model_copy(update=image_fields)
+        return old_spec.model_copy(update={"template": template, "written_image": database_spec.written_image})
+
+    # Keep the database's whole new spec, because its other settings may suit only the new image. Only drop its
+    # dependencies on services that the rollback removes.
     relations = {
-        "depends_on": {name: condition for name, condition in writer.depends_on.items() if name in remaining_names},
-        "optional_dependencies": tuple(name for name in writer.optional_dependencies if name in remaining_names),
-        "restarts_with": tuple(name for name in writer.restarts_with if name in remaining_names),
+        "depends_on": {
+            name: condition for name, condition in database_spec.depends_on.items() if name in remaining_names
+        },
+        "optional_dependencies": tuple(name for name in database_spec.optional_dependencies if name in remaining_names),
+        "restarts_with": tuple(name for name in database_spec.restarts_with if name in remaining_names),
     }
-    return writer.model_copy(update=relations)
+    return database_spec.model_copy(update=relations)
 
 
-def _is_rolling_back(state: ClusterState, service: Service) -> bool:
-    """Return whether a service that the rollback leaves as it is has a rollout to finish, such as its own rollback."""
+def _has_unfinished_rollout(state: ClusterState, service: Service) -> bool:
+    """Return whether a running service is still rolling out its revision, for example after rolling itself back."""
     return service.spec.job is None and not service.is_stopped and not revisions.is_rolled_out(state, service)
 
 
-def _list_past_writers(state: ClusterState, observed: ObservedState, later: Collection[StackRevision]) -> Iterator[str]:
-    """Yield the names of the services that may have converted data in the given revisions."""
-    for revision in later:
-        # Only the tasks of the latest deploy are certain to be stored, so only they can prove that a writer never ran.
+def _list_past_writers(
+    state: ClusterState, observed: ObservedState, later_revisions: Collection[StackRevision]
+) -> Iterator[str]:
+    """Yield the names of the services that may have migrated or upgraded data in the given revisions."""
+    for revision in later_revisions:
+        # A listed data writer is ruled out only if its tasks show that it never started. The tasks are certain to be
+        # still stored only for the latest revision, and in a healthy revision all writers have run.
         is_latest = revision.number == state.stacks[revision.stack].value.revision_number
         if not is_latest or revision.outcome is RevisionOutcome.HEALTHY:
             yield from revision.data_writers
@@ -351,6 +383,7 @@ def _list_past_writers(state: ClusterState, observed: ObservedState, later: Coll
 
 
 def _describe_changed_data(target: StackRevision, successor: StackRevision, writers: Collection[str]) -> str:
+    """Return the warning that a rollback leaves changed data in place, with the command that can restore it."""
     changed = f"{format_name_list(sorted(writers))} may have changed the data, and that is NOT undone"
     if successor.snapshots:
         return f"{changed}: 'swarmlet stack rollback {target.stack} --to {target.number} --with-data' restores it"

@@ -34,25 +34,26 @@ def build_action(
     observed: ObservedState,
     stack: StackName,
     action: StackAction,
-    names: Collection[str],
+    service_names: Collection[str],
     now: float,
 ) -> Transaction:
     """Return the transaction that applies an action to the named services, or to all. Raises `AdmissionError`."""
-    affected = select_affected(state, stack, action, names)
+    affected = select_affected(state, stack, action, service_names)
     steps: list[Transaction] = []
     if action is StackAction.STOP:
         for service in affected:
             if service.is_stopped:
                 continue
+            # Raising `incarnation` makes the leader stop all tasks that were created before.
             stored = state.services[service.id]
             steps.append(stored.build_update(is_stopped=True, incarnation=service.incarnation + 1))
     else:
         # Dependencies are started if they are stopped, but are not restarted.
-        restarted = _select_services(state, stack, action, names) if action is StackAction.RESTART else ()
+        restarted = _select_services(state, stack, action, service_names) if action is StackAction.RESTART else ()
         steps += _start_services(state, affected, now, restarted)
-        steps += _rerun_exited(state, observed, affected, names, now)
+        steps += _rerun_exited_tasks(state, observed, affected, service_names, now)
 
-    subject = ", ".join(service.id for service in affected) if names else stack
+    subject = ", ".join(service.id for service in affected) if service_names else stack
     stack_guard = Transaction((state.stacks[stack].unchanged_precondition,), (), reason=f"{action} {subject}")
     return reduce(Transaction.merge, steps, stack_guard)
 
@@ -69,13 +70,13 @@ def build_dependency_start(state: ClusterState, service: ServiceId, now: float) 
 
 
 def select_affected(
-    state: ClusterState, stack: StackName, action: StackAction, names: Collection[str]
+    state: ClusterState, stack: StackName, action: StackAction, service_names: Collection[str]
 ) -> list[Service]:
-    """Return the services that an action concerns: those that start need their dependencies.
+    """Return the services that an action applies to. A start or restart includes their dependencies.
 
     Raises `AdmissionError`.
     """
-    services = _select_services(state, stack, action, names)
+    services = _select_services(state, stack, action, service_names)
     if action is not StackAction.STOP:
         services += find_dependencies(state, services)
     services_by_id = {service.id: service for service in services}
@@ -83,22 +84,23 @@ def select_affected(
 
 
 def _select_services(
-    state: ClusterState, stack: StackName, action: StackAction, names: Collection[str]
+    state: ClusterState, stack: StackName, action: StackAction, service_names: Collection[str]
 ) -> list[Service]:
     """Return the named services with the other members of their pods, and the dependents that restart with them."""
     all_names = require_stack(state, stack).value.services
     all_services = [state.services[service_id(stack, name)].value for name in all_names]
-    if not names:
+    if not service_names:
         return all_services
-    selected = [require_service(state, service_id(stack, name)).value for name in names]
+    selected = [require_service(state, service_id(stack, name)).value for name in service_names]
 
     # A dependent with `restart: true` restarts with its dependency.
     if action is StackAction.RESTART:
         for service in all_services:
-            restarts_with_named = not set(service.spec.restarts_with).isdisjoint(names)
+            restarts_with_named = not set(service.spec.restarts_with).isdisjoint(service_names)
             if restarts_with_named and not service.is_stopped:
                 selected.append(service)
 
+    # The services of a pod always stop and start together.
     selected_ids = {service.id for service in selected}
     selected_pods = {service.spec.template.pod for service in selected if service.spec.template.pod}
     return [
@@ -109,25 +111,27 @@ def _select_services(
 def _start_services(
     state: ClusterState, services: Collection[Service], now: float, restarted: Iterable[Service] = ()
 ) -> Iterator[Transaction]:
-    """Yield the steps that start the stopped ones among the services, and replace the tasks of `restarted`."""
+    """Yield the transactions that start those of `services` that are stopped, and restart those in `restarted`."""
     restarted_ids = {service.id for service in restarted if service.spec.job is None}
     yield from rerun_failed_jobs(state, services)
     for service in services:
         is_restarted = service.id in restarted_ids
         if not service.is_stopped and not is_restarted:
             continue
-        # A plain start keeps the incarnation, which the stop has raised already.
+        # A restart raises `incarnation`, which makes the leader stop the existing tasks. A plain start need not,
+        # because the preceding stop has already raised it.
         incarnation = service.incarnation + 1 if is_restarted else service.incarnation
         yield state.services[service.id].build_update(is_stopped=False, incarnation=incarnation)
         yield from restart_rollout_deadlines(state, service.id, now)
+        # Wake the service if it is scaled to zero.
         if service.id in state.asleep:
             yield state.asleep[service.id].build_delete()
 
 
 def restart_rollout_deadlines(state: ClusterState, service: ServiceId, now: float) -> Iterator[Transaction]:
-    """Yield the step that keeps an unfinished rollout from failing because of the time that its service was stopped.
+    """Yield the transaction that restarts a rollout's deadlines, so that time spent stopped does not fail it.
 
-    A rollback that has paused gets another attempt. Any other paused rollout might spread a bad revision.
+    A paused rollback is resumed as well. Any other paused rollout stays paused, since it might spread a bad revision.
     """
     rollout = state.rollouts.get(service)
     if rollout is None:
@@ -138,14 +142,19 @@ def restart_rollout_deadlines(state: ClusterState, service: ServiceId, now: floa
         yield resume_rollout(state, service, now)
 
 
-def _rerun_exited(
-    state: ClusterState, observed: ObservedState, services: Iterable[Service], names: Collection[str], now: float
+def _rerun_exited_tasks(
+    state: ClusterState,
+    observed: ObservedState,
+    services: Iterable[Service],
+    service_names: Collection[str],
+    now: float,
 ) -> Iterator[Transaction]:
-    """Yield the steps that replace tasks which have failed for good, and those of named services that have exited."""
+    """Yield the transactions that rerun exited tasks: all failed ones, and successful ones of the named services."""
     for service in services:
         if service.spec.job is not None:
             continue
-        is_named = service.spec.name in names
+        is_named = service.spec.name in service_names
+        # A skipped service has no task because it completed earlier. Naming it makes it run again.
         if service.is_skipped and is_named:
             yield state.services[service.id].build_update(is_skipped=False, is_stopped=False)
 
@@ -155,6 +164,7 @@ def _rerun_exited(
             exit_code = status.exit_code if status and status.phase is Phase.EXITED else task.final_exit_code
             if exit_code is None or task.desired is not DesiredTaskState.RUN:
                 continue
-            # A success, such as that of a migration, is repeated only on request. The next pass refills the slot.
+            # A successful task, such as a migration, is repeated only if the user names its service. Once the task is
+            # stopped, the next reconcile pass starts a new task in its place.
             if exit_code != 0 or is_named:
                 yield stored.build_update(desired=DesiredTaskState.STOP, stop_reason="started again", stopped_at=now)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from swarmlet.model.ids import StackName
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.autoscale import PrometheusMetric, ScalePolicy, ScalingRules
-from swarmlet.workloads.controllers.scaling.autoscale import CHANGES_KEPT_MAX, SETTLE_S
+from swarmlet.workloads.controllers.scaling.autoscale import CHANGES_KEPT_MAX, WRITE_INTERVAL_MIN_S
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.tiers import scaled
@@ -216,7 +216,7 @@ def test_fluctuating_load_causes_rate_limited_writes() -> None:
         cluster.measure(lambda ready: (400, 200)[turn % 2] / ready)  # noqa: B023
         cluster.reconcile()
 
-    assert cluster.store.revision - revision <= 40 / SETTLE_S + 1
+    assert cluster.store.revision - revision <= 40 / WRITE_INTERVAL_MIN_S + 1
 
 
 LOADS = st.lists(st.tuples(st.integers(1, 12), st.integers(0, 1_000)), min_size=1, max_size=6)

@@ -12,7 +12,7 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.service.autoscale import ScalePolicy, ScalingRules
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.controllers.scaling.autoscale import CHANGES_KEPT_MAX
-from swarmlet.workloads.controllers.scaling.stabilization import LEVELS_MAX, MOVES_MAX
+from swarmlet.workloads.controllers.scaling.stabilization import RATE_HISTORY_MAX, RECOMMENDATIONS_MAX
 from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP
 from tests.workloads.controllers.scaling_builders import LOOK_S, ScaledCluster, a_scaled_stack, by_cpu
@@ -74,8 +74,8 @@ class AutoscaledLife(RuleBasedStateMachine):
     def what_is_remembered_stays_small(self) -> None:
         if APP in self.cluster.state.autoscaling:
             record = self.cluster.record
-            assert 1 <= len(record.levels) <= LEVELS_MAX
-            assert len(record.moves) <= MOVES_MAX
+            assert 1 <= len(record.levels) <= RECOMMENDATIONS_MAX
+            assert len(record.moves) <= RATE_HISTORY_MAX
             assert len(record.changes) <= CHANGES_KEPT_MAX
             assert [level.since for level in record.levels] == sorted(level.since for level in record.levels)
 

@@ -14,8 +14,8 @@ from swarmlet.model.service.autoscale import (
     SelectPolicy,
 )
 from swarmlet.workloads.controllers.scaling.stabilization import (
-    LEVELS_MAX,
-    SLICES,
+    RECOMMENDATIONS_MAX,
+    SLICES_PER_WINDOW,
     append_recommendation,
     apply_rate_policies,
     apply_stabilization_window,
@@ -81,7 +81,7 @@ def test_recommendation_history_stays_bounded_and_covers_the_window(
         now += gap_s
         kept = append_recommendation(kept, replicas, now, window_s)
         seen.append((now, replicas))
-        assert len(kept) <= LEVELS_MAX
+        assert len(kept) <= RECOMMENDATIONS_MAX
         within = [value for at, value in seen if at > now - window_s]
         assert max([level.high for level in kept]) >= max(within, default=0)
         assert min([level.low for level in kept]) <= min(within, default=99)
@@ -101,7 +101,7 @@ def test_recommendation_counts_for_at_most_the_window_plus_one_slice(
     kept: tuple[ReplicaRecommendation, ...] = ()
     all_of_them: tuple[ReplicaRecommendation, ...] = ()
     now = 0.0
-    exact, longer = (with_windows(duration_s) for duration_s in (window_s, window_s * (1 + 1 / SLICES)))
+    exact, longer = (with_windows(duration_s) for duration_s in (window_s, window_s * (1 + 1 / SLICES_PER_WINDOW)))
     for number, gap_s in enumerate(gaps_s):
         now += gap_s
         replicas = peaks.get(number, 4 + number % 2)

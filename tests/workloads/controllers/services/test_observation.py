@@ -126,9 +126,9 @@ def test_revision_is_healthy_again_when_its_crash_loop_ends() -> None:
 def test_restarted_agent_observes_its_tasks_again_only_during_their_rollout() -> None:
     cluster = an_update(None, a_release("1"))
     [task] = cluster.running()
-    assert observation_window_s(cluster.state, task, 5.0, is_inherited=True) == 5.0
+    assert observation_window_s(cluster.state, task, 5.0, predates_agent=True) == 5.0
 
     cluster.settle()
 
-    assert observation_window_s(cluster.state, task, 5.0, is_inherited=True) == 0.0
-    assert observation_window_s(cluster.state, task, 5.0, is_inherited=False) == 5.0
+    assert observation_window_s(cluster.state, task, 5.0, predates_agent=True) == 0.0
+    assert observation_window_s(cluster.state, task, 5.0, predates_agent=False) == 5.0

@@ -1,0 +1,350 @@
+"""Plan one service: decide which tasks must stop and which slots (replicas) need a new task.
+
+The steps, in order:
+
+1. Handle the tasks on lost nodes (`silence`).
+2. Stop the tasks that must release a volume (`volumes.writers`).
+3. Keep one task of the current revision per slot, and remove the slots above the desired replica count.
+4. Check the rollout for failure and advance it (`rollout_progress`, `rollout`, `stop_first`).
+5. Stop evicted tasks (`eviction`).
+6. List the slots that need a new task (`vacancies`). `placement` then chooses their nodes.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from swarmlet.model.ids import NO_NODE, NodeId, TaskId
+from swarmlet.model.objects import NodeStatus, Service, StopCode
+from swarmlet.model.spec import ServiceMode
+from swarmlet.model.transaction import Versioned
+from swarmlet.workloads.controllers.dependencies import (
+    DependencyWait,
+    has_dependents_shutting_down,
+    is_shutting_down,
+    unmet_dependencies,
+)
+from swarmlet.workloads.controllers.services import eviction, rollout, silence
+from swarmlet.workloads.controllers.services.plan import ServicePlan, replica_index
+from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_stuck_since_creation
+from swarmlet.workloads.controllers.services.rollout_progress import RolloutProgress
+from swarmlet.workloads.controllers.services.stop_first import stop_next_batch
+from swarmlet.workloads.controllers.services.vacancies import VacancyFinder
+from swarmlet.workloads.controllers.view.cluster import ClusterView
+from swarmlet.workloads.controllers.view.task import (
+    ReplicaSlot,
+    SlotKey,
+    TaskReadiness,
+    TaskRecord,
+    group_into_slots,
+    slot_key,
+)
+from swarmlet.workloads.controllers.volumes import waits
+from swarmlet.workloads.controllers.volumes.writers import volume_stop_reason
+
+
+def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
+    """Decide which of the service's tasks to stop and which slots to fill."""
+    plan = _start_plan(view, versioned)
+    # This comes before the early return below, because an operation on a volume, such as a move or a restore, cannot
+    # wait until the service has finished shutting down.
+    _stop_tasks_blocking_volumes(view, plan)
+    if plan.service.is_stopped or is_shutting_down(view, plan.service):
+        _apply_stop_or_restart(view, plan)
+        return plan
+    _stop_duplicate_tasks(plan)
+    if plan.is_global:
+        _stop_exited_tasks_without_slot(plan)
+    else:
+        _scale_down(view, plan)
+    _plan_rollout_and_evictions(view, plan)
+    return plan
+
+
+def _apply_stop_or_restart(view: ClusterView, plan: ServicePlan) -> None:
+    """Stop the tasks that date from before the service was stopped or restarted, which are called retired.
+
+    Until they are gone no new task starts, and a rollout neither advances nor fails.
+    """
+    retired_tasks = [record for record in plan.tasks_in_slots() if record.is_retired(plan.service)]
+    # Services stop in the reverse of their start order, so wait until the services that depend on this one are down.
+    if not retired_tasks or has_dependents_shutting_down(view, plan.service):
+        return
+    reason = "service stopped" if plan.service.is_stopped else "service restarted"
+    for record in retired_tasks:
+        plan.stop_task(record, reason, plan.service_guard)
+    plan.remove_stopping_tasks()
+
+
+def _plan_rollout_and_evictions(view: ClusterView, plan: ServicePlan) -> None:
+    """Advance the rollout, stop replaced and evicted tasks, and list the slots that need a new task."""
+    progress = plan.progress
+
+    # Check whether the rollout has failed before letting it change any more tasks.
+    progress.check_for_failure(plan.slots.values())
+    dependency_wait = unmet_dependencies(view, plan.service)
+    if dependency_wait is not None and dependency_wait.is_permanent and progress.rollback_transaction is None:
+        progress.fail_permanently(dependency_wait.description)
+    if progress.rollback_transaction is not None:
+        # The service is being rolled back, so any further decision would be made for the failed revision.
+        return
+
+    context = progress.advance(plan.slots.values())
+    if dependency_wait is not None:
+        context = replace(context, is_halted=True)
+
+    # Decide the stops first, because which slots need a new task depends on the tasks that remain.
+    for stop in rollout.stop_obsolete_tasks(view, plan.slots.values(), context, plan.service_guard):
+        plan.stops[stop.record.id] = stop
+    plan.remove_stopping_tasks()
+    stop_next_batch(view, plan, context)
+    _stop_evicted_tasks(view, plan, context)
+
+    _plan_vacancies(view, plan, context, dependency_wait)
+
+    progress.mark_done_if_complete(plan.slots.values(), context)
+    _report_drains_blocked_by_data(view, plan)
+    _report_stuck_rollout(view, plan)
+
+
+def _plan_vacancies(
+    view: ClusterView, plan: ServicePlan, context: RolloutContext, dependency_wait: DependencyWait | None
+) -> None:
+    """Fill `plan.vacancies` with the slots that get a new task now, and report what the other slots wait for."""
+    exclusive_wait = _describe_exclusive_wait(view, plan.service)
+    if not exclusive_wait:
+        plan.vacancies = VacancyFinder(view, plan, context).find_vacancies()
+
+    if dependency_wait is not None:
+        if dependency_wait.is_first_start:
+            plan.vacancies = []  # before its first start, the service starts no task of any revision
+        else:
+            # Only tasks of the current revision wait for the dependencies. Keep the vacancies that have an earlier
+            # revision, so that lost tasks are still replaced.
+            plan.vacancies = [vacancy for vacancy in plan.vacancies if vacancy.service is not plan.service]
+        plan.report.add_message(dependency_wait.description)
+        plan.report.awaited.update(dependency_wait.dependency_names)
+    elif exclusive_wait and len(plan.slots) < plan.desired_replicas:
+        plan.report.add_message(exclusive_wait)
+
+
+def _describe_exclusive_wait(view: ClusterView, service: Service) -> str:
+    """Return why an exclusive service, which must never run twice, cannot start a task yet; empty if it can.
+
+    This ignores the stops that the current pass has planned, because such a task may just have renewed its lease.
+    """
+    if not service.spec.template.exclusive:
+        return ""
+    for record in view.tasks_of(service.id):
+        if record.should_run or not view.is_task_dead(record):
+            view.schedule_reconcile(record.lease_end)
+            node_name = view.node_name(record.task.node)
+            return f"waits until task {record.id} on {node_name} has stopped or its lease has expired"
+    return ""
+
+
+def finalize_plan(plan: ServicePlan) -> None:
+    """Fail a rollout that has been blocked past its deadline, and report its status. Call once, after placement."""
+    if plan.blocked_reason and plan.progress.rollback_transaction is None and not plan.is_interrupted_by_volume:
+        plan.progress.fail_if_stalled(plan.blocked_reason)
+    plan.report.add_message(plan.progress.message)
+
+
+def _start_plan(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
+    """Create the initial plan: group the tasks into slots, load the rollout, and handle tasks on lost nodes."""
+    service = versioned.value
+    mode = service.spec.mode
+    all_tasks = view.tasks_of(service.id)
+    running_tasks = [record for record in all_tasks if record.should_run]
+
+    # Leave out the lost tasks that must be replaced. Their slots are then empty, and are refilled like any other.
+    lost = silence.classify_lost_tasks(view, service, running_tasks)
+    vacated_ids = {record.id for record in lost.vacating_slot + lost.to_stop}
+    tasks_in_slots = [record for record in running_tasks if record.id not in vacated_ids]
+
+    # The tasks are visited oldest first, so each slot ends up with its newest task.
+    newest_by_slot: dict[SlotKey, TaskRecord] = {}
+    for record in sorted(all_tasks, key=lambda record: (record.task.generation, record.task.created_at, record.id)):
+        newest_by_slot[slot_key(record.task, mode)] = record
+
+    desired_slots = _list_desired_slots(view, service)
+    progress = RolloutProgress.load_or_start(view, versioned, len(desired_slots))
+    plan = ServicePlan(
+        service=service,
+        service_guard=versioned.unchanged_precondition,
+        slots=group_into_slots(tasks_in_slots, mode, service.revision),
+        desired_slots=desired_slots,
+        newest_tasks=newest_by_slot,
+        progress=progress,
+        started_at=progress.rollout.started_at,
+    )
+
+    for record in lost.to_stop:
+        has_node_left = record.node is not None and record.node.node.status is NodeStatus.LEFT
+        reason = "node left" if has_node_left else "node lost"
+        # The node's precondition makes the stop fail if the node has returned meanwhile.
+        plan.stop_task(record, reason, plan.service_guard, record.node_unchanged_precondition)
+        # A global service has no slot on a lost node, so delete the task's record. But keep the record of a task with a
+        # lease, because its replacement must wait until that lease has expired.
+        plan.stops[record.id].drop = plan.is_global and not record.task.template.needs_lease
+    if lost.keeping_slot:
+        plan.report.add_message(silence.describe_awaited_tasks(view, service, lost.keeping_slot))
+    return plan
+
+
+def _list_desired_slots(view: ClusterView, service: Service) -> list[SlotKey]:
+    """Return the slots that the service should have: one per eligible node if it is global, else one per replica."""
+    # A slot's key is (0, node) for a global service, and (replica index, no node) for a replicated one.
+    if service.spec.mode is ServiceMode.GLOBAL:
+        return [(0, record.node.id) for record in view.global_service_nodes(service)]
+    # A stopped service keeps its slots, and with them the logs of their last tasks.
+    replicas = service.spec.replicas if service.is_stopped else view.state.desired_replicas_of(service)
+    return [(index, NO_NODE) for index in range(1, replicas + 1)]
+
+
+def _stop_exited_tasks_without_slot(plan: ServicePlan) -> None:
+    """Stop a global service's exited tasks of old revisions on nodes where the service no longer belongs.
+
+    Nothing else would remove them: those nodes get no new task, and exited tasks are never evicted.
+    """
+    for key in sorted(plan.slots.keys() - set(plan.desired_slots)):
+        for record in plan.slots[key].outdated:
+            if record.readiness is TaskReadiness.ENDED:
+                plan.stop_task(record, "superseded by a newer revision", plan.service_guard)
+    plan.remove_stopping_tasks()
+
+
+def _stop_tasks_blocking_volumes(view: ClusterView, plan: ServicePlan) -> None:
+    """Stop the tasks that must release a volume, for example so that it can move. No disruption budget applies."""
+    for record in plan.tasks_in_slots():
+        if reason := volume_stop_reason(view, plan.service, record):
+            plan.stop_task(record, reason, plan.service_guard, code=StopCode.VOLUME)
+    plan.remove_stopping_tasks()
+
+
+def _stop_duplicate_tasks(plan: ServicePlan) -> None:
+    """Keep only the best task of the current revision in each slot.
+
+    A slot has two such tasks if a lost node returns after its task was replaced.
+    """
+    for slot in plan.slots.values():
+        best_task = slot.new_task
+        if best_task is None:
+            continue
+        for record in slot.updated:
+            if record is not best_task:
+                reason = f"duplicate of task {best_task.id}"
+                plan.stop_task(record, reason, plan.service_guard, best_task.unchanged_precondition)
+    plan.remove_stopping_tasks()
+
+
+def _scale_down(view: ClusterView, plan: ServicePlan) -> None:
+    """Scale a replicated service down to its desired number of slots."""
+    slots = plan.slots.values()
+    replicas = plan.desired_replicas
+    if plan.service.spec.template.pod:
+        # Tasks with the same replica index form one pod instance, so all services of a pod must keep the same indexes.
+        surplus_slots = [slot for slot in slots if replica_index(slot) > replicas]
+    elif plan.service.id in view.volumes.pinned or plan.service.id in view.volumes.writers:
+        # Each replica index has its own data, so keep exactly the lowest indexes. If replica 3 were kept instead, its
+        # eventual replacement would get the free index 1, and with it different data.
+        surplus_slots = [slot for slot in slots if not 1 <= replica_index(slot) <= replicas]
+    else:
+        surplus_slots = _choose_slots_to_remove(slots, count=len(slots) - replicas)
+
+    for slot in surplus_slots:
+        for record in slot:
+            plan.stop_task(record, "scaled down", plan.service_guard, if_others_stay=True)
+    plan.remove_stopping_tasks()
+
+
+def _choose_slots_to_remove(slots: Collection[ReplicaSlot], count: int) -> list[ReplicaSlot]:
+    """Choose slots to remove: unready first, then outdated or evicted, then those on the most crowded nodes."""
+    if count <= 0:
+        return []
+    # Rank the slots by the readiness of their best task, and then by whether they have a task of the current revision.
+    value_by_slot = {slot.key: (slot.best_task.readiness, bool(slot.updated)) for slot in slots}
+
+    # List each node's slots in the order in which they would be removed.
+    slots_by_node: dict[NodeId, list[ReplicaSlot]] = defaultdict(list)
+    for slot in sorted(slots, key=lambda slot: (value_by_slot[slot.key], -replica_index(slot))):
+        slots_by_node[slot.best_task.task.node].append(slot)
+
+    # A slot's crowding is the number of slots that its node would still have just before this slot is removed. Removing
+    # the slots with the highest crowding first spreads the remaining tasks evenly over the nodes.
+    crowding: dict[SlotKey, int] = {}
+    for node_slots in slots_by_node.values():
+        for position, slot in enumerate(node_slots):
+            crowding[slot.key] = len(node_slots) - position
+
+    removal_order = sorted(
+        slots, key=lambda slot: (value_by_slot[slot.key], -crowding[slot.key], -replica_index(slot), slot.key)
+    )
+    return removal_order[:count]
+
+
+def _report_drains_blocked_by_data(view: ClusterView, plan: ServicePlan) -> None:
+    """Report the tasks that stay on a draining node because their data is there."""
+    if not view.eligibility.is_pinned_by_data(plan.service.id):
+        return
+    for task in plan.tasks_in_slots():
+        is_draining = task.node is not None and task.node.node.drain is not None
+        if is_draining and not task.eviction_reason and task.readiness is not TaskReadiness.ENDED:
+            plan.report.add_message(waits.describe_held_drain(view, task))
+
+
+def _stop_evicted_tasks(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
+    """Decide for each evicted task whether it stops now, waits for disruption budget, or waits for its replacement."""
+    slots = plan.slots.values()
+    evicting_slots = [slot for slot in slots if slot.outdated and eviction.evicted_tasks(slot)]
+    if not evicting_slots:
+        return
+
+    # A task that has failed its rollout, or has been stuck since its creation, may never become ready. It must not
+    # count against the disruption budget, or it could block evictions forever.
+    exempt_ids: set[TaskId] = set()
+    for slot in slots:
+        best_task = slot.best_task
+        has_failed = best_task.id in context.failed_task_ids
+        if has_failed or is_stuck_since_creation(view, best_task, plan.service.spec.rollout):
+            exempt_ids.add(best_task.id)
+    plan.budget_exempt_task_ids = frozenset(exempt_ids)
+
+    for slot in evicting_slots:
+        for task in eviction.evicted_tasks(slot):
+            _evict_task(view, plan, context, slot, task)
+    plan.remove_stopping_tasks()
+
+
+def _evict_task(
+    view: ClusterView, plan: ServicePlan, context: RolloutContext, slot: ReplicaSlot, task: TaskRecord
+) -> None:
+    """Stop an evicted task now, queue it for the disruption budget, or let it serve until it is replaced."""
+    guards = (plan.service_guard, task.node_unchanged_precondition)
+    if eviction.is_drain_overdue(view, task):
+        plan.stop_task(task, f"{task.eviction_reason}, past its deadline", *guards)
+    elif eviction.is_evicted_with_pod(view, plan.service, slot):
+        plan.pending_evictions.append(task)  # stopped later, together with the other tasks of its pod
+    elif plan.is_global:
+        # A global service's task is the last to leave a draining node, because the node's other tasks may need it.
+        if task.task.node not in view.unfinished_drains:
+            plan.stop_task(task, task.eviction_reason, *guards)
+    elif task.readiness is TaskReadiness.UNREADY:
+        # An unready task serves nothing, so it can stop without waiting for a replacement or for disruption budget.
+        plan.stop_task(task, task.eviction_reason, *guards)
+    elif view.requires_stop_first(plan.service) and rollout.find_replacement_task(slot, context) is None:
+        plan.pending_evictions.append(task)  # its replacement cannot start until it has stopped
+
+
+def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
+    """Report the failing new tasks that keep old ones from being stopped."""
+    for slot in plan.slots.values():
+        new_task = slot.new_task if slot.outdated else None
+        if new_task is None:
+            continue
+        if failure := rollout.describe_task_failure(new_task):
+            # This message has no task count, which could contradict the count in the rollout's own failure message. The
+            # report ignores repeats of a message.
+            plan.report.add_message("the rollout waits for new tasks that do not become ready; the old ones are kept")
+            plan.report.per_node.setdefault(view.node_name(new_task.task.node), f"task {new_task.id} {failure}")

@@ -1,0 +1,134 @@
+"""Stop-first rollouts: stop the next batch of old tasks, but only where a new task could then start.
+
+The emptied slots (replicas) get their new tasks once the old ones are gone (see `vacancies`).
+"""
+
+from swarmlet.model.image_cache import image_name_hash
+from swarmlet.model.objects import Service, StopCode
+from swarmlet.model.volume_claims import Replica
+from swarmlet.workloads.controllers.services import eviction, rollout
+from swarmlet.workloads.controllers.services.eviction import DisruptionBudget
+from swarmlet.workloads.controllers.services.plan import ServicePlan, replica_index
+from swarmlet.workloads.controllers.services.rollout import RolloutContext
+from swarmlet.workloads.controllers.view.cluster import ClusterView
+from swarmlet.workloads.controllers.view.task import ReplicaSlot, TaskReadiness, TaskRecord
+from swarmlet.workloads.controllers.volumes import waits
+
+
+def stop_next_batch(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
+    """Advance a stop-first rollout: stop the next batch's old tasks. Their slots are refilled when they are gone."""
+    if context.is_halted or not context.is_stop_first:
+        return
+    slots = plan.slots.values()
+    has_volumes = plan.service.id in view.volumes.users
+
+    # Stop nothing if no node would accept the new tasks. This check does not apply to replicas with local data: each of
+    # them has only one possible node, which is checked separately in the loop below.
+    outdated_count = sum(not slot.updated and not eviction.evicted_tasks(slot) for slot in slots)
+    is_pinned = has_volumes and any(view.data_of(plan.service, replica_index(slot)) for slot in slots)
+    needs_eligible_node = outdated_count > 0 and not plan.is_global and not is_pinned
+    if needs_eligible_node and not eviction.has_eligible_node(view, _placement_group_services(view, plan)):
+        plan.report_no_eligible_node(view, outdated_count)
+        return
+
+    # Choose the tasks to stop, within the service's `max_unavailable` budget.
+    budget = DisruptionBudget.from_slots(plan.service.spec.max_unavailable, slots, plan.desired_replicas)
+    candidate_slots = [slot for slot in slots if _may_rollout_stop(view, plan.service, slot)]
+    tasks_to_stop: list[TaskRecord] = []
+    for slot in rollout.next_slots_to_update(view, slots, context, candidate_slots):
+        # Skip a slot whose new task could not start now, since stopping its old task would only cause downtime.
+        if has_volumes and _is_replacement_blocked_by_volumes(view, plan, slot):
+            continue
+        if _is_waiting_for_image_pull(view, plan, slot.best_task):
+            continue
+        if not budget.try_consume(slot.best_task):
+            break
+        tasks_to_stop += slot.outdated
+
+    for record in tasks_to_stop:
+        reason = record.eviction_reason or "stopped for a new revision"
+        code = StopCode.OTHER if record.eviction_reason else StopCode.STOP_FIRST
+        plan.stop_task(record, reason, plan.service_guard, if_others_stay=True, code=code)
+
+    # If old tasks remain but none was stopped, and neither a canary step nor a reported obstacle is the cause, then
+    # report the disruption budget as the reason.
+    is_blocked_without_reason = not tasks_to_stop and not plan.blocked_reason and context.canary_slots_max is None
+    if is_blocked_without_reason and any(slot.outdated for slot in candidate_slots):
+        plan.blocked_reason = str(budget)
+    plan.remove_stopping_tasks()
+
+
+def _may_rollout_stop(view: ClusterView, service: Service, slot: ReplicaSlot) -> bool:
+    """Return whether a stop-first rollout may stop the slot's tasks. Evicted tasks must obey the eviction rules."""
+    if eviction.is_evicted_with_pod(view, service, slot):
+        return False  # `plans.stop_evicted_groups` stops all tasks of the pod together
+    return all(eviction.may_stop_first(view, task, [service]) for task in eviction.evicted_tasks(slot))
+
+
+def _is_waiting_for_image_pull(view: ClusterView, plan: ServicePlan, old_task: TaskRecord) -> bool:
+    """Return whether the old task must keep running until its node has pulled the new image.
+
+    The node pulls the image in advance (a "prepull") to shorten the downtime. This function also reports the wait, and
+    fails the rollout if the pull keeps failing.
+    """
+    spec = plan.service.spec
+    progress = plan.progress
+    facts = old_task.node.observed.facts if old_task.node and old_task.node.observed else None
+    # Do not wait if the node reports no advance pulls, or the new image needs none.
+    if facts is None or facts.prepulls is None or not old_task.task.needs_prepull(spec.template):
+        return False
+    # Waiting for the pull is pointless if the old task is not serving anyway, or must leave its node.
+    if old_task.readiness is not TaskReadiness.READY or old_task.eviction_reason:
+        return False
+
+    # The result is None while the node is pulling, an empty string after success, and otherwise the error message.
+    pull_error = facts.prepulls.get(image_name_hash(spec.template.image))
+    if pull_error == "":
+        return False
+    if view.eligibility.misplacement_reason(plan.service.id, spec, old_task.task.node):
+        return False  # the new task will run on another node
+
+    node_name = view.node_name(old_task.task.node)
+    if pull_error:
+        plan.blocked_reason = f"{node_name} can't pull the new image: {pull_error}"
+    else:
+        plan.blocked_reason = f"{node_name} pulls the new image"
+    plan.report.add_message(f"the old task keeps running while {plan.blocked_reason}")
+
+    # A failing pull gets the same grace period as a failing task.
+    if pull_error and progress.rollback_transaction is None:
+        counted_from = max(progress.rollout.started_at, progress.rollout.failures_count_from)
+        grace_ends_at = counted_from + spec.rollout.failure_grace_period_s
+        view.schedule_reconcile(grace_ends_at)
+        if view.now >= grace_ends_at:
+            progress.fail_permanently(plan.blocked_reason)
+    return True
+
+
+def _placement_group_services(view: ClusterView, plan: ServicePlan) -> list[Service]:
+    """Return the services that must run on the same node as this one because they share volumes, including itself."""
+    if plan.service.id not in view.volumes.users:
+        return [plan.service]
+    first_replica = Replica(plan.service.id, 1)
+    group = view.volumes.usage.group_of(replicas=[first_replica])
+    return [view.state.services[id_].value for id_ in group.services]
+
+
+def _is_replacement_blocked_by_volumes(view: ClusterView, plan: ServicePlan, slot: ReplicaSlot) -> bool:
+    """Return whether the slot's old task must keep running, because its volumes leave the new task no node to run on.
+
+    The obstacle is also added to the plan's report.
+    """
+    old_task = slot.best_task
+    if old_task.eviction_reason:
+        return False
+    obstacle = waits.replacement_obstacle(view, plan.service, old_task)
+    node_name = view.node_name(old_task.task.node)
+    if obstacle.description:
+        subject = f"replica {old_task.task.slot}" if old_task.task.slot else f"the task on {node_name}"
+        plan.blocked_reason = f"{subject} is not replaced yet, {obstacle.description}"
+        plan.waits_for_data_node = True
+        plan.report.add_message(plan.blocked_reason)
+    if obstacle.node_refusal:
+        plan.report.per_node.setdefault(node_name, obstacle.node_refusal)
+    return bool(obstacle.description)

@@ -1,0 +1,164 @@
+"""List a service's vacancies, the slots (replicas) that need a new task, and choose the revision for each.
+
+- An empty slot is filled at once. In a stop-first service (`requires_stop_first`), its old tasks must be gone first.
+- In a start-first rollout, a slot gets a new task while its old task still runs. Such extra tasks are the surge, which
+  is limited.
+- Replacements for evicted tasks do not count against the surge. If the rollout's new tasks are failing, a replacement
+  keeps the evicted task's revision.
+- While the rollout is partial (paused, waiting for dependencies, at a canary step, before a blue-green switch), lost
+  tasks are replaced with the fallback revision, which is the last healthy one, unless the slot was already updated.
+- The fallback revision is also started in slots whose only task is new and not serving: in all such slots before a
+  blue-green switch, and in those with a failing task while the rollout is halted.
+"""
+
+from collections.abc import Iterator
+from itertools import islice
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from swarmlet.model.objects import Service
+from swarmlet.workloads.controllers.services import eviction, revision_history, rollout
+from swarmlet.workloads.controllers.services.plan import MissingTask, ServicePlan
+from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_failing
+from swarmlet.workloads.controllers.view.cluster import ClusterView
+from swarmlet.workloads.controllers.view.task import ReplicaSlot, SlotKey, TaskRecord, slot_key
+
+
+class VacancyFinder(Struct, frozen=True):
+    """A finder of the slots that need a new task in one service, and of the revision that each new task gets."""
+
+    view: ClusterView
+    plan: ServicePlan
+    context: RolloutContext
+
+    def find_vacancies(self) -> list[MissingTask]:
+        """Return the vacancies for empty slots, evicted tasks, fallback tasks and the rollout's next batch."""
+        slots = self.plan.slots.values()
+
+        # Replacements for evicted tasks have a limit of their own, so that a stuck rollout cannot block a drain.
+        replacements_max = self.context.parallelism - rollout.count_eviction_replacements(slots, self.context)
+        replacements = list(islice(self._eviction_replacements(), max(0, replacements_max)))
+
+        # Fallback tasks run in addition to the desired replicas, so they count against the rollout's surge limit.
+        remaining_surge = rollout.remaining_surge(slots, self.context)
+        fallbacks = list(islice(self._fallback_vacancies(), max(0, remaining_surge)))
+
+        refills = list(self._empty_slot_vacancies())
+        next_batch = list(self._next_batch(used_surge=len(replacements) + len(fallbacks)))
+        return refills + replacements + fallbacks + next_batch
+
+    def _empty_slot_vacancies(self) -> Iterator[MissingTask]:
+        """Yield a vacancy for each empty slot.
+
+        While the rollout is limited to some slots, as at a canary step, only that many slots get the new revision. The
+        others get the fallback revision, which is the last healthy one.
+        """
+        fallback = self.context.fallback_service
+        remaining_new_slots = rollout.remaining_new_slots(self.plan.slots.values(), self.context)
+        # Start with the slots whose last task had the new revision, so that those do not go back to the old revision.
+        for key in sorted(self._fillable_slots(), key=lambda key: not self._had_new_revision(key)):
+            was_updated_before_halt = self.context.is_halted and self._had_new_revision(key)
+            if fallback is None or remaining_new_slots > 0 or was_updated_before_halt:
+                remaining_new_slots -= 1
+                yield MissingTask(key, self.plan.service, overlaps_old_task=False)
+            else:
+                yield MissingTask(key, fallback, overlaps_old_task=False)
+
+    def _fillable_slots(self) -> list[SlotKey]:
+        """Return the desired slots that have no task and may get one now."""
+        filled_slots = self.plan.slots
+        stopping_keys = self._slots_with_stopping_task()
+        empty_keys = [key for key in self.plan.desired_slots if key not in filled_slots and key not in stopping_keys]
+        if self.plan.is_global:
+            return [(index, node) for index, node in empty_keys if self.view.nodes[node].is_alive]
+        # A scale-down may have kept a slot with a high index, such as slots 1 and 3 for two replicas. Slot 2 then looks
+        # empty but must not be filled, so limit the result to the number of replicas that are really missing.
+        missing_count = self.plan.desired_replicas - len(filled_slots) - len(stopping_keys)
+        return empty_keys[: max(0, missing_count)]
+
+    def _slots_with_stopping_task(self) -> set[SlotKey]:
+        """Return the empty slots of a stop-first service that cannot be refilled until their last task has stopped."""
+        service = self.plan.service
+        if not (self.context.is_stop_first or self.view.requires_stop_first(service)):
+            return set()
+        occupied_keys: set[SlotKey] = set()
+        for record in self.view.tasks_of(service.id):
+            # A task that was told to stop still holds its ports and volumes until it has stopped.
+            if not (record.is_gone or self.view.is_task_dead(record)):
+                occupied_keys.add(slot_key(record.task, service.spec.mode))
+        return occupied_keys - self.plan.slots.keys()
+
+    def _had_new_revision(self, key: SlotKey) -> bool:
+        """Return whether the slot's most recent task, running or not, has the service's current revision."""
+        last_task = self.plan.newest_tasks.get(key)
+        return last_task is not None and last_task.task.revision == self.plan.service.revision
+
+    def _eviction_replacements(self) -> Iterator[MissingTask]:
+        """Yield a vacancy for the replacement of each evicted task that keeps serving until it is replaced."""
+        slots = self.plan.slots.values()
+        for slot, evicted in eviction.slots_needing_replacement(self.view, self.plan.service, slots, self.context):
+            service = self._service_for_replacement(slot, evicted)
+            if service is not None:
+                yield MissingTask(slot.key, service, overlaps_old_task=True, evicted_task=evicted)
+
+    def _service_for_replacement(self, slot: ReplicaSlot, evicted: TaskRecord) -> Service | None:
+        """Return the service at the revision for an evicted task's replacement, or None if it is unavailable."""
+        current = self.plan.service
+        # Keep the evicted task's revision if this slot already has a new task that cannot take over, or if new tasks
+        # have failed elsewhere. If that revision is unavailable, a slot that already has a new task gets no
+        # replacement.
+        if slot.updated or self.context.failed_task_ids:
+            same_revision = revision_history.service_at_revision(self.view.state, current, evicted.task.revision)
+            if same_revision is not None or slot.updated:
+                return same_revision
+
+        # While the rollout is limited to some slots, an eviction must not spread the new revision any further. So the
+        # replacement gets the new revision only if the evicted task already had it.
+        fallback = self.context.fallback_service
+        if fallback is None or evicted.task.revision == current.revision:
+            return current
+        return fallback
+
+    def _fallback_vacancies(self) -> Iterator[MissingTask]:
+        """Yield a vacancy with the last healthy revision for each slot whose only task is new and serves no traffic.
+
+        This restores capacity when a slot has lost its old task before a blue-green switch or in a halted rollout.
+        """
+        context = self.context
+        fallback = context.fallback_service
+        if fallback is None or not (context.is_blue_green or context.is_halted):
+            return
+        for slot in self.plan.slots.values():
+            new_task = slot.new_task
+            if slot.outdated or new_task is None:
+                continue
+            # Before a blue-green switch, even a healthy new task gets no traffic.
+            if context.is_blue_green or is_failing(new_task.status):
+                yield MissingTask(slot.key, fallback, overlaps_old_task=True)
+
+    def _next_batch(self, used_surge: int) -> Iterator[MissingTask]:
+        """Yield a vacancy for each slot that a start-first rollout updates next.
+
+        `used_surge` is the number of extra tasks that other vacancies of this pass already start.
+        """
+        if self.context.is_halted or self.context.is_stop_first:
+            return
+        slots = self.plan.slots.values()
+        candidate_slots = [slot for slot in slots if self._may_update(slot)]
+        context = replace(self.context, surge_max=self.context.surge_max - used_surge)
+        for slot in rollout.next_slots_to_update(self.view, slots, context, candidate_slots):
+            _, node_id = slot.key
+            node = self.view.nodes.get(node_id)
+            # The slot of a global service is tied to one node, so it is updated only while that node is alive.
+            if not self.plan.is_global or (node is not None and node.is_alive):
+                yield MissingTask(slot.key, self.plan.service, overlaps_old_task=True)
+
+    def _may_update(self, slot: ReplicaSlot) -> bool:
+        """Return whether the rollout may give the slot a new task. A slot with an evicted task is usually skipped."""
+        if not eviction.evicted_tasks(slot):
+            return True
+        if self.plan.is_global:
+            return False  # a global slot is tied to its node, so a new task would be evicted at once
+        # The eviction normally starts the slot's next task, unless it leaves that to a pending blue-green switch.
+        return rollout.is_stopped_by_blue_green_switch(slot, self.context)
