@@ -37,7 +37,7 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import commands
 from swarmlet.workloads.controllers.stacks.diff import declared_fields
 from tests.compose.compose_builders import parse_error
-from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack
+from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, run_pass
 from tests.workloads.largest_specs import GROWTHS, grow_to
 
 LOOP_CPU_S, THREAD_CPU_S = 1.0, 5.0
@@ -97,12 +97,14 @@ class Trial:
     def _inputs(self) -> ReconcileInput:
         cluster = self.cluster
         dead = frozenset(id_ for id_, node in cluster.nodes.items() if node.liveness is Liveness.DEAD)
-        return ReconcileInput(cluster.state, cluster.observed, cluster.now, gone=dead, settings=cluster.settings)
+        return ReconcileInput(
+            cluster.state, cluster.observed, cluster.now, failed_nodes=dead, settings=cluster.settings
+        )
 
     def _reconcile(self) -> None:
         inputs = self._inputs()
         with self.step("reconcile"):
-            outcome = self._passes.run_pass(inputs)
+            outcome = run_pass(self._passes, inputs)
         for transaction in outcome.transactions:
             with self.step("commit"), suppress(TransactionRefused):  # the leader then sets that service aside
                 self.cluster.commit(transaction)

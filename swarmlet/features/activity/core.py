@@ -24,7 +24,7 @@ from swarmlet.model.stack_revisions import STACK_REVISIONS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volumes import OperationKind, OperationStep
-from swarmlet.workloads.controllers.nodes.records import DOWNS_KEPT_MAX
+from swarmlet.workloads.controllers.nodes.records import RECENT_FAILURES_MAX
 
 HOUR_S = 3600.0
 KEPT_S = 30 * 86_400.0
@@ -148,8 +148,8 @@ def _derive_nodes(state: ClusterState) -> Iterator[Activity]:
     for stored in state.nodes.values():
         node = stored.value
         failures = stored.value.recent_failures
-        if len(failures) == DOWNS_KEPT_MAX and node.status_since - failures[0] < HOUR_S:
-            text = f"node {node.name} has failed {DOWNS_KEPT_MAX} times within an hour"
+        if len(failures) == RECENT_FAILURES_MAX and node.status_since - failures[0] < HOUR_S:
+            text = f"node {node.name} has failed {RECENT_FAILURES_MAX} times within an hour"
             event = f"{node.id} hour {failures[-1] // HOUR_S}"
             yield create_activity(event, failures[-1], "", text, ActivityKind.NODE, True)
             continue

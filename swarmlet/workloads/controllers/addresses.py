@@ -34,9 +34,9 @@ from swarmlet.model.transaction import Delete, RevisionPrecondition, Transaction
 from swarmlet.workloads.controllers.changes.steps import batch_transactions
 
 RESERVED_ADDRESSES = 2
-"""Addresses skipped at the start of the service IP range: network address and DNS server. The last is also unused."""
+"""The number of addresses skipped at the start of the service IP range: the network address and the DNS server."""
 RELEASED_MAX = 1_024
-"""Released addresses remembered per kind. Older ones count as never used."""
+"""The number of released addresses whose former owner is remembered, per pool. Older ones count as never used."""
 
 
 class _AddressPool(Struct, frozen=True):
@@ -47,6 +47,7 @@ class _AddressPool(Struct, frozen=True):
     owner_field: str
     """The field of an allocation that names its owner."""
     owners: Collection[str]
+    """The ids of the services or nodes that should each have an address."""
     cidr: str
     offsets: range
     """The usable addresses, counted from the start of the range."""
@@ -54,33 +55,34 @@ class _AddressPool(Struct, frozen=True):
     """Builds the stored object from an address and its owner."""
 
 
-def allocate_service_ips(state: ClusterState, virtual: str) -> list[Transaction]:
-    """Allocate and release service IPs in the CIDR range `virtual`. An empty range disables service IPs."""
-    if not virtual:
+def allocate_service_ips(state: ClusterState, cidr: str) -> list[Transaction]:
+    """Allocate and release service IPs in the CIDR range `cidr`. An empty range disables service IPs."""
+    if not cidr:
         return []
 
     def build_allocation(address: str, service: Any) -> StoredModel:
         return ServiceIp(address=address, service=service)
 
-    offsets = range(RESERVED_ADDRESSES, IPv4Network(virtual).num_addresses - 1)
-    return _allocate(state, _AddressPool(ADDRESSES, "service", state.services, virtual, offsets, build_allocation))
+    # The last address of the range, its broadcast address, is not used either.
+    offsets = range(RESERVED_ADDRESSES, IPv4Network(cidr).num_addresses - 1)
+    return _allocate(state, _AddressPool(ADDRESSES, "service", state.services, cidr, offsets, build_allocation))
 
 
-def allocate_node_subnets(state: ClusterState, range_: str) -> list[Transaction]:
-    """Allocate and release node subnets in the CIDR range `range_`. If it is empty, the engines choose addresses."""
-    if not range_:
+def allocate_node_subnets(state: ClusterState, cidr: str) -> list[Transaction]:
+    """Allocate and release node subnets in the CIDR range `cidr`. If it is empty, the engines choose addresses."""
+    if not cidr:
         return []
 
     def build_allocation(subnet: str, node: Any) -> StoredModel:
         return Subnet(subnet=subnet, node=node)
 
     # A subnet is identified by its first address.
-    offsets = range(0, IPv4Network(range_).num_addresses, SUBNET_ADDRESSES)
-    return _allocate(state, _AddressPool(SUBNETS, "node", state.nodes, range_, offsets, build_allocation))
+    offsets = range(0, IPv4Network(cidr).num_addresses, SUBNET_ADDRESSES)
+    return _allocate(state, _AddressPool(SUBNETS, "node", state.nodes, cidr, offsets, build_allocation))
 
 
 def _allocate(state: ClusterState, pool: _AddressPool) -> list[Transaction]:
-    """Release the addresses of deleted owners, and allocate addresses to the owners that lack one."""
+    """Release the addresses of deleted owners (services or nodes), and allocate one to each owner that lacks one."""
     table = state.tables[pool.prefix]
     kind_name = pool.prefix.removesuffix("/")
     releases = batch_transactions(_release_orphaned(state, pool), f"{kind_name} released")
@@ -92,11 +94,13 @@ def _allocate(state: ClusterState, pool: _AddressPool) -> list[Transaction]:
     new_owners = existing_owners - table.by[pool.owner_field].keys()
     owners_in_need = new_owners | displaced_owners
 
+    # A release record remembers who last had a free address, because clients may still have that address cached.
     release_records = state.tables[RELEASED].by["kind"].get(pool.prefix, {})
     if not owners_in_need and len(release_records) <= RELEASED_MAX:
         return releases
 
-    # Choose the addresses. The one that was released longest ago is the least likely to be still in use.
+    # Choose the new addresses. The release records are sorted oldest first, because the address that was released
+    # longest ago is the safest one to reuse.
     former_owners: dict[str, str] = {}
     for record in sorted(release_records.values(), key=lambda record: (record.revision, record.key)):
         former_owners[record.value.address] = record.value.owner
@@ -109,7 +113,7 @@ def _allocate(state: ClusterState, pool: _AddressPool) -> list[Transaction]:
         allocation = pool.build_allocation(address, owner)
         steps.append(build_write(allocation, None))
 
-    # Forget the release of each address that is in use again, and the oldest releases beyond the limit.
+    # Delete the release records of addresses that are in use again, and all but the newest `RELEASED_MAX` records.
     excess_addresses = list(former_owners)[:-RELEASED_MAX]
     forgotten_addresses = {*new_addresses.values(), *excess_addresses} & release_records.keys()
     steps += [release_records[address].build_delete() for address in sorted(forgotten_addresses)]
@@ -117,18 +121,24 @@ def _allocate(state: ClusterState, pool: _AddressPool) -> list[Transaction]:
 
 
 def _release_orphaned(state: ClusterState, pool: _AddressPool) -> Iterator[Transaction]:
-    """Release the addresses of deleted owners. Garbage collection would delete them without remembering the owner."""
+    """Yield the steps that free the addresses of deleted owners and record who had them.
+
+    The general garbage collection would delete these allocations too, but without recording the former owner.
+    """
     (ownership,) = KINDS[pool.prefix].owners
     allocations_by_owner = state.tables[pool.prefix].by[ownership.field]
     for owner in sorted(allocations_by_owner.keys() - pool.owners):
         owner_key = ownership.prefix + owner
         if owner_key in state.unreadable:
-            continue  # the owner exists, but a newer version wrote it
+            # The owner still exists. A newer swarmlet version wrote it, so this leader cannot decode it.
+            continue
         for address, allocation in allocations_by_owner[owner].items():
             if not is_in_cidr(address, pool.cidr):
-                continue  # it cannot be reused, so `_allocate` deletes it without a record
+                # An address outside the configured range is never reused, so `_allocate` deletes it without a release
+                # record.
+                continue
             record = ReleasedAddress(address=address, kind=pool.prefix, owner=owner)
-            owner_is_absent = RevisionPrecondition(owner_key, 0)
+            owner_is_absent = RevisionPrecondition(owner_key, revision=0)
             guards = (allocation.unchanged_precondition, owner_is_absent)
             yield Transaction(guards, (Delete(allocation.key), put(record.key, record)))
 
@@ -140,6 +150,7 @@ def _pick_free_addresses(
 
     `former_owners` maps each released address to its last owner, oldest release first.
     """
+    # Collect the released addresses that lie in the pool's current range.
     network = IPv4Network(pool.cidr)
     released_addresses = []
     previous_address_of: dict[str, list[str]] = {}
@@ -160,11 +171,12 @@ def _pick_free_addresses(
 
     taken = set(taken_addresses)
     new_addresses = {}
-    # Returning owners choose first, so that no other owner takes their previous address.
+    # Owners that had an address before choose first, so that no other owner takes that address.
     for owner in sorted(owners, key=lambda owner: (owner not in previous_address_of, owner)):
         if len(taken) >= len(pool.offsets):
             break
-        # Another owner's released address is the last resort, because clients may have cached it.
+        # Prefer the owner's previous address, then one that was never used. An address that another owner has released
+        # is the last resort, because clients may still have it cached.
         candidates = chain(previous_address_of.get(owner, ()), generate_unused_addresses(owner), released_addresses)
         for address in candidates:
             if address not in taken:
@@ -174,11 +186,11 @@ def _pick_free_addresses(
     return new_addresses
 
 
-def subnet_exhaustion_warnings(state: ClusterState, node: NodeId, range_: str) -> list[str]:
+def subnet_exhaustion_warnings(state: ClusterState, node: NodeId, cidr: str) -> list[str]:
     """Return a warning if the node has no subnet because the range is exhausted."""
-    if not range_ or node not in state.nodes or state.subnet_of(node) is not None:
+    if not cidr or node not in state.nodes or state.subnet_of(node) is not None:
         return []
-    subnet_count = IPv4Network(range_).num_addresses // SUBNET_ADDRESSES
+    subnet_count = IPv4Network(cidr).num_addresses // SUBNET_ADDRESSES
     if len(state.tables[SUBNETS].objects) < subnet_count:
         return []  # the next pass allocates one
-    return [f"tasks on this node have no cluster-wide addresses: {range_} only has subnets for {subnet_count} nodes"]
+    return [f"tasks on this node have no cluster-wide addresses: {cidr} only has subnets for {subnet_count} nodes"]

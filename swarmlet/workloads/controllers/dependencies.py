@@ -366,7 +366,7 @@ def record_exit_codes(view: ClusterView, settled: Iterable[str]) -> list[Transac
 def _unrecorded_exits(view: ClusterView, written_keys: frozenset[str]) -> Iterator[TaskRecord]:
     """Yield the tasks whose exit must be stored and is not yet."""
     init_ids = init_services(view.state)
-    for id_ in sorted(view.with_new_successes | init_ids):
+    for id_ in sorted(view.services_with_new_successes | init_ids):
         for record in view.tasks_of(id_):
             if not record.should_run or record.readiness is not TaskReadiness.ENDED:
                 continue

@@ -1,7 +1,7 @@
 """Incremental reconciliation: each pass revisits only the services affected by changes since the last one.
 
 The result for a service depends on its own objects, its tasks and their statuses, its dependencies and the nodes. It is
-cached until one of these changes or the service's timer (alarm) fires.
+cached until one of these changes or the service's timer fires.
 
 - A service is revisited after any write, successful or not. Services with leased tasks are always revisited, because
   leases change without an event.
@@ -46,45 +46,54 @@ from swarmlet.workloads.controllers.view.task import TaskReadiness
 from swarmlet.workloads.controllers.view.volumes import VolumeRelations
 
 FULL_PASS_INTERVAL_S = 60.0
+"""The longest time between two full passes, which reconcile every service and rebuild the cache."""
 CAPACITY_RETRY_S = 5.0
-"""Retry interval for unplaced tasks: penalties for failed pulls and flapping expire without an event."""
+"""How often placement is retried for tasks that found no node.
+
+The scheduler avoids a node for a while after a failed image pull or repeated outages. No event marks the end of that
+period, so it has to be polled.
+"""
 
 
 class _ServiceRelations(Struct, frozen=True):
-    """Relations between services, derived from their specs."""
+    """The relations between services through which a change to one service can affect another."""
 
     dependents: dict[ServiceId, set[ServiceId]]
-    """The services that depend on each service directly."""
-    in_pods: frozenset[ServiceId]
-    ever_stopped: frozenset[ServiceId]
-    """The services that may wait for their dependents to stop."""
+    """For each service, the services that list it in their `depends_on`."""
+    services_in_pods: frozenset[ServiceId]
+    """The services that belong to a pod, whose tasks share a network namespace and must run on one node."""
+    stopped_or_restarted: frozenset[ServiceId]
+    """The services that a user has ever stopped or restarted. Only they may be waiting for their dependents to stop."""
     revisions: dict[ServiceId, int]
     """The store revision of each service, to detect that a spec has changed."""
 
     @classmethod
     def of(cls, state: ClusterState) -> "_ServiceRelations":
+        """Derive the relations from the stored services."""
         dependents: dict[ServiceId, set[ServiceId]] = {}
-        ever_stopped = set()
+        stopped_or_restarted = set()
         revisions = {}
         for id_, stored in state.services.items():
             service = stored.value
             revisions[id_] = stored.revision
-            if service.incarnation:  # each stop or restart raises it
-                ever_stopped.add(id_)
+            # `incarnation` starts at 0, and each stop or restart of the service increments it.
+            if service.incarnation:
+                stopped_or_restarted.add(id_)
             for name in service.spec.depends_on:
                 dependency = service_id(service.stack, name)
                 dependents.setdefault(dependency, set()).add(id_)
 
-        in_pods: set[ServiceId] = set()
+        services_in_pods: set[ServiceId] = set()
         for members in services_by_pod(state).values():
-            in_pods.update(member.id for member in members)
-        return cls(dependents, frozenset(in_pods), frozenset(ever_stopped), revisions)
+            services_in_pods.update(member.id for member in members)
+        return cls(dependents, frozenset(services_in_pods), frozenset(stopped_or_restarted), revisions)
 
     def find_dependents(self, services: Iterable[ServiceId]) -> set[ServiceId]:
         """Return the services that depend on any of these, directly or indirectly."""
         dependents: set[ServiceId] = set()
         pending = list(services)
-        while pending:  # this ends, because each dependent is added only once
+        # The loop ends even with a dependency cycle, because each service is queued only once.
+        while pending:
             service = pending.pop()
             new_dependents = self.dependents.get(service, set()) - dependents
             dependents |= new_dependents
@@ -96,6 +105,7 @@ class _PassCache(Struct):
     """The state cached from one reconcile pass to the next."""
 
     inputs: ReconcileInput
+    """The inputs of the previous pass, against which the new ones are compared."""
     view: ClusterView
     allocations: Allocations
     relations: _ServiceRelations
@@ -103,59 +113,67 @@ class _PassCache(Struct):
     """The store revision that the cache reflects."""
     next_full_pass_at: float
     capacity_retry_at: float
-    """When the services that wait for capacity are retried."""
-    collected_at: int = 0
-    """The last store revision at which there was no garbage to collect."""
-    revisit: frozenset[ServiceId] = frozenset()
-    """Services that the last pass wrote to or failed to reconcile."""
+    """When placement is next retried for the services in `awaiting_capacity`."""
+    garbage_free_revision: int = 0
+    """The last store revision at which a pass found nothing to clean up. Cleanup is skipped until the next commit."""
+    services_to_revisit: frozenset[ServiceId] = frozenset()
+    """Services that the next pass must reconcile again, because the last one wrote to them or was aborted."""
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
+    """Why each service has not reached its desired state, as of the last pass that reconciled it."""
     awaiting_capacity: frozenset[ServiceId] = frozenset()
+    """Services that needed a node for a new task when they were last reconciled."""
 
     @property
-    def in_pods(self) -> frozenset[ServiceId]:
-        """Services that share a pod, or have tasks that do."""
-        return self.relations.in_pods | self.view.in_pods
+    def services_in_pods(self) -> frozenset[ServiceId]:
+        """The services that belong to a pod, either by their current spec or through a task of an older revision."""
+        return self.relations.services_in_pods | self.view.services_in_pods
 
-    def with_their_pods(self, services: frozenset[ServiceId]) -> frozenset[ServiceId]:
-        """Return the services, and if any of them is in a pod, all services that are in pods."""
-        if services.isdisjoint(self.in_pods):
+    def add_pod_services(self, services: frozenset[ServiceId]) -> frozenset[ServiceId]:
+        """Return `services`, plus the services of all pods if any of them is in a pod.
+
+        A pod's services must be reconciled together. For simplicity, this does not tell one pod from another.
+        """
+        if services.isdisjoint(self.services_in_pods):
             return services
-        return services | self.in_pods
+        return services | self.services_in_pods
 
-    def record(self, result: ReconcileResult, decisions: ServiceDecisions) -> None:
-        """Remember what a finished pass leaves for the next one to do."""
-        # A write may fail without any event, so every service that was written to is checked again.
-        self.revisit = frozenset(result.service_transactions)
+    def record_pass(self, result: ReconcileResult, decisions: ServiceDecisions) -> None:
+        """Update the cache with the outcome of a finished pass."""
+        # A proposed transaction may be rejected, which leaves no change for the next pass to detect. So every service
+        # with a transaction is reconciled again.
+        self.services_to_revisit = frozenset(result.service_transactions)
         self.problems = result.problems
-        if not result.others:
-            self.collected_at = self.revision
-        # The services that the pass did not cover are still waiting.
-        still_waiting = self.awaiting_capacity - decisions.asked
+        if not result.independent_transactions:
+            self.garbage_free_revision = self.revision
+        # A service that this pass did not reconcile is still waiting for capacity if it was before.
+        still_waiting = self.awaiting_capacity - decisions.covered_services
         self.awaiting_capacity = still_waiting | decisions.requesting_capacity
 
 
 class IncrementalReconciler:
-    """An incremental reconciler that caches results between the passes of one leader term."""
+    """A reconciler that caches each pass's state, so that the next pass handles only the services that changed.
+
+    Call `try_incremental_pass` first, and `run_full_pass` if that returns None. An instance lasts one leader term.
+    """
 
     def __init__(self) -> None:
         self._change_tracker = ChangeTracker()
         self._cache: _PassCache | None = None
 
-    def run_pass(self, inputs: ReconcileInput) -> ReconcileResult:
-        """Run an incremental reconcile pass if possible, otherwise a full one. Raises `ServiceFault`."""
-        return self.try_incremental_pass(inputs) or self.run_full_pass(inputs)
-
     def run_full_pass(self, inputs: ReconcileInput) -> ReconcileResult:
-        """Run a full reconcile pass after `try_incremental_pass` returned None.
+        """Reconcile all services and rebuild the cache. Call this after `try_incremental_pass` has returned None.
 
-        Given a copy of the state, this may run in a thread.
+        It may run in a worker thread if `inputs.state` is a copy that nothing else modifies.
         """
         allocations = Allocations()
         result, view, decisions = run_full_pass(inputs, allocations)
         if view is None or decisions is None or result.node_transactions:
-            return result  # node updates affect all services, so cache nothing yet
+            # The pass only repaired timestamps, or it updates nodes. Either write invalidates everything that could be
+            # cached, so the next pass will be a full one as well.
+            return result
 
-        # Warm the cache of allocations, so that the next placement need not build the whole ledger.
+        # Build the capacity ledger only for its side effect: `allocations` then caches each node's reserved resources,
+        # so that the next incremental pass need not add them up for the whole cluster.
         allocations.build_cluster_capacity(view)
         cache = _PassCache(
             inputs=inputs,
@@ -166,7 +184,7 @@ class IncrementalReconciler:
             next_full_pass_at=inputs.now + FULL_PASS_INTERVAL_S,
             capacity_retry_at=inputs.now + CAPACITY_RETRY_S,
         )
-        cache.record(result, decisions)
+        cache.record_pass(result, decisions)
         self._cache = cache
         return result
 
@@ -175,7 +193,8 @@ class IncrementalReconciler:
         inputs = quarantine_unreadable(inputs)
         changes = self._change_tracker.pop_changes(inputs.state, inputs.observed)
 
-        # The cache is updated in place. Take it out meanwhile, so that an early exit cannot leave it half updated.
+        # This pass modifies the cache in place. Detach it now and store it again only when it is consistent, so that an
+        # early return or an unexpected exception leads to a full pass instead of a half-updated cache.
         cache = self._cache
         self._cache = None
         if cache is None or not _is_cache_valid(cache, inputs, changes):
@@ -184,48 +203,55 @@ class IncrementalReconciler:
         if due_services is None:
             return None
 
-        competing = cache.awaiting_capacity | cache.in_pods
-        may_have_garbage = cache.collected_at != inputs.state.revision
+        # If the due services start or stop tasks, the pass also covers the services that compete for the capacity:
+        # those that wait for a node, and pods, which reserve room for their missing members.
+        competing_services = cache.awaiting_capacity | cache.services_in_pods
+        may_have_garbage = cache.garbage_free_revision != inputs.state.revision
         try:
-            decisions = plan_and_place_services(cache.view, cache.allocations, due_services, competing)
-            result = build_reconcile_result(inputs, cache.view, decisions, cache.problems, collects=may_have_garbage)
+            decisions = plan_and_place_services(cache.view, cache.allocations, due_services, competing_services)
+            result = build_reconcile_result(
+                inputs, cache.view, decisions, cache.problems, check_stored_objects=may_have_garbage
+            )
         except NeedsFullPass:
             return None
         except ServiceFault:
-            # The caller repeats the pass without the faulty service. The changes are consumed, so keep their effect.
-            cache.revisit |= due_services
+            # Reconciling one service raised an exception, and the caller will repeat the pass without that service. The
+            # change tracker will not report the same changes again, so remember which services were due.
+            cache.services_to_revisit |= due_services
             self._cache = cache
             raise
-        cache.record(result, decisions)
+        cache.record_pass(result, decisions)
         self._cache = cache
         return result
 
 
 def _is_cache_valid(cache: _PassCache, inputs: ReconcileInput, changes: StateChanges) -> bool:
-    """Return whether nothing has changed that affects all services."""
+    """Return whether an incremental pass is possible, which requires that no cluster-wide input has changed."""
     previous = cache.inputs
     if changes.cluster or changes.nodes or inputs.settings != previous.settings:
         return False
 
-    # These inputs decide the nodes' statuses and roles.
-    if inputs.gone != previous.gone or inputs.hosts_without_agent != previous.hosts_without_agent:
+    # Failure reports and Raft membership determine the nodes' statuses and roles, on which every service depends.
+    if inputs.failed_nodes != previous.failed_nodes or inputs.hosts_without_agent != previous.hosts_without_agent:
         return False
     if inputs.voters != previous.voters:
         return False
+    # Once the leader receives gossip, nodes that it has never heard from start to time out.
     if (inputs.listening_since is None) != (previous.listening_since is None):
         return False
 
-    # The cached timers mean nothing once the clock has jumped or gone backwards.
+    # The cached wake-up times are wall-clock times, which are wrong after the clock has jumped or gone backwards.
     if inputs.clock_jumped_at != previous.clock_jumped_at or inputs.now < previous.now:
         return False
 
-    # A timer that belongs to no service, such as a drain's deadline, concerns all of them.
+    # The timer under the key None belongs to no single service. It marks an event such as the deadline of a node's
+    # drain, which can affect any service.
     cluster_timer_at = cache.view.wake_times.get(None, cache.next_full_pass_at)
     return inputs.now < min(cache.next_full_pass_at, cluster_timer_at)
 
 
 def _find_due_services(cache: _PassCache, inputs: ReconcileInput, changes: StateChanges) -> frozenset[ServiceId] | None:
-    """Update the cached view and return the services to reconcile, or None for all."""
+    """Bring the cached view up to date and return the services to reconcile, or None if a full pass is needed."""
     view = cache.view
     state = inputs.state
     has_new_commits = state.revision != cache.revision
@@ -233,57 +259,72 @@ def _find_due_services(cache: _PassCache, inputs: ReconcileInput, changes: State
         return None
     cache.inputs = inputs
 
-    # Find the services whose task records are outdated. Leases change without an event, so those tasks always are.
+    # Find the services whose cached task records must be rebuilt. These are the services with reported changes, the
+    # services that enter or leave quarantine (exclusion after an error), and all services whose tasks run under a
+    # time-limited lease, because leases are renewed and expire without any reported change.
+    quarantined = include_pod_members(state, inputs.quarantined)
+    entering_or_leaving_quarantine = quarantined ^ view.quarantined
+    changed_services = changes.services | view.services_with_leases | entering_or_leaving_quarantine
+
+    # Images matter too. A task that cannot pull its image may move once another node has cached it. And a pull that
+    # begins or ends on a node affects every service with a task there.
     updated_nodes = {id_: inputs.observed.nodes[id_] for id_ in changes.updated_nodes}
-    quarantined = include_pod_members(state, inputs.aside)
-    changed_services = changes.services | view.with_leases | (quarantined ^ view.aside)
     have_images_changed = any(_images_changed(view, node) for node in updated_nodes.values())
     if have_images_changed:
-        changed_services |= view.lacking_images
+        changed_services |= view.services_lacking_images
     for node in updated_nodes.values():
         if _pulls_changed(view, node):
             changed_services |= {task.service for task in state.tasks_on(node.id)}
-    changed_services = cache.with_their_pods(changed_services)
+    changed_services = cache.add_pod_services(changed_services)
 
-    # Before the view is overwritten, check whether a task that did not fit might fit now.
+    # Check whether a task that found no node earlier might fit now. These checks compare against the previous pass's
+    # view, so they must run before the view is updated.
     has_desired_state_changed = has_new_commits and bool(changes.services)
-    may_fit_now = has_desired_state_changed or quarantined != view.aside or have_images_changed
+    may_fit_now = has_desired_state_changed or quarantined != view.quarantined or have_images_changed
     capacity_before = None
     if cache.awaiting_capacity:
         may_fit_now |= any(_failed_pulls_changed(view, node, inputs.now) for node in updated_nodes.values())
         capacity_before = _capacity_fingerprint(view, changed_services)
 
+    # Apply the new state to the cached view, rebuilding only the changed services' task records.
     view.state = state
     view.now = inputs.now
-    view.aside = quarantined
+    view.quarantined = quarantined
     view.update_observed_nodes(updated_nodes)
     view.refresh_tasks(changed_services, inputs.observed, inputs.leases)
-    if not changed_services.isdisjoint(cache.in_pods):
+    if not changed_services.isdisjoint(cache.services_in_pods):
         view.pods = group_pod_tasks(state, view.tasks, quarantined)
 
-    # Services are also due after the last pass's writes, when their timer fires, or because of another service.
-    timer_fired = {id_ for id_, wake_at in view.wake_times.items() if id_ is not None and wake_at <= inputs.now}
-    revisited_services = cache.revisit | timer_fired
+    # A service is also due if the last pass wrote to it, if its timer has fired, or if it may be waiting for one of the
+    # changed services.
+    services_with_fired_timer = set()
+    for id_, wake_at in view.wake_times.items():
+        if id_ is not None and wake_at <= inputs.now:
+            services_with_fired_timer.add(id_)
+    revisited_services = cache.services_to_revisit | services_with_fired_timer
     due_services = changed_services | revisited_services
     due_services |= _find_indirectly_affected(cache, changes, changed_services)
 
+    # Retry the services that wait for capacity: periodically, and whenever capacity may have become free.
     if cache.awaiting_capacity:
         is_retry_due = inputs.now >= cache.capacity_retry_at or may_fit_now or bool(revisited_services)
         if is_retry_due or _capacity_fingerprint(view, changed_services) != capacity_before:
             cache.capacity_retry_at = inputs.now + CAPACITY_RETRY_S
             due_services |= cache.awaiting_capacity
-    return cache.with_their_pods(due_services)
+    return cache.add_pod_services(due_services)
 
 
 def _try_update_relations(cache: _PassCache, inputs: ReconcileInput, changes: StateChanges) -> bool:
-    """Bring the cached relations up to the store's revision. Return False if the commits need a full pass."""
+    """Update the cached service and volume relations after new commits. Return False if a full pass is needed."""
     state = inputs.state
     relations = _ServiceRelations.of(state)
     if has_future_timestamps(state, changes.services, inputs.now):
-        return False  # only a full pass repairs them
+        # A leader whose clock was ahead has stored timestamps in the future. Only a full pass resets them.
+        return False
 
     if relations.revisions != cache.relations.revisions:
-        # A service that starts or stops using a volume changes the placement groups of other services.
+        # A service has changed. Services that share a local volume must run on one node, so a change in the volumes
+        # that it mounts can affect the placement of any other service.
         old_volumes = cache.view.volumes
         new_volumes = VolumeRelations.of(state)
         cache.view.volumes = new_volumes
@@ -298,15 +339,16 @@ def _try_update_relations(cache: _PassCache, inputs: ReconcileInput, changes: St
 def _find_indirectly_affected(
     cache: _PassCache, changes: StateChanges, changed_services: Iterable[ServiceId]
 ) -> set[ServiceId]:
-    """Return the services that may be waiting for a changed one, and update the view's unfinished drains."""
-    # A service starts after its dependencies.
+    """Return the services that may be waiting for one of the changed services. Also updates `unfinished_drains`."""
+    # A service waits for its dependencies before it starts, so a change to one of them may unblock it.
     affected = cache.relations.find_dependents(changes.services)
 
-    # A service stops after its dependents, which are in the same stack.
+    # A service that is being stopped waits until its dependents have stopped. These are always in its own stack.
     changed_stacks = set(map(stack_of, changed_services))
-    affected |= {id_ for id_ in cache.relations.ever_stopped if stack_of(id_) in changed_stacks}
+    affected |= {id_ for id_ in cache.relations.stopped_or_restarted if stack_of(id_) in changed_stacks}
 
-    # Global services leave a draining node last.
+    # The tasks of global services stay on a draining node until all other tasks have left it. So they are affected
+    # whenever the set of nodes that still have other tasks changes.
     view = cache.view
     unfinished_drains = frozenset(view.nodes_still_draining())
     if unfinished_drains != view.unfinished_drains:
@@ -315,22 +357,23 @@ def _find_indirectly_affected(
     return affected
 
 
-def _previous_report(view: ClusterView, node: ObservedNode) -> ObservedNode | None:
+def _previous_observation(view: ClusterView, node: ObservedNode) -> ObservedNode | None:
     """Return the node's observed state as of the previous pass."""
     record = view.nodes.get(node.id)
     return record.observed if record else None
 
 
 def _images_changed(view: ClusterView, node: ObservedNode) -> bool:
-    """Return whether the node's cached images have changed."""
-    # A change to any other fact causes a full pass, so new facts can differ only in their images.
-    previous = _previous_report(view, node)
+    """Return whether the list of images that the node has cached has changed since the previous pass."""
+    # `facts` is the node's immutable report of its hardware and images. A change to anything but the images forces a
+    # full pass, so here a new object means that the images have changed.
+    previous = _previous_observation(view, node)
     return previous is not None and previous.facts is not node.facts
 
 
 def _pulls_changed(view: ClusterView, node: ObservedNode) -> bool:
-    """Return whether a pull has begun or ended on the node."""
-    previous = _previous_report(view, node)
+    """Return whether an image pull has begun or ended on the node, including pulls in advance of a rollout."""
+    previous = _previous_observation(view, node)
     if previous and previous.pulls.keys() != node.pulls.keys():
         return True
     old_prepulls = previous.facts.prepulls if previous and previous.facts else None
@@ -339,13 +382,16 @@ def _pulls_changed(view: ClusterView, node: ObservedNode) -> bool:
 
 
 def _failed_pulls_changed(view: ClusterView, node: ObservedNode, now: float) -> bool:
-    """Return whether the images for which the scheduler avoids the node have changed."""
-    previous = _previous_report(view, node)
+    """Return whether the node's recently failed image pulls, which make the scheduler avoid it, have changed."""
+    previous = _previous_observation(view, node)
     return previous is not None and failed_image_pulls(previous, view.now) != failed_image_pulls(node, now)
 
 
 def _capacity_fingerprint(view: ClusterView, services: Iterable[ServiceId]) -> list[tuple[object, ...]]:
-    """Return a fingerprint of how the services' tasks affect node capacity and spreading."""
+    """Return the properties of the services' tasks that affect the placement of other tasks.
+
+    The result is only compared for equality, to detect that capacity may have become free.
+    """
     fingerprint: list[tuple[object, ...]] = []
     for service in sorted(services):
         for record in (*view.tasks_of(service), *view.run_tasks_of(service)):

@@ -22,10 +22,11 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 RETRY = Backoff(initial_s=1.0, max_s=60.0)
-FAILED_ROUNDS_MAX = 5
+"""The back-off before a service is reconciled again after an exception."""
+FAILED_PASSES_MAX = 5
 """Consecutive failed passes after which the leader transfers leadership."""
 HANDOVER_INTERVAL_MIN_S = 600.0
-"""Minimum interval between a peer's leadership transfers for this reason."""
+"""The minimum time between two leadership transfers that one peer makes because of failed passes."""
 
 T = TypeVar("T")
 
@@ -55,42 +56,53 @@ def wrap_errors_as_service_fault(service: ServiceId) -> Iterator[None]:
 
 @contextmanager
 def isolate_object(subject: str, transactions: list[Transaction], faults: dict[str, Exception]) -> Iterator[None]:
-    """Record an unexpected exception about one object, such as `volume NAME`, and drop the block's transactions."""
+    """Contain an unexpected exception that occurs while one object is processed, so that other objects continue.
+
+    The exception is stored in `faults` under `subject`, such as "volume NAME". Whatever the block has appended to
+    `transactions` is removed again.
+    """
     count_before = len(transactions)
     try:
         yield
-    except Exception as error:  # noqa: BLE001 - the duty logs it, and reports it as a problem
+    except Exception as error:  # noqa: BLE001 - the caller logs the faults and reports them
         del transactions[count_before:]
         faults[subject] = error
 
 
 def run_with_fault_isolation(decide: Callable[[Mapping[ServiceId, str]], T]) -> T:
-    """Call `decide` until it succeeds, quarantining each service that raises a `ServiceFault`."""
+    """Call `decide` repeatedly until it succeeds, each time excluding the service that made it fail.
+
+    `decide` receives the quarantined (excluded) services with their error messages.
+    """
     quarantined: dict[ServiceId, str] = {}
-    while True:  # each service is quarantined at most once
+    # The loop ends, because each repetition quarantines another service.
+    while True:
         try:
             return decide(quarantined)
         except ServiceFault as fault:
             if fault.service in quarantined:
-                raise  # its quarantine has not helped
+                # The service fails although it is excluded, so another attempt would fail too.
+                raise
             quarantined[fault.service] = str(fault)
 
 
 class _Fault(Struct, frozen=True):
-    text: str
+    """The last exception that reconciling a service raised, and when to try again."""
+
+    message: str
     revision: int
-    """Store revision of the service at the time of the fault. A newer one is retried at once."""
+    """The service's store revision when it failed. If the service changes, it is retried at once."""
     count: int
-    """Consecutive faults at that revision."""
+    """The number of consecutive failures at that revision."""
     retry_at: float
 
 
 class ServiceQuarantine(Struct):
-    """The leader's record of quarantined services and their retry times (monotonic)."""
+    """The services that the leader skips because reconciling them failed, with their retry times (monotonic)."""
 
     _faults: dict[ServiceId, _Fault] = field(default_factory=dict)
 
-    def record_fault(self, service: ServiceId, text: str, state: ClusterState, now: float) -> None:
+    def record_fault(self, service: ServiceId, message: str, state: ClusterState, now: float) -> None:
         """Record a service's fault and schedule its retry with back-off."""
         revision = state.revision_of(SERVICES + service)
         previous = self._faults.get(service)
@@ -98,7 +110,7 @@ class ServiceQuarantine(Struct):
         # The back-off starts again when the service has changed.
         if previous is not None and previous.revision == revision:
             count = previous.count + 1
-        self._faults[service] = _Fault(text, revision, count, retry_at=now + RETRY.delay_s(count))
+        self._faults[service] = _Fault(message, revision, count, retry_at=now + RETRY.delay_s(count))
 
     def quarantined(self, state: ClusterState, now: float) -> dict[ServiceId, str]:
         """Return the services that are currently quarantined, with their error messages."""
@@ -106,16 +118,16 @@ class ServiceQuarantine(Struct):
         for service, fault in self._faults.items():
             is_unchanged = fault.revision == state.revision_of(SERVICES + service)
             if is_unchanged and now < fault.retry_at:
-                messages[service] = fault.text
+                messages[service] = fault.message
         return messages
 
     def error_messages(self) -> dict[ServiceId, str]:
         """Return the last error message of every faulty service."""
-        return {service: fault.text for service, fault in self._faults.items()}
+        return {service: fault.message for service, fault in self._faults.items()}
 
-    def retain_only(self, still: Set[ServiceId]) -> None:
-        """Forget all faults except those of the given services; the others were retried successfully."""
-        self._faults = {service: fault for service, fault in self._faults.items() if service in still}
+    def retain_only(self, still_failing: Set[ServiceId]) -> None:
+        """Forget the faults of all services except the given ones, because the others were retried successfully."""
+        self._faults = {service: fault for service, fault in self._faults.items() if service in still_failing}
 
     def retry_in_s(self, now: float) -> float | None:
         """Return the seconds until the next quarantined service is retried, or None if there is none."""
@@ -136,9 +148,9 @@ class StepDownPolicy(Struct):
     def should_step_down_after_failure(self, now: float) -> bool:
         """Count a failed pass and return whether to transfer leadership now."""
         self.failed += 1
-        if self.failed < FAILED_ROUNDS_MAX:
+        if self.failed < FAILED_PASSES_MAX:
             return False
-        # If all voters fail alike, leadership must not circle without pause.
+        # If the pass fails on every voter, they would otherwise hand leadership to each other without pause.
         if self._handed_over_at is not None and now < self._handed_over_at + HANDOVER_INTERVAL_MIN_S:
             return False
         self.failed = 0
@@ -146,7 +158,7 @@ class StepDownPolicy(Struct):
         return True
 
 
-def next_voter_in_ring(own: NodeId, others: frozenset[NodeId]) -> NodeId | None:
+def next_voter_in_ring(local_node: NodeId, other_voters: frozenset[NodeId]) -> NodeId | None:
     """Return the voter that follows this node in id order, wrapping around."""
-    later_voters = [node for node in others if node > own]
-    return min(later_voters or others, default=None)
+    later_voters = [node for node in other_voters if node > local_node]
+    return min(later_voters or other_voters, default=None)

@@ -22,15 +22,17 @@ class ControllerSettings(Struct, frozen=True):
     replace_after_s: float = 20.0
     """How long a node may be silent before its tasks are replaced, unless their service says otherwise."""
     unseen_after_s: float = 30.0
-    """How long an UP node may stay unseen, once the leader has reached other peers, before it is down.
+    """How long the leader waits for a first sign of life from a node that is stored as UP before it may be DOWN.
 
-    This covers nodes that never return after a full cluster restart.
+    This covers nodes that never return after a full cluster restart. The wait starts once the leader has reached other
+    peers.
     """
     unknown_after_s: float = 30.0
-    """A task that its node has not reported for this long after the stop request is considered gone."""
+    """How long after a stop request a task counts as gone if its node's reports do not mention it."""
     dead_kept_max: int = 3
-    """Dead tasks kept per slot, for their logs and reasons."""
+    """The number of stopped tasks kept per replica, so that users can still read their logs and stop reasons."""
     dead_kept_s: float = 900.0
+    """How long stopped tasks and finished one-off commands are kept."""
     rebalance: bool = False
     """Whether the leader automatically moves tasks to even out the cluster (see `rebalance`)."""
     service_addresses: str = ""
@@ -41,9 +43,9 @@ class ControllerSettings(Struct, frozen=True):
 
 DEFAULT_SETTINGS = ControllerSettings()
 LINES_MAX = 8
-"""Messages per service problem, which is gossiped and must stay readable."""
+"""The number of messages in one service's problem report, which is gossiped and must stay readable."""
 NODES_SHOWN_MAX = 50
-"""Nodes whose refusals a service problem lists."""
+"""The number of nodes for which a service's problem report lists why they reject its tasks."""
 
 
 class ReconcileInput(Struct, frozen=True):
@@ -52,35 +54,36 @@ class ReconcileInput(Struct, frozen=True):
     state: ClusterState
     observed: ObservedState
     now: float
-    gone: frozenset[NodeId] = frozenset()
-    """Nodes that a majority of voters reports as failed (`deaths.quorum_failed_nodes`)."""
+    failed_nodes: frozenset[NodeId] = frozenset()
+    """Nodes that a majority of voters reports as failed (`failure_detection.quorum_failed_nodes`)."""
     hosts_without_agent: frozenset[NodeId] = frozenset()
-    """Nodes whose host is up although their agent is down (`deaths.HostReachabilityTracker`)."""
+    """Nodes whose host is up although their agent is down (`failure_detection.HostReachabilityTracker`)."""
     voters: frozenset[NodeId] = frozenset()
     """The Raft voters, for `node.role` constraints."""
     listening_since: float | None = None
-    """Since when this peer could have heard from every node. If None, unseen nodes are never marked down."""
+    """Since when this peer has been able to receive gossip. If None, nodes never heard from are not marked down."""
     leases: ExclusiveTaskLeases = NO_LEASES
-    """Until when exclusive tasks may still run (`lease_table`)."""
+    """The lease expiry of each task that must never run twice. Until then, the task may still be running."""
     settings: ControllerSettings = DEFAULT_SETTINGS
     idle_s: Mapping[ServiceId, float] = field(default_factory=dict)
-    """Idle time of each scale-to-zero service (`scaling.scale_to_zero.IdleTracker`)."""
-    aside: Mapping[ServiceId, str] = field(default_factory=dict)
-    """Quarantined services, which the pass leaves unchanged, with their errors."""
+    """For how long each scale-to-zero service has been idle so far (`scaling.scale_to_zero.IdleTracker`)."""
+    quarantined: Mapping[ServiceId, str] = field(default_factory=dict)
+    """The services that the pass must leave unchanged because reconciling them failed, each with its error."""
     clock_jumped_at: float = 0.0
-    """The time after the last clock jump (`cluster_time`). Running deadlines restart from here."""
+    """The time just after the clock last jumped (`cluster_time`). Deadlines that were running restart from it."""
 
 
 def quarantine_unreadable(inputs: ReconcileInput) -> ReconcileInput:
-    """Quarantine services with objects that a newer version wrote and this leader cannot decode.
+    """Exclude from the pass the services with stored objects that only a newer swarmlet version can decode.
 
-    As with a fault (`isolation`), none of their tasks is started, stopped or deleted. Services with a task on an
-    undecodable node are quarantined too, because that node is left out and its tasks would count as lost.
+    None of their tasks is started, stopped or deleted. Services with a task on an undecodable node are excluded too:
+    the pass cannot see that node, and would otherwise replace its tasks as lost.
     """
     state = inputs.state
     if not state.unreadable:
         return inputs
 
+    # Find the services and nodes to which the undecodable objects belong.
     reasons: dict[ServiceId, str] = {}
     unreadable_nodes: set[NodeId] = set()
     for key, unreadable in state.unreadable.items():
@@ -88,7 +91,7 @@ def quarantine_unreadable(inputs: ReconcileInput) -> ReconcileInput:
             reasons[unreadable.service] = f"a newer version wrote it: {unreadable.problem}"
         if key.startswith(NODES):
             unreadable_nodes.add(NodeId(key.removeprefix(NODES)))
-    unreadable_nodes -= state.nodes.keys()
+    unreadable_nodes -= state.nodes.keys()  # a node that the state still contains is visible to the pass
 
     if unreadable_nodes:
         for stored in state.tasks.values():
@@ -96,10 +99,11 @@ def quarantine_unreadable(inputs: ReconcileInput) -> ReconcileInput:
             if task.node in unreadable_nodes:
                 reasons.setdefault(task.service, f"it has tasks on {task.node}, which a newer version wrote")
 
-    # Hide those nodes from gossip too. Otherwise the pass would take them for new nodes and try to create them.
+    # Remove the undecodable nodes from the gossip data too. Otherwise the pass would take them for new members and try
+    # to create them.
     readable_nodes = {id_: node for id_, node in inputs.observed.nodes.items() if id_ not in unreadable_nodes}
     observed = replace(inputs.observed, nodes=readable_nodes)
-    return replace(inputs, aside={**inputs.aside, **reasons}, observed=observed)
+    return replace(inputs, quarantined={**inputs.quarantined, **reasons}, observed=observed)
 
 
 class ProblemCollector(Struct):
@@ -110,6 +114,7 @@ class ProblemCollector(Struct):
     """Why each node, by name, refuses the service's tasks."""
     unplaceable: list[UnplaceableTasks] = field(default_factory=list)
     awaited: set[str] = field(default_factory=set)
+    """The names in the service's `depends_on` that it is waiting for."""
 
     def add_message(self, line: str) -> None:
         """Add a message, unless it is empty, a duplicate or over the limit."""
@@ -135,18 +140,21 @@ class ProblemCollector(Struct):
 class ServiceDecisions(Struct):
     """The transactions and problems that a reconcile pass produced for services and jobs."""
 
-    asked: frozenset[ServiceId]
-    """The services that an incremental pass covered, even without changes; empty after a full pass."""
+    covered_services: frozenset[ServiceId]
+    """The services that an incremental pass reconciled, whether or not it changed them; empty after a full pass."""
     requesting_capacity: frozenset[ServiceId] = frozenset()
-    """The services that requested capacity, whether or not they got it."""
-    with_nodes: list[Transaction] = field(default_factory=list)
-    """Steps that must commit together with the node updates they depend on."""
+    """The services that needed a node for a new task in this pass, whether or not one was found."""
+    node_dependent_steps: list[Transaction] = field(default_factory=list)
+    """Task changes that follow from a node update in this pass, and so must commit together with that update."""
     service_transactions: dict[ServiceId, list[Transaction]] = field(default_factory=dict)
     problems: dict[ServiceId, ServiceProblem] = field(default_factory=dict)
 
 
 BATCH_OPERATIONS_MAX = 100
-"""Operations proposed concurrently. Each node applies them in one event loop iteration, about 10 ms."""
+"""The limit on store operations that are proposed to Raft concurrently.
+
+Each node applies such a batch without yielding to its event loop, which takes about 10 ms.
+"""
 
 
 class ReconcileResult(Struct, frozen=True):
@@ -159,8 +167,8 @@ class ReconcileResult(Struct, frozen=True):
     node_transactions: list[Transaction]
     """Node updates and their consequences. All other transactions depend on these."""
     service_transactions: Mapping[ServiceId, list[Transaction]]
-    others: list[Transaction] = field(default_factory=list)
-    """Independent transactions: cleanup and new replica counts."""
+    independent_transactions: list[Transaction] = field(default_factory=list)
+    """Transactions that belong to no service's plan, such as garbage collection and autoscaling."""
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
     wake_at: float | None = None
     """The wall-clock time at which a timer requires the next pass, or None."""
@@ -171,10 +179,13 @@ class ReconcileResult(Struct, frozen=True):
         ordered = list(self.node_transactions)
         for transactions in self.service_transactions.values():
             ordered += transactions
-        return ordered + self.others
+        return ordered + self.independent_transactions
 
     def batches(self) -> Iterator[list[ServiceId]]:
-        """Yield groups of services to propose concurrently, so that a node failure costs one Raft round trip."""
+        """Yield groups of services whose transactions are proposed concurrently.
+
+        A node failure affects many services. Grouping lets their changes share a Raft round trip.
+        """
         batch: list[ServiceId] = []
         batch_operation_count = 0
         for service, transactions in self.service_transactions.items():

@@ -39,7 +39,7 @@ class ReconcilePlans(Struct, frozen=True):
         service_ids = view.state.services if among is None else among
         for service_id in sorted(service_ids):
             stored = view.state.services.get(service_id)
-            if stored is None or service_id in view.aside:
+            if stored is None or service_id in view.quarantined:
                 continue  # removed or quarantined
             with view.service_scope(service_id):
                 if stored.value.spec.job is None:

@@ -57,13 +57,13 @@ class ScheduledPlans(Struct, frozen=True):
 
     plans: ReconcilePlans
     decisions: ServiceDecisions
-    """So far only for jobs, whose runs are decided during placement."""
+    """The decisions for jobs, which are made during placement. Those for services are added later."""
 
 
 class FullPass(NamedTuple):
-    """The result of a full pass, with the intermediate values that incremental passes continue from.
+    """The result of a pass over all services, with the intermediate values that incremental passes reuse.
 
-    These are None if the pass only repaired timestamps.
+    `view` and `decisions` are None if the pass ended early to repair timestamps.
     """
 
     result: ReconcileResult
@@ -72,28 +72,29 @@ class FullPass(NamedTuple):
 
 
 class _PlacementRank(IntEnum):
-    """The order in which services of equal priority get capacity, first to last.
+    """The order in which services of equal priority are placed, and so get the remaining capacity.
 
-    Slots that had a task come before new ones, so that on a full cluster new slots cannot displace existing ones.
-    A pinned service comes first among its kind, because it has no other node to go to.
+    Replacements for existing replicas come before additional replicas, so that on a full cluster a scale-up cannot take
+    the place of a replica that was running. Within each group, services that are pinned to a node by their volumes come
+    first, because they cannot use any other node.
     """
 
     PINNED_REPLACEMENT = auto()
     STOP_FIRST_REPLACEMENT = auto()
-    """A rollout has stopped the slot's task in order to start this one."""
+    """A rollout has already stopped the replica's old task to make way for the new one."""
     REPLACEMENT = auto()
     PINNED_NEW = auto()
     NEW = auto()
 
 
 class _ServiceSteps(Struct, frozen=True):
-    """A service's task creations and stops, by the way in which they must be committed."""
+    """A service's task creations and stops, grouped by how they are committed. Each step is one atomic change."""
 
-    with_nodes: list[Transaction] = field(default_factory=list)
-    """Steps that must commit together with this pass's update of a node."""
+    node_dependent_steps: list[Transaction] = field(default_factory=list)
+    """Steps that follow from a node update in this pass, and so must commit together with that update."""
     independent: list[Transaction] = field(default_factory=list)
     scale_down: list[Transaction] = field(default_factory=list)
-    """Stops that are right only while the service's other tasks stay."""
+    """Stops that may commit only if none of the service's remaining tasks has been stopped in the meantime."""
 
 
 def reconcile(inputs: ReconcileInput) -> ReconcileResult:
@@ -103,23 +104,24 @@ def reconcile(inputs: ReconcileInput) -> ReconcileResult:
 
 def run_full_pass(inputs: ReconcileInput, allocations: Allocations) -> FullPass:
     """Reconcile all services, and also return the cluster view and the decisions."""
-    # Timestamps from a leader with a fast clock would stall every timer. Repair them first, and run again at once.
+    # A former leader whose clock was ahead may have stored timestamps in the future, which would delay every timeout
+    # that counts from them. If so, only reset them, and request another pass at once.
     if corrections := reset_future_timestamps(inputs.state, inputs.now):
-        result = ReconcileResult([], {}, others=corrections, wake_at=inputs.now)
+        result = ReconcileResult([], {}, independent_transactions=corrections, wake_at=inputs.now)
         return FullPass(result, view=None, decisions=None)
 
     inputs = quarantine_unreadable(inputs)
     view = ClusterView.from_input(inputs)
     decisions = plan_and_place_services(view, allocations)
-    result = build_reconcile_result(inputs, view, decisions, known={})
+    result = build_reconcile_result(inputs, view, decisions, previous_problems={})
 
     if inputs.settings.rebalance and _is_cluster_settled(view, result):
         moves = auto_rebalance(view)
-        # Rebalancing sets timers of its own.
+        # `auto_rebalance` may have added a timer to the view, so compute the next wake-up time again.
         wake_times = list(view.wake_times.values())
         if result.wake_at:
             wake_times.append(result.wake_at)
-        result = replace(result, others=moves, wake_at=min(wake_times, default=None))
+        result = replace(result, independent_transactions=moves, wake_at=min(wake_times, default=None))
     return FullPass(result, view, decisions)
 
 
@@ -128,7 +130,8 @@ def _is_cluster_settled(view: ClusterView, result: ReconcileResult) -> bool:
     if result.transactions:
         return False
     for service_id in result.problems:
-        if service_id in view.aside or view.state.services[service_id].value.spec.job is None:
+        # A quarantined service is one that the pass skips because reconciling it failed.
+        if service_id in view.quarantined or view.state.services[service_id].value.spec.job is None:
             return False
     return True
 
@@ -136,46 +139,53 @@ def _is_cluster_settled(view: ClusterView, result: ReconcileResult) -> bool:
 def plan_and_place_services(
     view: ClusterView,
     allocations: Allocations,
-    among: Collection[ServiceId] | None = None,
+    scope: Collection[ServiceId] | None = None,
     competing: Collection[ServiceId] = (),
 ) -> ServiceDecisions:
-    """Plan and schedule the tasks of all services, or of those in `among` and any that compete for their capacity.
+    """Decide which tasks to start and stop, and choose nodes for the new ones.
 
-    Raises `NeedsFullPass` if the subset turns out to be insufficient.
+    Args:
+        view: The cluster's desired and observed state.
+        allocations: The cache of the resources that existing tasks occupy.
+        scope: The services to reconcile, or None for all.
+        competing: Services to add to `scope` if it may start or stop tasks, such as those that wait for capacity.
+
+    Raises `NeedsFullPass` if services outside the scope turn out to be affected.
     """
-    view.clear_reconcile_timers(among or ())
-    plans = ReconcilePlans.build(view, among)
-    if among is not None and plans.changes_capacity:
-        # Capacity goes by priority, so the services that wait for some must take part as well.
-        competitors = set(competing) - set(among)
-        among = competitors | set(among)
+    view.clear_reconcile_timers(scope or ())
+    plans = ReconcilePlans.build(view, scope)
+    if scope is not None and plans.changes_capacity:
+        # Free capacity must go to the highest priority, which may be a waiting service outside the scope.
+        competitors = set(competing) - set(scope)
+        scope = competitors | set(scope)
         view.clear_reconcile_timers(competitors)
         plans |= ReconcilePlans.build(view, competitors)
-    scheduled = place_planned_tasks(view, plans, allocations, among)
-    return _build_decisions(view, scheduled, among)
+    scheduled = place_planned_tasks(view, plans, allocations, scope)
+    return _build_decisions(view, scheduled, scope)
 
 
 def place_planned_tasks(
-    view: ClusterView, planned: ReconcilePlans, allocations: Allocations, among: Collection[ServiceId] | None
+    view: ClusterView, plans: ReconcilePlans, allocations: Allocations, scope: Collection[ServiceId] | None
 ) -> ScheduledPlans:
-    """Place tasks by priority, filling all empty slots before any surge tasks."""
+    """Choose nodes for the new tasks of the services in `scope` (None for all), highest priority first."""
     services = view.state.services
-    if among is None:
-        allocations.invalidate(planned, view.services_with_tasks())
-        service_ids = services.keys() - view.aside
+    if scope is None:
+        allocations.invalidate(plans, view.services_with_tasks())
+        service_ids = services.keys() - view.quarantined
     else:
-        allocations.invalidate(planned, among)
-        service_ids = (services.keys() & among) - view.aside
-    reservations = CapacityReservations(view, planned, allocations, is_full_pass=among is None)
+        allocations.invalidate(plans, scope)
+        service_ids = (services.keys() & scope) - view.quarantined
+    reservations = CapacityReservations(view, plans, allocations, is_full_pass=scope is None)
     placer = TaskPlacer(view, reservations)
-    decisions = ServiceDecisions(asked=frozenset(among or ()))
+    decisions = ServiceDecisions(covered_services=frozenset(scope or ()))
 
     def placement_order(service_id: ServiceId) -> tuple[int, bool, _PlacementRank, ServiceId]:
         spec = services[service_id].value.spec
-        is_job = spec.job is not None  # at equal priority services come before jobs, which can wait
-        return -spec.priority, is_job, _placement_rank(view, planned.services.get(service_id)), service_id
+        # At equal priority, services are placed before jobs, because jobs can wait.
+        is_job = spec.job is not None
+        return -spec.priority, is_job, _placement_rank(view, plans.services.get(service_id)), service_id
 
-    # Empty slots come first, because each is a replica that does not serve.
+    # First place the replicas that have no task at all, because the service lacks them right now.
     ordered_ids = sorted(service_ids, key=placement_order)
     for service_id in ordered_ids:
         stored = services[service_id]
@@ -183,27 +193,29 @@ def place_planned_tasks(
             if stored.value.spec.job is not None:
                 reconcile_job(view, stored, placer, decisions)
             else:
-                placer.place_missing_tasks(planned.services[service_id], beside=False)
+                placer.place_missing_tasks(plans.services[service_id], surge=False)
 
-    # Surge tasks can wait, because the tasks that they replace still run.
+    # Then place the surge tasks, which start alongside the old tasks that they replace. They are less urgent, because
+    # the old tasks still serve.
     for service_id in ordered_ids:
-        if service_id in planned.services:
+        if service_id in plans.services:
             with view.service_scope(service_id):
-                placer.place_missing_tasks(planned.services[service_id], beside=True)
+                placer.place_missing_tasks(plans.services[service_id], surge=True)
 
-    # One-off commands are placed last.
+    # One-off commands, which run a single command in a new container of a service, are placed last.
     services_with_commands = {run.value.service for run in view.state.one_off_runs.values()}
     for service_id in sorted(service_ids & services_with_commands):
         with view.service_scope(service_id):
             place_one_off_runs(view, service_id, placer, decisions)
-    return ScheduledPlans(planned, decisions)
+    return ScheduledPlans(plans, decisions)
 
 
 def _placement_rank(view: ClusterView, plan: ServicePlan | None) -> _PlacementRank:
-    """Rank a service among equal priorities. A job has no service plan."""
+    """Return a service's position in the placement order among those of equal priority. `plan` is None for a job."""
     if plan is None:
         return _PlacementRank.NEW
     is_pinned = plan.service.id in view.volumes.pinned
+    # A vacancy is a replica that needs a new task. `plan.newest` has an entry for it if it has had a task before.
     replaces_a_task = any(vacancy.key in plan.newest for vacancy in plan.vacancies)
     if not replaces_a_task:
         return _PlacementRank.PINNED_NEW if is_pinned else _PlacementRank.NEW
@@ -215,12 +227,13 @@ def _placement_rank(view: ClusterView, plan: ServicePlan | None) -> _PlacementRa
 
 
 def _build_decisions(
-    view: ClusterView, scheduled: ScheduledPlans, among: Collection[ServiceId] | None
+    view: ClusterView, scheduled: ScheduledPlans, scope: Collection[ServiceId] | None
 ) -> ServiceDecisions:
     """Turn the plans, whose tasks now have nodes, into each service's transactions and problems."""
     plans = scheduled.plans
     decisions = scheduled.decisions
-    # Placement has already produced the transactions of job runs. Set them aside, because they must come last.
+    # Placement has already produced the transactions of job runs. Take them out for now, so that they can be appended
+    # after the transactions that stop each service's old tasks.
     run_transactions = decisions.service_transactions
     decisions.service_transactions = {}
 
@@ -232,18 +245,18 @@ def _build_decisions(
         if plan.report.lines:
             decisions.problems[service_id] = plan.report.to_problem(service_id)
 
-    # No plan covers the tasks of removed services and runs. They stop before a new run starts.
-    task_owners = view.services_with_tasks() - view.aside
-    if among is not None:
-        task_owners &= set(among)
-    for service_id in sorted(task_owners):
+    # Stop the tasks whose service or job run was removed. No plan covers them.
+    services_with_tasks = view.services_with_tasks() - view.quarantined
+    if scope is not None:
+        services_with_tasks &= set(scope)
+    for service_id in sorted(services_with_tasks):
         with view.service_scope(service_id):
             if stops := stop_orphaned_tasks(view, service_id):
                 add_removal_transactions(view, service_id, stops, decisions)
     for service_id, transactions in run_transactions.items():
         decisions.service_transactions.setdefault(service_id, []).extend(transactions)
 
-    # Incremental passes revisit these services when capacity may have become free.
+    # Record the services that need a node, so that incremental passes retry them when capacity may have become free.
     waiting_services = {id_ for id_, plan in plans.services.items() if plan.vacancies or plan.waits_for_data_node}
     waiting_jobs = {plan.service.id for plan in plans.runs.values() if plan.vacancies}
     decisions.requesting_capacity = frozenset(waiting_services | waiting_jobs)
@@ -253,57 +266,61 @@ def _build_decisions(
 def build_reconcile_result(
     inputs: ReconcileInput,
     view: ClusterView,
-    decided: ServiceDecisions,
-    known: Mapping[ServiceId, ServiceProblem],
+    decisions: ServiceDecisions,
+    previous_problems: Mapping[ServiceId, ServiceProblem],
     *,
-    collects: bool = True,
+    check_stored_objects: bool = True,
 ) -> ReconcileResult:
-    """Assemble a pass's result, adding autoscaling, address allocation and garbage collection to the decisions.
+    """Assemble a pass's result from the services' decisions, autoscaling, address allocation and cleanup.
 
-    `known` holds the previous pass's problems. `collects` enables the work that only a commit can cause.
+    `check_stored_objects` enables garbage collection and the update of volume options. Both depend only on stored
+    state, so the caller may skip them while that is unchanged.
     """
-    # A service that this pass did not cover keeps its problem.
-    problems = {id_: problem for id_, problem in known.items() if id_ not in decided.asked}
-    for service_id in view.aside:
-        problems[service_id] = _quarantine_problem(service_id, inputs.aside.get(service_id, ""))
-    problems |= decided.problems
+    # Keep the previous problem of each service that this pass did not reconcile.
+    problems = {id_: problem for id_, problem in previous_problems.items() if id_ not in decisions.covered_services}
+    for service_id in view.quarantined:
+        problems[service_id] = _quarantine_problem(service_id, inputs.quarantined.get(service_id, ""))
+    problems |= decisions.problems
 
-    # The controllers that get `written_keys` skip those objects, since their own guards would fail.
-    node_transactions = build_node_transactions(view, decided)
+    # Track the store keys that this pass writes. Later controllers must skip these objects: their transactions require
+    # the object to be unchanged, and would fail after the earlier write.
+    node_transactions = build_node_transactions(view, decisions)
     written_keys = _written_keys(node_transactions)
     service_transactions = {}
-    for service_id, transactions in decided.service_transactions.items():
+    for service_id, transactions in decisions.service_transactions.items():
         if transactions:
             service_transactions[service_id] = transactions
             written_keys |= _written_keys(transactions)
 
-    others = batch_transactions(record_exit_codes(view, written_keys), "record the exit status of tasks")
-    if collects:
+    exit_code_updates = record_exit_codes(view, written_keys)
+    independent_transactions = batch_transactions(exit_code_updates, "record the exit status of tasks")
+    if check_stored_objects:
         option_updates = sync_volume_options(view.state, view.volumes.usage, written_keys)
-        others += batch_transactions(option_updates, "volume options changed")
-    written_keys |= _written_keys(others)
+        independent_transactions += batch_transactions(option_updates, "volume options changed")
+    written_keys |= _written_keys(independent_transactions)
 
     def tasks_of(service_id: ServiceId) -> Iterator[Task]:
         return (record.task for record in view.tasks_of(service_id))
 
-    # The next pass acts on the new replica counts.
-    scalings, autoscale_wake_times = autoscale_services(inputs, tasks_of, written_keys)
-    others += scalings
-    written_keys |= _written_keys(scalings)
-    sleeps, idle_wake_times = scale_idle_to_zero(inputs, written_keys)
-    others += sleeps
+    # Autoscaling only stores new replica counts. The next pass starts or stops the tasks.
+    autoscale_transactions, autoscale_wake_times = autoscale_services(inputs, tasks_of, written_keys)
+    independent_transactions += autoscale_transactions
+    written_keys |= _written_keys(autoscale_transactions)
+    scale_to_zero_transactions, idle_wake_times = scale_idle_to_zero(inputs, written_keys)
+    independent_transactions += scale_to_zero_transactions
 
-    others += allocate_service_ips(inputs.state, inputs.settings.service_addresses)
-    others += allocate_node_subnets(inputs.state, inputs.settings.task_addresses)
-    if collects:
-        written_keys |= _written_keys(others)
-        others += collect_garbage(inputs.state, written_keys)
+    independent_transactions += allocate_service_ips(inputs.state, inputs.settings.service_addresses)
+    independent_transactions += allocate_node_subnets(inputs.state, inputs.settings.task_addresses)
+    if check_stored_objects:
+        written_keys |= _written_keys(independent_transactions)
+        independent_transactions += collect_garbage(inputs.state, written_keys)
 
     wake_at = min([*view.wake_times.values(), *autoscale_wake_times, *idle_wake_times], default=None)
-    return ReconcileResult(node_transactions, service_transactions, others, problems, wake_at)
+    return ReconcileResult(node_transactions, service_transactions, independent_transactions, problems, wake_at)
 
 
 def _written_keys(transactions: Iterable[Transaction]) -> set[str]:
+    """Return the store keys that the transactions write or delete."""
     keys = set()
     for transaction in transactions:
         for operation in transaction.operations:
@@ -311,28 +328,36 @@ def _written_keys(transactions: Iterable[Transaction]) -> set[str]:
     return keys
 
 
-def _quarantine_problem(service: ServiceId, why: str) -> ServiceProblem:
-    """Describe a quarantined service. `why` is empty if it only shares a pod with the faulty one."""
-    cause = f"the leader failed to reconcile it ({why})" if why else "the leader failed to reconcile its pod"
+def _quarantine_problem(service: ServiceId, error: str) -> ServiceProblem:
+    """Build the problem report of a service that is skipped because reconciling it failed.
+
+    `error` is empty if the service is skipped only because it shares a pod with the failing one.
+    """
+    cause = f"the leader failed to reconcile it ({error})" if error else "the leader failed to reconcile its pod"
     message = f"{cause}: its running tasks are unaffected; the leader will retry, see its log for details"
     return ServiceProblem(service=service, message=message)
 
 
-SURVIVORS_COMPARED_MAX = 1_000
-"""Remaining tasks that guard a scale-down. Beyond this, the next pass corrects a missing task."""
+SCALE_DOWN_GUARDS_MAX = 1_000
+"""The limit on remaining tasks that a scale-down transaction requires to be unchanged.
+
+If a task beyond this limit is stopped concurrently, the next pass replaces it.
+"""
 
 NODES_NAMED_MAX = 10
-"""Nodes listed in a transaction's reason."""
+"""The limit on nodes that are named in a transaction's description."""
 
 
 def add_service_transactions(view: ClusterView, plan: ServicePlan, decisions: ServiceDecisions) -> None:
-    """Turn a service's plan into ordered transactions and add them to `decisions`."""
+    """Turn a service's plan into transactions, in the order in which they must commit, and add them to `decisions`."""
     steps = _classify_steps(view, plan)
-    summary = _summarize(plan.service.id, plan.stops.values(), len(plan.creations), len(plan.cancelled_evictions))
+    summary = _summarize(
+        plan.service.id, plan.stops.values(), created=len(plan.creations), spared=len(plan.cancelled_evictions)
+    )
     progress = plan.progress
     rollout_step = progress.to_transaction()
 
-    # Store the rollout's state before moving its tasks.
+    # Store the rollout's progress before the task changes that follow from it. A rollback is handled below.
     if rollout_step and not progress.rollback_transaction:
         reason = f"{progress.describe()}; {summary}" if steps.independent else progress.describe()
         transactions = batch_transactions([rollout_step, *steps.independent], reason)
@@ -342,23 +367,28 @@ def add_service_transactions(view: ClusterView, plan: ServicePlan, decisions: Se
     if steps.scale_down:
         transactions += batch_transactions(steps.scale_down, summary, _guard_remaining_tasks(view, plan))
 
-    # Tasks whose eviction is withdrawn may guard the scale-down, so write them afterwards.
+    # Withdraw eviction requests (an empty reason clears one) only after the scale-down. The scale-down requires the
+    # remaining tasks to be unchanged, and would fail if they were written first.
     withdrawals = [request_eviction(task.stored, "") for task in plan.cancelled_evictions if task.id not in plan.stops]
     transactions += batch_transactions(withdrawals, summary)
 
-    # A rollback writes the service, so it must follow the transactions that the unchanged service guards.
+    # A rollback changes the stored service. It comes last, because the other transactions require the service to be
+    # unchanged.
     if rollout_step and progress.rollback_transaction:
         transactions += batch_transactions([rollout_step], progress.describe())
 
-    decisions.with_nodes += steps.with_nodes
+    decisions.node_dependent_steps += steps.node_dependent_steps
     decisions.service_transactions[plan.service.id] = transactions
 
 
 def _guard_remaining_tasks(view: ClusterView, plan: ServicePlan) -> tuple[RevisionPrecondition, ...]:
-    """Return guards on the tasks that stay, so that a scale-down fails to commit if one of them has been stopped."""
+    """Return preconditions that the tasks which survive a scale-down are unchanged.
+
+    If one of them is stopped concurrently, the scale-down fails instead of leaving too few replicas.
+    """
     guards: list[RevisionPrecondition] = []
     for record in view.tasks_of(plan.service.id):
-        if len(guards) == SURVIVORS_COMPARED_MAX:
+        if len(guards) == SCALE_DOWN_GUARDS_MAX:
             break
         if record.should_run and record.id not in plan.stops:
             guards.append(record.unchanged_precondition)
@@ -373,7 +403,7 @@ def add_removal_transactions(
     for stop in stops:
         step = stop.to_transaction(view.now)
         if stop.depends_on_node_update:
-            decisions.with_nodes.append(step)
+            decisions.node_dependent_steps.append(step)
         else:
             independent_steps.append(step)
     transactions = decisions.service_transactions.setdefault(service, [])
@@ -381,14 +411,14 @@ def add_removal_transactions(
 
 
 def build_node_transactions(view: ClusterView, decisions: ServiceDecisions) -> list[Transaction]:
-    """Return the transactions that update nodes.
+    """Return the transactions that store the changed nodes, together with the task changes that follow from them.
 
-    Node objects are written last, after the changes that depend on them.
+    The nodes are written last, because those task changes require the stored node to be unchanged.
     """
-    steps = list(decisions.with_nodes)
+    steps = list(decisions.node_dependent_steps)
     descriptions = []
     for record in view.nodes.values():
-        if record.changes:
+        if record.has_pending_update:
             node = record.node
             steps.append(Transaction((record.unchanged_precondition,), (put(node.key, node),)))
             descriptions.append(f"{node.name} is {node.status}")
@@ -397,6 +427,7 @@ def build_node_transactions(view: ClusterView, decisions: ServiceDecisions) -> l
 
 def _classify_steps(view: ClusterView, plan: ServicePlan) -> _ServiceSteps:
     """Split the service's steps into those tied to a node update, independent ones and scale-down stops."""
+    # Find the new task, if any, that succeeds each replica's latest task.
     unpaired_creations = {creation.task.id: creation for creation in plan.creations}
     successor_of: dict[TaskId, TaskId] = {}
     for task_id, creation in unpaired_creations.items():
@@ -407,34 +438,39 @@ def _classify_steps(view: ClusterView, plan: ServicePlan) -> _ServiceSteps:
     for task_id, stop in plan.stops.items():
         step = stop.to_transaction(view.now)
         depends_on_node_update = stop.depends_on_node_update
-        # A stop and the creation of the slot's next task form one step, so that neither commits without the other.
+        # Merge the stop with the creation of the replica's next task, so that neither commits without the other.
         if task_id in successor_of:
             successor = unpaired_creations.pop(successor_of[task_id])
             step = step.merge(successor.step)
-            depends_on_node_update |= successor.node.changes
+            depends_on_node_update |= successor.node.has_pending_update
 
+        # A stop such as a scale-down is safe only while the other replicas keep running. That condition does not apply
+        # when the task's record is deleted outright (`drop`).
         depends_on_other_tasks = stop.if_others_stay and not stop.drop
         if depends_on_other_tasks and depends_on_node_update:
-            continue  # it cannot be in both transactions, so the next pass decides again
+            # The step would have to be part of both the node transaction and the scale-down transaction. Leave it to
+            # the next pass, when the node update is committed.
+            continue
         if depends_on_other_tasks:
             steps.scale_down.append(step)
         elif depends_on_node_update:
-            steps.with_nodes.append(step)
+            steps.node_dependent_steps.append(step)
         else:
             steps.independent.append(step)
 
+    # The remaining new tasks replace no task that this pass stops.
     for creation in unpaired_creations.values():
-        if creation.node.changes:
-            steps.with_nodes.append(creation.step)
+        if creation.node.has_pending_update:
+            steps.node_dependent_steps.append(creation.step)
         else:
             steps.independent.append(creation.step)
     return steps
 
 
 def _summarize(service: ServiceId, stops: Collection[StopDecision], created: int = 0, spared: int = 0) -> str:
-    """Describe a transaction, as in "shop.web: tasks 2 created, 1 marked for shutdown"."""
+    """Describe a service's task changes, as in "shop.web: tasks 2 created, 1 marked for shutdown"."""
     stopped = sum(not stop.drop for stop in stops)
-    forgotten = len(stops) - stopped
-    counts = {"created": created, "marked for shutdown": stopped, "forgotten": forgotten, "left in place": spared}
+    deleted = len(stops) - stopped
+    counts = {"created": created, "marked for shutdown": stopped, "forgotten": deleted, "left in place": spared}
     changes = [f"{count} {action}" for action, count in counts.items() if count]
     return f"{service}: tasks {', '.join(changes)}"

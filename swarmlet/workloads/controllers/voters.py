@@ -33,18 +33,22 @@ from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, R
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, resolve_node_id
 
 Zone = tuple[str, str]
-GONE = (Liveness.DEAD, Liveness.LEFT)
+"""A failure domain: ("zone", name), or ("node", id) for a node without a zone."""
+_ABSENT = (Liveness.DEAD, Liveness.LEFT)
 
 
 class VoterSettings(Struct, frozen=True):
     """Thresholds for replacing voters and promoting learners."""
 
     dead_after_s: float = 10.0
-    """Longer than an agent restart, shorter than the expected time to a second failure."""
+    """How long a voter may be absent before it is replaced.
+
+    This is longer than an agent's restart, but shorter than the expected time until a second voter fails.
+    """
     left_after_s: float = 30.0
-    """After this long, a node that left is not expected back and loses its membership."""
+    """How long after announcing its departure a node is removed from the Raft membership."""
     lag_entries_max: int = 100
-    """A learner this close to the commit index has caught up: about 0.1 s of log replication."""
+    """How many log entries a learner may lag behind and still be promoted. They take about 0.1 s to replicate."""
 
 
 DEFAULT_SETTINGS = VoterSettings()
@@ -65,19 +69,19 @@ class ConsensusStatus(Struct, frozen=True):
 class GossipView(Struct, frozen=True):
     """Each node's liveness, zone and role, as input to voter selection."""
 
-    of: Mapping[NodeId, Liveness]
-    """The liveness of each node."""
-    gone_since: Mapping[NodeId, float] = field(default_factory=dict)
-    """When each DEAD or LEFT node became so, on the clock of `now`. A missing entry means just now."""
+    liveness: Mapping[NodeId, Liveness]
+    """The liveness of each node, according to the gossip failure detector."""
+    absent_since: Mapping[NodeId, float] = field(default_factory=dict)
+    """When each node was declared dead or announced its departure. A missing entry means just now."""
     zones: Mapping[NodeId, str] = field(default_factory=dict)
     workers: frozenset[NodeId] = frozenset()
-    """Nodes whose identity does not allow them to vote, and learners that accept no connections."""
+    """Nodes that must not vote: their role does not allow it, or they are learners that accept no connections."""
 
-    def gone_for_s(self, node: NodeId, now: float) -> float:
+    def absent_for_s(self, node: NodeId, now: float) -> float:
         """Return how long the node has been dead or departed; 0 if it is neither."""
-        if self.of.get(node) not in GONE:
+        if self.liveness.get(node) not in _ABSENT:
             return 0.0
-        return now - self.gone_since.get(node, now)
+        return now - self.absent_since.get(node, now)
 
     def zone(self, node: NodeId) -> Zone:
         """Return the node's failure domain: its zone, or the node itself if it has none."""
@@ -85,20 +89,21 @@ class GossipView(Struct, frozen=True):
         return ("zone", name) if name else ("node", node)
 
 
-def target_voter_count(live: int, lasting: int, staying: int, voters: int) -> int:
-    """Return the target voter count.
+def target_voter_count(live_count: int, not_dead_count: int, not_departed_count: int, voter_count: int) -> int:
+    """Return how many voters the cluster should have: 1, 3 or 5.
 
     Args:
-        live: The number of nodes that are alive now.
-        lasting: The number of nodes that are alive, or absent for less than `dead_after_s`.
-        staying: The number of nodes that have not left for good, including dead ones.
-        voters: The current number of voters.
+        live_count: The number of nodes that are alive now.
+        not_dead_count: The number of nodes that are alive, or absent for less than `dead_after_s`.
+        not_departed_count: The number of nodes that have not left for good, including dead ones.
+        voter_count: The current number of voters.
     """
-    # Growing takes seven nodes but staying at five takes only five, so a node that flaps changes nothing.
-    if live >= 7 or (voters >= 5 and lasting >= 5):
+    # Growing to five voters takes seven live nodes, but keeping five takes only five. This hysteresis keeps a node that
+    # comes and goes from changing the count each time.
+    if live_count >= 7 or (voter_count >= 5 and not_dead_count >= 5):
         return 5
     # Failures never shrink three voters to one, because the missing voter may only be partitioned.
-    if live >= 3 or (voters >= 3 and staying >= 3):
+    if live_count >= 3 or (voter_count >= 3 and not_departed_count >= 3):
         return 3
     return 1
 
@@ -123,7 +128,8 @@ def next_membership_change(
     if new_nodes:
         return AddLearners(new_nodes)
 
-    # An operator's list applies once every node on it can vote. Until then, only a demotion changes the voters.
+    # An operator's list of voters takes effect once every node on it is able to vote. Until then the voters stay as
+    # they are, unless one of them has been demoted to a worker and must be replaced.
     has_demoted_voter = bool(consensus.voters & members.workers)
     if listed is not None and listed <= snapshot.able_to_vote:
         new_voters = listed
@@ -132,10 +138,11 @@ def next_membership_change(
     else:
         new_voters = consensus.voters
 
-    # Joint consensus commits only with a majority of both the old and the new voters.
+    # Raft changes voters by joint consensus, which commits only with a live majority of both the old and the new set.
     is_safe = has_majority(consensus.voters, snapshot.live) and has_majority(new_voters, snapshot.live)
     if new_voters != consensus.voters and is_safe:
         former_voters = consensus.voters - new_voters
+        # Former voters become learners, except that those which have left for good are removed altogether.
         return ChangeVoters(new_voters, former_voters & snapshot.departed)
 
     departed_learners = consensus.learners & snapshot.departed
@@ -150,23 +157,24 @@ def next_membership_check_s(
     """Return the seconds until a timeout may make a membership change due, or None."""
     waits_s = []
     for node in consensus.voters | consensus.learners:
-        liveness = members.of.get(node)
-        gone_for_s = members.gone_for_s(node, now)
-        # Any absent node is first replaced as a voter. A node that left on purpose later loses its membership too.
-        if liveness in GONE:
-            waits_s.append(settings.dead_after_s - gone_for_s)
+        liveness = members.liveness.get(node)
+        absent_for_s = members.absent_for_s(node, now)
+        # Two timeouts apply. An absent voter is replaced after `dead_after_s`. A node that announced its departure is
+        # also removed from the membership after `left_after_s`.
+        if liveness in _ABSENT:
+            waits_s.append(settings.dead_after_s - absent_for_s)
         if liveness is Liveness.LEFT:
-            waits_s.append(settings.left_after_s - gone_for_s)
+            waits_s.append(settings.left_after_s - absent_for_s)
     return min((wait_s for wait_s in waits_s if wait_s > 0), default=None)
 
 
 class _MembershipSnapshot:
-    """A snapshot that classifies the nodes for voter selection."""
+    """The nodes, classified at one moment as live, dead, departed or ready for promotion to voter."""
 
     def __init__(self, consensus: ConsensusStatus, members: GossipView, now: float, settings: VoterSettings) -> None:
         self.consensus = consensus
         self.members = members
-        seen_alive = frozenset(node for node, liveness in members.of.items() if liveness is Liveness.ALIVE)
+        seen_alive = frozenset(node for node, liveness in members.liveness.items() if liveness is Liveness.ALIVE)
         self.live = seen_alive | {consensus.leader}
         all_nodes = consensus.voters | consensus.learners | self.live
 
@@ -176,10 +184,10 @@ class _MembershipSnapshot:
         self.departed: set[NodeId] = set()
         """Nodes that left on purpose and are no longer expected back."""
         for node in all_nodes - {consensus.leader}:
-            gone_for_s = members.gone_for_s(node, now)
-            if gone_for_s >= settings.dead_after_s:
+            absent_for_s = members.absent_for_s(node, now)
+            if absent_for_s >= settings.dead_after_s:
                 self.dead.add(node)
-            if members.of.get(node) is Liveness.LEFT and gone_for_s >= settings.left_after_s:
+            if members.liveness.get(node) is Liveness.LEFT and absent_for_s >= settings.left_after_s:
                 self.departed.add(node)
 
         # Workers never vote, so they do not raise the number of voters either.
@@ -193,6 +201,7 @@ class _MembershipSnapshot:
         required_index = consensus.commit_index - settings.lag_entries_max
         caught_up = {node for node, index in consensus.match_index.items() if index >= required_index}
         self.promotable = consensus.learners & self.live & eligible & caught_up
+        """The learners that could become voters now."""
         self.able_to_vote = (consensus.voters - members.workers) | self.promotable
 
     def choose_promotion(self, candidates: Iterable[NodeId], voters: Iterable[NodeId]) -> NodeId:
@@ -216,6 +225,7 @@ class _MembershipSnapshot:
         return min(candidates, key=rank)
 
     def count_per_zone(self, nodes: Iterable[NodeId]) -> Counter[Zone]:
+        """Count the given nodes in each failure domain."""
         return Counter(map(self.members.zone, nodes))
 
 
@@ -236,19 +246,20 @@ def _select_voters(snapshot: _MembershipSnapshot) -> frozenset[NodeId]:
         demoted = snapshot.choose_demotion(selected - {snapshot.consensus.leader}, selected)
         selected.discard(demoted)
 
-    # Fill the free seats with learners. A dead voter keeps its seat while there is no replacement.
+    # Grow to the target count by promoting learners. If there are too few, keep dead voters, which may yet return.
     last_added: NodeId | None = None
     for candidates in (snapshot.promotable, dead_voters):
         while len(selected) < snapshot.target_count and candidates - selected:
             last_added = snapshot.choose_promotion(candidates - selected, selected)
             selected.add(last_added)
 
-    # Too few candidates may leave an even count, which tolerates no more failures than one voter fewer.
+    # If the candidates ran out at an even count, undo the last addition. An even number of voters tolerates no more
+    # failures than the odd number below it.
     has_grown = len(selected) > surviving_count
     if last_added is not None and has_grown and len(selected) % 2 == 0:
         selected.discard(last_added)
 
-    # Improving the spread is the least urgent change, so it waits until no other is needed.
+    # Spreading the voters across zones is the least urgent change, so it is made only when no other is needed.
     if selected == current_voters:
         return _improve_zone_spread(snapshot, frozenset(selected))
     return frozenset(selected)
@@ -271,28 +282,30 @@ def _improve_zone_spread(snapshot: _MembershipSnapshot, voters: frozenset[NodeId
 
 
 def _zone_imbalance(snapshot: _MembershipSnapshot, voters: frozenset[NodeId]) -> int:
-    """Measure zone imbalance. Each swap must lower it, so swaps cannot oscillate."""
+    """Measure how unevenly the voters are spread across zones. Each swap must lower this, so swaps cannot repeat."""
     # The sum of squares is smallest when the voters are spread evenly.
     return sum(count * count for count in snapshot.count_per_zone(voters).values())
 
 
 VOTER_LIST = VOTERS + "list"
+"""The store key of the voters that an operator has chosen."""
 VOTERS_MAX = 9
-"""Each commit waits for a majority, and more voters add no useful fault tolerance."""
+"""The limit for an operator's list. Each commit waits for a majority, and more voters add little fault tolerance."""
 
 
 def pin_voters(
     state: ClusterState, observed: ObservedState, voters: frozenset[NodeId], names: Sequence[str]
 ) -> Transaction:
-    """Return the transaction that pins the voters to the named nodes. Raises `AdmissionError`.
+    """Return the transaction that makes the named nodes the voters, in place of the automatic selection.
 
-    `voters` holds the current voters.
+    `voters` holds the current voters. Raises `AdmissionError`.
     """
-    # Gossip may still mention nodes that are no longer members. Those have no role.
+    # Resolve the names among the members. Gossip may still mention removed nodes, which have no role.
     members = {}
     for node_id, node in observed.nodes.items():
         if state.role_of(node_id):
-            members[node_id] = (node.name, node.liveness is Liveness.ALIVE)
+            is_alive = node.liveness is Liveness.ALIVE
+            members[node_id] = (node.name, is_alive)
     names_by_node = {resolve_node_id(name, members): name for name in names}
     _check_voter_list(state, observed, voters, names_by_node)
 
@@ -320,7 +333,8 @@ def _check_voter_list(
                 "not-a-voter", f"'{name}' does not have the role voter: run `swarmlet node promote {name}` first"
             )
 
-    # An absent voter may stay on the list, as long as a majority is alive. A new voter has to catch up first.
+    # A current voter may be listed while it is down, as long as a majority of the list is alive. A new voter must be
+    # alive, because it has to catch up on the Raft log before it can vote.
     absent_names = []
     for node, name in names_by_node.items():
         liveness = observed.liveness(node)

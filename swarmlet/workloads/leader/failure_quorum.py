@@ -23,8 +23,8 @@ from swarmlet.model.voting import majority
 from swarmlet.workloads.controllers.nodes import failure_detection
 from swarmlet.workloads.controllers.nodes.failure_detection import (
     SILENT,
-    TCP_PROBE_EVERY_S,
-    TCP_PROBE_WITHIN_S,
+    TCP_PROBE_INTERVAL_S,
+    TCP_PROBE_TIMEOUT_S,
     HostReachabilityTracker,
     TcpProbeResult,
 )
@@ -137,7 +137,7 @@ class FailureQuorum:
         gone = frozenset(map(NodeId, report.ids))
         previous_report = self._reports.get(sender)
         self._reports[sender] = failure_detection.FailureReport(gone, time.monotonic())
-        if previous_report is None or previous_report.gone != gone:
+        if previous_report is None or previous_report.failed_nodes != gone:
             log.info("voter_reported_nodes_down", voter=sender, nodes=sorted(gone))
             self.changed.notify()
 
@@ -162,7 +162,7 @@ class HostProbes:
                 if due_hosts:
                     await asyncio.gather(*map(self._probe_host, due_hosts))
                 elif self.presence.needs_polling or any(verdict in SILENT for verdict in liveness.values()):
-                    await wait_for_event(woken, TCP_PROBE_EVERY_S)
+                    await wait_for_event(woken, TCP_PROBE_INTERVAL_S)
                 else:
                     await woken.wait()
 
@@ -171,13 +171,13 @@ class HostProbes:
         result = TcpProbeResult.UNANSWERED
         if address is not None:
             try:
-                if await accepts_connections(address, TCP_PROBE_WITHIN_S):
-                    result = TcpProbeResult.TAKEN
+                if await accepts_connections(address, TCP_PROBE_TIMEOUT_S):
+                    result = TcpProbeResult.ACCEPTED
             except ConnectionRefusedError:
                 result = TcpProbeResult.REFUSED
             except OSError as error:
                 log.warning("host_probe_failed", node=node, error=error.strerror)
-                await asyncio.sleep(TCP_PROBE_WITHIN_S)
+                await asyncio.sleep(TCP_PROBE_TIMEOUT_S)
                 return
         if self.presence.record_probe(node, result, time.monotonic()):
             log.info("unresponsive_host_probed", node=node, result=result.name.lower())

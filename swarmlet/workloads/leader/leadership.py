@@ -96,7 +96,7 @@ class ServiceController:
             term.state,
             self._membership.observed(),
             wall_now,
-            gone=self._failure_quorum.confirmed_failures() - self._hosts.presence.awaiting_first_probe(now),
+            failed_nodes=self._failure_quorum.confirmed_failures() - self._hosts.presence.awaiting_first_probe(now),
             hosts_without_agent=self._hosts.presence.hosts_up_without_agent(now),
             voters=self._consensus.raft.membership.voters,
             settings=self.settings,
@@ -135,7 +135,7 @@ class _Reconciliation:
         quarantined = self._faults.quarantined(state, now)
         idle_s = self._idle_tracker.observe(state, inputs.observed, now)
         try:
-            outcome = await run_reconcile_pass(self._passes, replace(inputs, idle_s=idle_s, aside=quarantined))
+            outcome = await run_reconcile_pass(self._passes, replace(inputs, idle_s=idle_s, quarantined=quarantined))
         except ServiceFault as fault:
             if fault.service in quarantined:
                 raise
@@ -178,7 +178,7 @@ class _Reconciliation:
                     raise result
 
         self._publish(outcome.problems)
-        for transaction in outcome.others:
+        for transaction in outcome.independent_transactions:
             await self._term.commit(transaction)
         return refused_services
 

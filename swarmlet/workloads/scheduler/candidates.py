@@ -18,92 +18,108 @@ from swarmlet.workloads.scheduler.nodes import ClusterTopology, SchedulerNode
 from swarmlet.workloads.scheduler.rules import NodeFilter, NodeScorer, PreparedRules, Rank, is_refused
 
 _Entry = tuple[Rank, SchedulerNode]
-"""A rank ends with the node id, so there are no ties."""
+"""A heap entry. Its rank ends with the unique node id, so comparisons never reach the node object."""
 
 
 class CandidateNodeQueue:
-    """The feasible nodes for one placement request, ordered by rank."""
+    """The nodes that can run one kind of task, ordered so that the best is found quickly after each placement.
+
+    Nodes are grouped into cells. A cell holds the nodes that are in the same topology domains, such as zone and rack,
+    so that per-domain scores are equal within it. Each cell is a heap of nodes, and the cells form a second heap.
+    """
 
     def __init__(self, prepared: PreparedRules, nodes: Iterable[SchedulerNode], cluster: ClusterTopology) -> None:
-        """`nodes` must already have passed the fixed filters."""
+        """Build the heaps. `nodes` must already have passed the static filters, whose results never change."""
+        # Within a cell, only the scores that depend on the individual node can make a difference.
         topology_keys = set[str]()
         self._scorers: list[NodeScorer] = []
-        self._node_values: list[Callable[[SchedulerNode], float]] = []
+        self._node_level_scores: list[Callable[[SchedulerNode], float]] = []
         for _, scorer in prepared.scores:
-            topology_keys.update(scorer.per)
+            topology_keys.update(scorer.topology_keys)
             self._scorers.append(scorer)
-            if NODE_ID in scorer.per:
-                self._node_values.append(scorer.own or scorer.value)
+            if NODE_ID in scorer.topology_keys:
+                self._node_level_scores.append(scorer.node_level_value or scorer.value)
 
+        # A per-node filter removes single nodes from a cell. A per-domain filter accepts or rejects a whole cell.
         self._node_filters: list[NodeFilter] = []
         self._domain_filters: list[NodeFilter] = []
         for _, node_filter in prepared.filters:
-            if node_filter.fixed:
+            if node_filter.is_static:
                 continue
-            topology_keys.add(node_filter.per)
-            if node_filter.per == NODE_ID:
+            topology_keys.add(node_filter.topology_key)
+            if node_filter.topology_key == NODE_ID:
                 self._node_filters.append(node_filter)
             else:
                 self._domain_filters.append(node_filter)
 
-        domain_maps = [cluster.attribute_by_node(per) for per in sorted(topology_keys - {NODE_ID})]
+        # Group the nodes into cells, and order the cells by the rank of their best node.
+        domain_maps = [cluster.attribute_by_node(topology_key) for topology_key in sorted(topology_keys - {NODE_ID})]
         self._cells = self._make_cells(nodes, domain_maps)
-        self._best: list[tuple[Rank, int]] = []
+        self._cell_heap: list[tuple[Rank, int]] = []
+        """A heap of (rank of the cell's best node, index of the cell)."""
         for cell_index, cell in enumerate(self._cells):
             heapq.heapify(cell)
-            rank = self._rank(cell_index)
+            rank = self._rank_cell(cell_index)
             if rank is not None:
-                self._best.append((rank, cell_index))
-        heapq.heapify(self._best)
+                self._cell_heap.append((rank, cell_index))
+        heapq.heapify(self._cell_heap)
 
     def best_node(self) -> SchedulerNode | None:
-        """Return the best feasible node, or None."""
-        while self._best:
-            rank, cell_index = self._best[0]
-            current_rank = self._rank(cell_index)
+        """Return the best node that accepts the task, or None."""
+        # A placement can worsen the rank of other cells in the same domain, but never improves one. So it is enough to
+        # refresh the rank of the top cell until it is current.
+        while self._cell_heap:
+            rank, cell_index = self._cell_heap[0]
+            current_rank = self._rank_cell(cell_index)
             if current_rank is None:
-                heapq.heappop(self._best)
+                heapq.heappop(self._cell_heap)
             elif current_rank != rank:
-                heapq.heapreplace(self._best, (current_rank, cell_index))
+                heapq.heapreplace(self._cell_heap, (current_rank, cell_index))
             else:
-                return self._cells[cell_index][0][1]
+                _, node = self._cells[cell_index][0]
+                return node
         return None
 
     def rerank_after_placement(self) -> None:
         """Re-rank the node that `best_node` returned after a task was assigned to it."""
-        cell_index = self._best[0][1]
+        # That node is first in the best cell. Remove it if it accepts no further task, or else re-sort it.
+        _, cell_index = self._cell_heap[0]
         cell = self._cells[cell_index]
-        node = cell[0][1]
+        _, node = cell[0]
         if is_refused(node, self._node_filters):
             heapq.heappop(cell)
         else:
-            heapq.heapreplace(cell, self._entry(node))
-        rank = self._rank(cell_index)
+            heapq.heapreplace(cell, self._build_entry(node))
+
+        # Do the same for its cell in the heap of cells.
+        rank = self._rank_cell(cell_index)
         if rank is None:
-            heapq.heappop(self._best)
+            heapq.heappop(self._cell_heap)
         else:
-            heapq.heapreplace(self._best, (rank, cell_index))
+            heapq.heapreplace(self._cell_heap, (rank, cell_index))
 
     def _make_cells(
         self, nodes: Iterable[SchedulerNode], domain_maps: list[Mapping[NodeId, str]]
     ) -> list[list[_Entry]]:
+        """Group the nodes that pass the per-node filters into cells of nodes with the same topology domains."""
         cells: dict[tuple[str, ...], list[_Entry]] = defaultdict(list)
         for node in nodes:
             if not is_refused(node, self._node_filters):
                 domains = [domain_by_node[node.id] for domain_by_node in domain_maps]
-                cells[tuple(domains)].append(self._entry(node))
+                cells[tuple(domains)].append(self._build_entry(node))
         return list(cells.values())
 
-    def _entry(self, node: SchedulerNode) -> _Entry:
-        values = [value(node) for value in self._node_values]
+    def _build_entry(self, node: SchedulerNode) -> _Entry:
+        """Return the node's entry for its cell's heap, ranked by the per-node scores, then by name and id."""
+        values = [value(node) for value in self._node_level_scores]
         return (*values, node.name, node.id), node
 
-    def _rank(self, cell_index: int) -> Rank | None:
-        """Return the full rank of the cell's best node, or None if the cell has no feasible node."""
+    def _rank_cell(self, cell_index: int) -> Rank | None:
+        """Return the rank of the cell's best node by all scores, or None if no node in the cell accepts the task."""
         cell = self._cells[cell_index]
         if not cell:
             return None
-        node = cell[0][1]
+        _, node = cell[0]
         if is_refused(node, self._domain_filters):
             return None
         values = [scorer.value(node) for scorer in self._scorers]

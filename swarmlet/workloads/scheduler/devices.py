@@ -23,11 +23,13 @@ def devices_fit(request: PlacementRequest, cluster: ClusterTopology) -> Iterator
         if node.capacity is None:
             return CAPACITY_UNKNOWN
         for kind, count in requested_counts.items():
+            # If the task names specific devices, each of them must exist and be free.
             if kind in requested_ids:
                 reason = _ids_refusal(node, kind, requested_ids[kind])
                 if reason is not None:
                     return reason
 
+            # In any case, enough devices of the kind must be unreserved.
             total_count = node.device_count(kind)
             if not total_count:
                 return f"has no {kind}"
@@ -56,7 +58,8 @@ def _ids_refusal(node: SchedulerNode, kind: str, requested: Iterable[str]) -> st
         if device in resolved_ids:
             return f"its {kind} {device_id} is requested twice"
         resolved_ids.add(device)
-    if node.unnamed_devices.get(kind, 0) > 0:
+    # A task that was assigned devices only by count might be using any of the requested ones.
+    if node.tasks_without_device_ids.get(kind, 0) > 0:
         return f"it is unknown which of its {kind} are in use: a task was assigned some before they had ids"
     return None
 
@@ -66,15 +69,18 @@ def allocate_devices(request: PlacementRequest, node: SchedulerNode, cluster: Cl
     allocation = {}
     for kind, count in request.reservations.devices.items():
         ids = node.device_ids.get(kind, ())
-        if not ids or node.unnamed_devices.get(kind, 0) > 0:
+        if not ids or node.tasks_without_device_ids.get(kind, 0) > 0:
+            # The devices have no ids, or it is unknown which ids are in use. The node then chooses by itself.
             continue
 
+        # Take the devices that the task names, and fill up with the first free ones.
         named_ids = [node.find_device(kind, device) for device in request.reservations.device_ids.get(kind, ())]
         free_ids = [id_ for id_ in ids if not node.is_device_in_use(kind, id_) and id_ not in named_ids]
         needed_count = len(ids) if count == ALL_DEVICES else count
         missing_count = max(needed_count - len(named_ids), 0)
         chosen_ids = (*named_ids, *free_ids[:missing_count])
-        # With too few, the node's facts are inconsistent, and the node reports what is missing.
+        # The filter has checked the count, so too few ids mean that the node's device list disagrees with its device
+        # count. The task then gets no ids, and the node reports the missing devices itself.
         if len(chosen_ids) >= needed_count:
             allocation[kind] = chosen_ids
     return allocation

@@ -2,7 +2,7 @@
 
 `ClusterCapacity` is the ledger for a series of placements and updates the node accounts incrementally. For a request's
 first task the rules narrow the nodes down one by one. Only if an identical request follows are the candidates ordered,
-and that order is kept until anything else changes. Results of fixed filters are cached across requests.
+and that order is kept until anything else changes. Results of static filters are cached across requests.
 `explain_node_verdicts` gives every rule's verdict on every node.
 """
 
@@ -21,6 +21,7 @@ from swarmlet.workloads.scheduler.rules import PreparedRules, Rank, SchedulerRul
 from swarmlet.workloads.scheduler.scores import SCORES
 
 NO_NODE = "no-node"
+"""The rule name that is reported when no filter rejected a node, because there was no node to try."""
 RULES = SchedulerRules(FILTERS, SCORES, allocators=(allocate_devices,))
 
 
@@ -29,7 +30,7 @@ class SuccessfulPlacement(Struct, frozen=True):
 
     node: NodeId
     request: PlacementRequest
-    """The request as booked, with its allocated devices."""
+    """The request with the devices that were allocated to it. Pass this one to `release`."""
 
 
 class Unplaceable(Struct, frozen=True):
@@ -63,20 +64,23 @@ def explain_node_verdicts(request: PlacementRequest, cluster: ClusterTopology) -
     """Evaluate every applicable rule on every node, listing the best node first and rejected ones last."""
     prepared = PreparedRules.for_request(request, cluster, RULES)
 
-    def order(node: SchedulerNode) -> tuple[bool, Rank]:
+    def sort_key(node: SchedulerNode) -> tuple[bool, Rank]:
         return prepared.rejection_reason(node) is not None, prepared.rank(node)
 
-    return [_verdict(prepared, node) for node in sorted(cluster.nodes.values(), key=order)]
+    return [_evaluate_node(prepared, node) for node in sorted(cluster.nodes.values(), key=sort_key)]
 
 
-def _verdict(prepared: PreparedRules, node: SchedulerNode) -> NodeVerdict:
+def _evaluate_node(prepared: PreparedRules, node: SchedulerNode) -> NodeVerdict:
+    """Evaluate every filter and score on one node, without stopping at the first rejection."""
     rules = []
     for rule, node_filter in prepared.filters:
         reason = node_filter.refusal(node)
-        rules.append(RuleVerdict(rule_display_name(rule), reason is not None, reason or "fits"))
+        rules.append(RuleVerdict(rule_display_name(rule), refused=reason is not None, text=reason or "fits"))
     for score, scorer in prepared.scores:
-        rules.append(RuleVerdict(rule_display_name(score), False, scorer.explain(node), scorer.value(node)))
-    return NodeVerdict(node.id, node.name, not any(rule.refused for rule in rules), tuple(rules))
+        name = rule_display_name(score)
+        rules.append(RuleVerdict(name, refused=False, text=scorer.explain(node), value=scorer.value(node)))
+    is_accepted = not any(rule.refused for rule in rules)
+    return NodeVerdict(node.id, node.name, is_accepted, tuple(rules))
 
 
 def collect_rejections(prepared: PreparedRules, nodes: Iterable[SchedulerNode]) -> Unplaceable:
@@ -93,13 +97,13 @@ def collect_rejections(prepared: PreparedRules, nodes: Iterable[SchedulerNode]) 
     if not reasons:
         return Unplaceable(reasons, NO_NODE)
 
-    # The nodes that passed the most filters came closest to fitting.
+    # Name one filter as the overall cause: the one that rejected the nodes which had passed the most filters.
     deciding_rule, _ = prepared.filters[furthest_position]
     return Unplaceable(reasons, rule_display_name(deciding_rule))
 
 
-_FixedFilterKey = tuple[tuple[Constraint, ...], str, tuple[str, ...] | None, tuple[Toleration, ...], bool]
-"""The parts of a request that fixed filters depend on."""
+_StaticFilterKey = tuple[tuple[Constraint, ...], str, tuple[str, ...] | None, tuple[Toleration, ...], bool]
+"""The fields of a request that static filters read: constraints, platform, architectures, tolerations, is_global."""
 
 
 class ClusterCapacity:
@@ -108,26 +112,32 @@ class ClusterCapacity:
     def __init__(self, nodes: Iterable[SchedulerNode], rules: SchedulerRules = RULES) -> None:
         self.cluster = ClusterTopology(nodes)
         self._rules = rules
-        self._open_nodes_cache: dict[_FixedFilterKey, list[SchedulerNode]] = {}
-        self._request: PlacementRequest | None = None
-        self._candidates: CandidateNodeQueue | None = None
+        self._eligible_nodes_cache: dict[_StaticFilterKey, list[SchedulerNode]] = {}
+        """The nodes that pass the static filters, whose results do not change as tasks are placed."""
+        self._previous_request: PlacementRequest | None = None
+        """The request that `try_place` saw last, to recognize a series of identical tasks."""
+        self._candidate_queue: CandidateNodeQueue | None = None
+        """The ranked nodes for such a series. Any reservation or release from outside the series discards it."""
 
     def assign(self, node: NodeId, request: PlacementRequest, *, leaving: bool = False) -> None:
-        """Reserve an existing task's resources on its node. Unknown nodes are ignored."""
-        if account := self.cluster.nodes.get(node):
-            self.cluster.update_reservations(account, request, 1, leaving)
-            self._candidates = None
+        """Reserve the resources of an existing task on its node, without running filters. Unknown nodes are ignored.
+
+        A `leaving` task is stopping or about to be replaced. It occupies resources but does not count for spreading.
+        """
+        if scheduler_node := self.cluster.nodes.get(node):
+            self.cluster.update_reservations(scheduler_node, request, count=1, leaving=leaving)
+            self._candidate_queue = None
 
     def release(self, node: NodeId, request: PlacementRequest, *, leaving: bool = False) -> None:
         """Release a task's reserved resources on its node."""
-        if account := self.cluster.nodes.get(node):
-            assert account.tasks > 0, f"released more tasks than were assigned to {account.name}"
-            self.cluster.update_reservations(account, request, -1, leaving)
-            # A release improves scores, which the queue's lazy re-ranking would not notice.
-            self._candidates = None
+        if scheduler_node := self.cluster.nodes.get(node):
+            assert scheduler_node.task_count > 0, f"released more tasks than were assigned to {scheduler_node.name}"
+            self.cluster.update_reservations(scheduler_node, request, count=-1, leaving=leaving)
+            # The queue assumes that scores only get worse. A release improves them, so the queue must be rebuilt.
+            self._candidate_queue = None
 
     def place(self, request: PlacementRequest) -> SuccessfulPlacement | Unplaceable:
-        """Find the best node for one task and assign the task to it."""
+        """Reserve a task's resources on the best node, or return each node's reason for rejecting it."""
         if placed := self.try_place(request):
             return placed
         nodes = sorted(self.cluster.nodes.values(), key=lambda candidate: (candidate.name, candidate.id))
@@ -135,57 +145,64 @@ class ClusterCapacity:
 
     def try_place(self, request: PlacementRequest) -> SuccessfulPlacement | None:
         """Place a task on the best node, or return None. Faster than `place`, which collects reasons."""
-        if self._request is not request and self._request != request:
-            self._candidates = None
+        # Building a queue of ranked nodes pays off only from the second identical task on. The identity check spares
+        # the field-by-field comparison in the common case.
+        if self._previous_request is not request and self._previous_request != request:
+            self._candidate_queue = None
             best = self._find_best_node(request)
         else:
             best = self._ensure_queue(request).best_node()
-        self._request = request
+        self._previous_request = request
         if best is None:
             return None
         placed = self._reserve(best, request)
-        if self._candidates is not None:
-            self._candidates.rerank_after_placement()
+        if self._candidate_queue is not None:
+            self._candidate_queue.rerank_after_placement()
         return placed
 
     def place_on(self, node: NodeId, request: PlacementRequest) -> SuccessfulPlacement | Unplaceable:
         """Place a task on the given node if it passes the filters."""
-        account = self.cluster.nodes.get(node)
-        if account is None:
+        scheduler_node = self.cluster.nodes.get(node)
+        if scheduler_node is None:
             return Unplaceable({node: "is not a member"})
-        rejection = collect_rejections(self.prepare_filters(request), [account])
+        rejection = collect_rejections(self.prepare_filters(request), [scheduler_node])
         if rejection.reasons:
             return rejection
-        self._candidates = None
-        return self._reserve(account, request)
+        self._candidate_queue = None
+        return self._reserve(scheduler_node, request)
 
     def reserve(self, node: NodeId, request: PlacementRequest, *, leaving: bool = False) -> PlacementRequest:
-        """Reserve a task's resources on a node without running filters, and return the request to pass to `release`."""
-        self._candidates = None
+        """Allocate devices and reserve resources for a new task on a node, without running filters.
+
+        Returns the request with its allocated devices, which must later be passed to `release`.
+        """
+        self._candidate_queue = None
         return self._reserve(self.cluster.nodes[node], request, leaving).request
 
     def _reserve(self, node: SchedulerNode, request: PlacementRequest, leaving: bool = False) -> SuccessfulPlacement:
-        """Allocate the task's devices on the node and book it there."""
+        """Allocate the task's devices on the node and reserve its resources there."""
         allocated: dict[str, tuple[str, ...]] = {}
         for allocate in self._rules.allocators:
             allocated.update(allocate(request, node, self.cluster))
         if allocated:
             request = replace(request, allocated=allocated)
-        self.cluster.update_reservations(node, request, 1, leaving)
+        self.cluster.update_reservations(node, request, count=1, leaving=leaving)
         return SuccessfulPlacement(node.id, request)
 
     def prepare_filters(self, request: PlacementRequest) -> PreparedRules:
-        """Prepare a task's scheduling filters for repeated checks, which reflect later reservations."""
+        """Prepare a task's filters for repeated use. Each check sees the reservations as they are at that time."""
         return PreparedRules.for_request(request, self.cluster, SchedulerRules(self._rules.filters, ()))
 
     def _find_best_node(self, request: PlacementRequest) -> SchedulerNode | None:
-        """Narrow the nodes down rule by rule. For a single task, that is cheaper than building a queue."""
+        """Return the best node for a single task, or None. For one task this is cheaper than building a queue."""
         prepared = PreparedRules.for_request(request, self.cluster, self._rules)
-        nodes = self._open_nodes(request, prepared)
+        nodes = self._find_eligible_nodes(request, prepared)
         for _, node_filter in prepared.filters:
-            if not node_filter.fixed:
+            if not node_filter.is_static:
                 refusal = node_filter.refusal
                 nodes = [node for node in nodes if refusal(node) is None]
+
+        # Apply the scores by importance. Each keeps only the nodes that tie for its best value.
         for _, scorer in prepared.scores:
             if len(nodes) < 2:
                 break
@@ -197,15 +214,19 @@ class ClusterCapacity:
         return nodes[0] if nodes else None
 
     def _ensure_queue(self, request: PlacementRequest) -> CandidateNodeQueue:
-        if self._candidates is None:
+        """Return the queue of ranked nodes for the request, building it if there is none."""
+        if self._candidate_queue is None:
             prepared = PreparedRules.for_request(request, self.cluster, self._rules)
-            self._candidates = CandidateNodeQueue(prepared, self._open_nodes(request, prepared), self.cluster)
-        return self._candidates
+            self._candidate_queue = CandidateNodeQueue(
+                prepared, self._find_eligible_nodes(request, prepared), self.cluster
+            )
+        return self._candidate_queue
 
-    def _open_nodes(self, request: PlacementRequest, prepared: PreparedRules) -> list[SchedulerNode]:
-        """Return the nodes that pass all fixed filters, ordered by name and id."""
+    def _find_eligible_nodes(self, request: PlacementRequest, prepared: PreparedRules) -> list[SchedulerNode]:
+        """Return the nodes that pass all static filters, ordered by name and id. The result is cached."""
         placement = request.placement
-        # This key must have every field that a fixed filter reads, or a request would get another one's nodes.
+        # The cache key must contain every field that a static filter reads. Otherwise two requests that differ in the
+        # missing field would share one list of nodes.
         requirements = (
             placement.constraints,
             placement.platform,
@@ -213,8 +234,8 @@ class ClusterCapacity:
             placement.tolerations,
             request.is_global,
         )
-        if requirements not in self._open_nodes_cache:
-            fixed_filters = [node_filter for _, node_filter in prepared.filters if node_filter.fixed]
+        if requirements not in self._eligible_nodes_cache:
+            static_filters = [node_filter for _, node_filter in prepared.filters if node_filter.is_static]
             nodes = sorted(self.cluster.nodes.values(), key=lambda node: (node.name, node.id))
-            self._open_nodes_cache[requirements] = [node for node in nodes if not is_refused(node, fixed_filters)]
-        return self._open_nodes_cache[requirements]
+            self._eligible_nodes_cache[requirements] = [node for node in nodes if not is_refused(node, static_filters)]
+        return self._eligible_nodes_cache[requirements]

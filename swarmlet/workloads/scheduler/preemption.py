@@ -4,7 +4,7 @@ All victims are on one node, and the task must then pass every filter there. The
 possible across all nodes, and no victim can be spared. Fewer victims are preferred, then smaller ones. As in
 Kubernetes, the survivors are found by adding tasks back one by one.
 
-Results are cached per node for identical requests until that node's bookings change.
+Results are cached per node for identical requests until that node's reservations change.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -32,12 +32,18 @@ class PreemptionPlan(Struct, frozen=True):
 
 
 _Cost = tuple[int, int, float, str, str]
-"""The highest victim priority, the victim count, their reserved share, and the node's name and id."""
+"""The cost of a preemption, compared field by field; lower is better.
+
+The fields are the highest victim priority, the number of victims, their share of the node's resources, and the node's
+name and id as tie-breakers.
+"""
 
 
 class _NodeResult(Struct, frozen=True):
-    bookings: int
-    """The node's booking counter for which this result is valid."""
+    """The cached result of the search for victims on one node."""
+
+    reservation_version: int
+    """The node's `reservation_version` after the search. The result is valid while that is unchanged."""
     cost: _Cost | None
     """None if preemption cannot help on this node."""
     victims: tuple[PreemptionCandidate, ...]
@@ -46,70 +52,91 @@ class _NodeResult(Struct, frozen=True):
 class Preemption:
     """A search for lower-priority tasks to preempt. It does not change the nodes' reservations."""
 
-    def __init__(self, ledger: ClusterCapacity, residents: Mapping[NodeId, Sequence[PreemptionCandidate]]) -> None:
-        """`residents` is a live mapping of the candidate tasks by node; all must be booked in the ledger."""
-        self._ledger = ledger
-        self._residents = residents
-        self._request: PlacementRequest | None = None
-        self._results: dict[NodeId, _NodeResult] = {}
-        self.searched = 0
-        """The number of node searches so far."""
+    def __init__(
+        self, ledger: ClusterCapacity, candidates_by_node: Mapping[NodeId, Sequence[PreemptionCandidate]]
+    ) -> None:
+        """Prepare a search among `candidates_by_node`, whose tasks must all have reservations in the ledger.
 
-    def find_victims(self, request: PlacementRequest, only: NodeId | None = None) -> PreemptionPlan | None:
-        """Return the cheapest victims that make room, on any node or on `only`; None if there are none."""
+        The mapping is not copied, so the caller can remove tasks from it once they are preempted.
+        """
+        self._ledger = ledger
+        self._candidates_by_node = candidates_by_node
+        self._cached_request: PlacementRequest | None = None
+        """The request to which the cached results belong."""
+        self._results: dict[NodeId, _NodeResult] = {}
+        self.searched_node_count = 0
+        """The number of nodes searched so far, by which the caller limits the work per reconcile pass."""
+
+    def find_victims(self, request: PlacementRequest, required_node: NodeId | None = None) -> PreemptionPlan | None:
+        """Return the cheapest set of tasks whose preemption makes the request fit, or None if there is none.
+
+        With `required_node`, only that node is searched.
+        """
         filters = self._ledger.prepare_filters(request)
-        # With affinities, a node's result can change although its own bookings have not.
-        if self._request != request or filters.depends_on_other_nodes:
+        # The cached results apply to one request only. They are also unusable with zone-wide affinities, because a
+        # node's result then depends on the tasks of other nodes.
+        if self._cached_request != request or filters.depends_on_other_nodes:
             self._results.clear()
-            self._request = request
+            self._cached_request = request
 
         best_cost: _Cost | None = None
         best_plan = None
-        node_ids = [only] if only else self._residents
-        for id_ in node_ids:
-            result = self._search_node(id_, request, filters)
+        node_ids = [required_node] if required_node else self._candidates_by_node
+        for node_id in node_ids:
+            result = self._search_node(node_id, request, filters)
             if result is None or result.cost is None:
                 continue
             if best_cost is None or result.cost < best_cost:
                 best_cost = result.cost
-                best_plan = PreemptionPlan(id_, result.victims)
+                best_plan = PreemptionPlan(node_id, result.victims)
         return best_plan
 
-    def _search_node(self, id_: NodeId, request: PlacementRequest, filters: PreparedRules) -> _NodeResult | None:
-        node = self._ledger.cluster.nodes.get(id_)
-        cached_result = self._results.get(id_)
-        if node is None or (cached_result is not None and cached_result.bookings == node.bookings):
+    def _search_node(self, node_id: NodeId, request: PlacementRequest, filters: PreparedRules) -> _NodeResult | None:
+        """Return the cheapest victims on one node, from the cache if its reservations are unchanged."""
+        node = self._ledger.cluster.nodes.get(node_id)
+        cached_result = self._results.get(node_id)
+        if node is None:
+            return cached_result
+        if cached_result is not None and cached_result.reservation_version == node.reservation_version:
             return cached_result
 
-        residents = self._residents.get(id_, ())
-        # Strictly lower, or services of equal priority would preempt each other forever.
-        candidates = [resident for resident in residents if resident.request.priority < request.priority]
+        node_tasks = self._candidates_by_node.get(node_id, ())
+        # Only strictly lower priorities may be preempted. Otherwise two services of equal priority would preempt each
+        # other forever.
+        candidates = [task for task in node_tasks if task.request.priority < request.priority]
         victims: tuple[PreemptionCandidate, ...] = ()
         if candidates:
-            self.searched += 1
-            victims = _Search(self._ledger, node, filters).victims(candidates)
+            self.searched_node_count += 1
+            victims = _NodeSearch(self._ledger, node, filters).find_victims(candidates)
         cost = (*_cost(victims, node), node.name, node.id) if victims else None
-        # Read the counter only now, because the search's trial releases advance it too.
-        self._results[id_] = _NodeResult(node.bookings, cost, victims)
-        return self._results[id_]
+        # The search releases and reassigns tasks on trial, which increments the node's version. So the version is read
+        # after the search.
+        self._results[node_id] = _NodeResult(node.reservation_version, cost, victims)
+        return self._results[node_id]
 
 
-class _Search(Struct, frozen=True):
-    """The victim search on one node. Once a task has been ruled out, identical ones are skipped."""
+class _NodeSearch(Struct, frozen=True):
+    """The search for victims on one node.
+
+    It releases tasks from the ledger on trial, checks whether the new task fits, and then restores the ledger. Replicas
+    share one request object, so `id(request)` identifies tasks that need not be tried again.
+    """
 
     ledger: ClusterCapacity
     node: SchedulerNode
     filters: PreparedRules
 
-    def victims(self, candidates: list[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
-        """Return the tasks to preempt; empty if the task fits already or would not fit without them all."""
+    def find_victims(self, candidates: list[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
+        """Return the tasks to preempt; empty if the new task fits already, or if preempting all would not help."""
         if self._fits():
             return ()
 
+        # The task ids break ties, so that the choice is deterministic.
         def rank(victims: tuple[PreemptionCandidate, ...]) -> tuple[tuple[int, int, float], list[TaskId]]:
             return _cost(victims, self.node), [victim.task for victim in victims]
 
-        # A priority is touched only if all the lower ones together do not make room.
+        # Try the lowest priority first. Tasks of a higher priority become victims only if preempting all tasks of lower
+        # priorities does not free enough.
         for priority in sorted({candidate.request.priority for candidate in candidates}):
             at_priority = [candidate for candidate in candidates if candidate.request.priority == priority]
             if single_victim := self._find_single_victim(at_priority):
@@ -119,83 +146,98 @@ class _Search(Struct, frozen=True):
                 return min(victim_sets, key=rank)
         return ()
 
-    def _find_single_victim(self, residents: Iterable[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
-        """Return the smallest task whose preemption alone suffices."""
-        smallest_first = sorted(residents, key=lambda resident: (_size(resident, self.node), resident.task))
-        tried_requests: set[int] = set()
-        for resident in smallest_first:
-            if id(resident.request) in tried_requests:
+    def _find_single_victim(self, candidates: Iterable[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
+        """Return the smallest task whose preemption alone makes the new task fit; empty if there is none."""
+        smallest_first = sorted(
+            candidates, key=lambda candidate: (_resource_share(candidate, self.node), candidate.task)
+        )
+        tried_request_ids: set[int] = set()
+        for candidate in smallest_first:
+            if id(candidate.request) in tried_request_ids:
                 continue
-            tried_requests.add(id(resident.request))
+            tried_request_ids.add(id(candidate.request))
 
-            self._release([resident])
+            self._release([candidate])
             fits = self._fits()
-            self._assign([resident])
+            self._assign([candidate])
             if fits:
-                return (resident,)
+                return (candidate,)
         return ()
 
-    def _find_victim_sets(self, residents: list[PreemptionCandidate]) -> list[tuple[PreemptionCandidate, ...]]:
-        """Return one minimal victim set per add-back order; empty if removing all tasks does not suffice."""
-        sets: list[tuple[PreemptionCandidate, ...]] = []
-        for order in _orders(residents, self.node):
-            self._release(order)
-            if not self._fits():
-                self._assign(order)
-                break
-            victims = self._add_back(order)
-            self._assign(victims)
-            sets.append(victims)
-        return sets
+    def _find_victim_sets(self, candidates: list[PreemptionCandidate]) -> list[tuple[PreemptionCandidate, ...]]:
+        """Return alternative sets of victims, none of which contains a task that could be spared.
 
-    def _add_back(self, order: list[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
-        """Add the released tasks back where possible, and return the rest as victims."""
+        Each set is found by releasing all candidates and then adding back as many as possible, in a different order.
+        The result is empty if the new task does not fit even without any of the candidates.
+        """
+        victim_sets: list[tuple[PreemptionCandidate, ...]] = []
+        for ordered_candidates in _list_add_back_orders(candidates, self.node):
+            self._release(ordered_candidates)
+            if not self._fits():
+                self._assign(ordered_candidates)
+                break
+            victims = self._add_back(ordered_candidates)
+            self._assign(victims)  # the search must leave the ledger unchanged
+            victim_sets.append(victims)
+        return victim_sets
+
+    def _add_back(self, ordered_candidates: list[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
+        """Add the released tasks back one by one while the new task still fits. Return those that had to stay out."""
         victims = []
-        refused_requests: set[int] = set()
-        for resident in order:
-            if id(resident.request) not in refused_requests:
-                self._assign([resident])
+        refused_request_ids: set[int] = set()
+        for candidate in ordered_candidates:
+            # Once a task cannot be added back, neither can an identical one.
+            if id(candidate.request) not in refused_request_ids:
+                self._assign([candidate])
                 if self._fits():
                     continue
-                self._release([resident])
-                refused_requests.add(id(resident.request))
-            victims.append(resident)
+                self._release([candidate])
+                refused_request_ids.add(id(candidate.request))
+            victims.append(candidate)
         return tuple(victims)
 
     def _fits(self) -> bool:
+        """Return whether the node accepts the new task with its current reservations."""
         return self.filters.rejection_reason(self.node) is None
 
-    def _release(self, residents: Iterable[PreemptionCandidate]) -> None:
-        for resident in residents:
-            self.ledger.release(self.node.id, resident.request)
+    def _release(self, candidates: Iterable[PreemptionCandidate]) -> None:
+        for candidate in candidates:
+            self.ledger.release(self.node.id, candidate.request)
 
-    def _assign(self, residents: Iterable[PreemptionCandidate]) -> None:
-        for resident in residents:
-            self.ledger.assign(self.node.id, resident.request)
+    def _assign(self, candidates: Iterable[PreemptionCandidate]) -> None:
+        for candidate in candidates:
+            self.ledger.assign(self.node.id, candidate.request)
 
 
-def _orders(residents: list[PreemptionCandidate], node: SchedulerNode) -> list[list[PreemptionCandidate]]:
-    """Return the add-back orders: by descending priority, then smallest first or largest first."""
+def _list_add_back_orders(
+    candidates: list[PreemptionCandidate], node: SchedulerNode
+) -> list[list[PreemptionCandidate]]:
+    """Return the orders in which to try sparing tasks: highest priority first, then smallest or largest first."""
 
     def sort(size_sign: int) -> list[PreemptionCandidate]:
         return sorted(
-            residents,
-            key=lambda resident: (-resident.request.priority, size_sign * _size(resident, node), resident.task),
+            candidates,
+            key=lambda candidate: (
+                -candidate.request.priority,
+                size_sign * _resource_share(candidate, node),
+                candidate.task,
+            ),
         )
 
-    small_first = sort(1)
-    large_first = sort(-1)
+    small_first = sort(size_sign=1)
+    large_first = sort(size_sign=-1)
     return [small_first] if small_first == large_first else [small_first, large_first]
 
 
 def _cost(victims: Sequence[PreemptionCandidate], node: SchedulerNode) -> tuple[int, int, float]:
-    highest = max(victim.request.priority for victim in victims)
-    return highest, len(victims), sum(_size(victim, node) for victim in victims)
+    """Return the victims' highest priority, their number, and their total share of the node's resources."""
+    highest_priority = max(victim.request.priority for victim in victims)
+    return highest_priority, len(victims), sum(_resource_share(victim, node) for victim in victims)
 
 
-def _size(resident: PreemptionCandidate, node: SchedulerNode) -> float:
+def _resource_share(candidate: PreemptionCandidate, node: SchedulerNode) -> float:
     """Return the sum of the shares of the node's CPUs and memory that a task reserves."""
-    reserved = resident.request.reservations
+    reserved = candidate.request.reservations
     capacity = node.capacity
     if capacity is None:
         return 0.0

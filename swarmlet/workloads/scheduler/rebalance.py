@@ -15,8 +15,8 @@ from swarmlet.workloads.scheduler.placement import RULES, ClusterCapacity
 from swarmlet.workloads.scheduler.rules import PreparedRules, SchedulerRules, rule_display_name
 from swarmlet.workloads.scheduler.scores import REBALANCING_SCORES
 
-SOURCES_MAX = 3
-"""Only this many of a service's worst-ranked nodes are tried as sources."""
+SOURCE_NODES_MAX = 3
+"""The number of a service's worst-ranked nodes from which a move is attempted."""
 _REBALANCING_RULES = SchedulerRules(RULES.filters, REBALANCING_SCORES)
 
 
@@ -27,11 +27,11 @@ class TaskMove(Struct, frozen=True):
     source: NodeId
     target: NodeId
     why: str
-    """The score that favours the target, with its value on both nodes."""
+    """A description of the score that favours the target, with its value on both nodes."""
 
 
 MovableTasks = Mapping[NodeId, Sequence[TaskId]]
-"""A service's movable tasks by node. The last one moves first."""
+"""A service's movable tasks by node. The last task in a node's list is moved first."""
 
 
 def find_rebalancing_moves(
@@ -55,26 +55,29 @@ def find_rebalancing_moves(
 def _make_next_move(
     ledger: ClusterCapacity, request: PlacementRequest, movable: dict[NodeId, list[TaskId]]
 ) -> TaskMove | None:
+    """Move one task off one of the service's worst-ranked nodes in the ledger. Return None if no move helps."""
     prepared = PreparedRules.for_request(request, ledger.cluster, _REBALANCING_RULES)
     nodes = ledger.cluster.nodes
     sources = [nodes[id_] for id_ in movable if id_ in nodes]
     worst_first = sorted(sources, key=prepared.rank, reverse=True)
-    for source in worst_first[:SOURCES_MAX]:
-        # Both nodes are scored without the task, or it would count against its own node and move back and forth.
+    for source in worst_first[:SOURCE_NODES_MAX]:
+        # Take the task off its node before comparing. Otherwise it would count against whichever node it is on, so that
+        # an equally good node would look better and the task would move back and forth.
         ledger.release(source.id, request)
         target = _find_better_node(ledger, request, prepared, source)
         if target is not None:
             why = _explain_move(prepared, source, target)
             ledger.assign(target.id, request)
             return TaskMove(movable[source.id][-1], source.id, target.id, why)
-        ledger.assign(source.id, request)
+        ledger.assign(source.id, request)  # no node is better, so put the task back
     return None
 
 
 def _find_better_node(
     ledger: ClusterCapacity, request: PlacementRequest, prepared: PreparedRules, source: SchedulerNode
 ) -> SchedulerNode | None:
-    """Return a strictly better node for the released task, or None."""
+    """Return the node that the scheduler would choose for the task, if it scores strictly better than `source`."""
+    # This placement is only a trial to learn the scheduler's choice, so it is released again at once.
     placed = ledger.try_place(request)
     if placed is None:
         return None
@@ -88,6 +91,7 @@ def _score_values(prepared: PreparedRules, node: SchedulerNode) -> list[float]:
 
 
 def _explain_move(prepared: PreparedRules, source: SchedulerNode, target: SchedulerNode) -> str:
+    """Describe the most important score by which `target` is better than `source`."""
     for score, scorer in prepared.scores:
         if scorer.value(target) < scorer.value(source):
             return (

@@ -6,8 +6,8 @@ rule that does not apply yields nothing and costs nothing.
 `ClusterCapacity` relies on these invariants:
 
 - Placing another task of the same request never makes a filter accept a node that it rejected.
-- A rule's result for a node changes only when a task is placed on that node or, if `per` names an attribute, in its
-  topology domain. The result is then the same for all nodes of the domain.
+- A rule's result for a node changes only when a task is placed on that node or, if `topology_key` names an attribute,
+  in its topology domain. The result is then the same for all nodes of the domain.
 - A per-domain result never improves when a task of the same request is placed.
 """
 
@@ -24,31 +24,31 @@ class NodeFilter(Struct, frozen=True):
 
     refusal: Callable[[SchedulerNode], str | None]
     """Returns a human-readable reason for rejecting the node, or None."""
-    per: str = NODE_ID
-    fixed: bool = False
-    """The result does not change as tasks are placed."""
+    topology_key: str = NODE_ID
+    """The node attribute, such as the zone, whose nodes all get the same result. By default each node has its own."""
+    is_static: bool = False
+    """Whether the result stays the same as tasks are placed, so that it can be cached."""
 
 
 class NodeScorer(Struct, frozen=True):
     """A scheduling score prepared for one task, to be evaluated per node."""
 
     value: Callable[[SchedulerNode], float]
-    """Lower is better."""
+    """Returns the node's score; lower is better."""
     explain: Callable[[SchedulerNode], str]
     """Returns a human-readable explanation of the value."""
-    per: tuple[str, ...] = (NODE_ID,)
-    """The topology keys that the score depends on."""
-    own: Callable[[SchedulerNode], float] | None = None
-    """The node-level part of a score that also depends on wider topology domains."""
+    topology_keys: tuple[str, ...] = (NODE_ID,)
+    """The node attributes, such as the zone, by which the score groups nodes when it counts their tasks."""
+    node_level_value: Callable[[SchedulerNode], float] | None = None
+    """For a score that mixes per-node and per-zone terms: returns only the terms that depend on the node itself."""
 
 
 Filter = Callable[[PlacementRequest, ClusterTopology], Iterable[NodeFilter]]
+"""A rule that prepares the per-node checks for one task. It yields none if it does not apply to the task."""
 Score = Callable[[PlacementRequest, ClusterTopology], Iterable[NodeScorer]]
+"""A rule that prepares the per-node scores for one task. It yields none if it does not apply to the task."""
 Allocator = Callable[[PlacementRequest, SchedulerNode, ClusterTopology], AllocatedDevices]
-"""Chooses the device ids that a task gets on a node.
-
-They stay held (`SchedulerNode.is_device_in_use`) until it is gone.
-"""
+"""Chooses the ids of the devices that a task gets on a node. They stay reserved until the task is gone."""
 
 
 class SchedulerRules(Struct, frozen=True):
@@ -79,6 +79,7 @@ class PreparedRules(Struct, frozen=True):
     """The filters and scores that apply to one placement request."""
 
     filters: Sequence[tuple[Filter, NodeFilter]]
+    """The per-node checks in evaluation order, each with the rule that produced it, whose name is shown to users."""
     scores: Sequence[tuple[Score, NodeScorer]]
 
     @classmethod
@@ -97,7 +98,7 @@ class PreparedRules(Struct, frozen=True):
     @property
     def depends_on_other_nodes(self) -> bool:
         """Whether any filter's result for a node depends on tasks on other nodes."""
-        return any(node_filter.per != NODE_ID for _rule, node_filter in self.filters)
+        return any(node_filter.topology_key != NODE_ID for _rule, node_filter in self.filters)
 
     def rejection_reason(self, node: SchedulerNode) -> str | None:
         """Return the first filter's reason for rejecting the node, or None."""

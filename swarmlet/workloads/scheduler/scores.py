@@ -1,4 +1,4 @@
-"""Scheduler scores, listed in `SCORES`. Lower is better, and a later score only breaks ties.
+"""Scheduler scores. Each takes a task's request and yields functions that rate a node for it; lower is better.
 
 User preferences rank before spreading, and spreading before optimizations such as proximity and cached images.
 """
@@ -7,33 +7,33 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from swarmlet.model.ids import stack_of
 from swarmlet.model.service.placement import NODE_ID, ZONE, NodePreference, PlacementStrategy, ServiceAffinity
-from swarmlet.workloads.scheduler.filters import neighbours, place_text
+from swarmlet.workloads.scheduler.filters import build_affinity_counter, describe_domain
 from swarmlet.workloads.scheduler.nodes import ClusterTopology, PlacementRequest, SchedulerNode
 from swarmlet.workloads.scheduler.rules import NodeScorer
 
-FLAPPING_DOWNS = 3
-"""Recent failures at which a node counts as flapping: more than a reboot plus one incident."""
+FLAPPING_FAILURES_MIN = 3
+"""The number of recent failures from which a node counts as flapping. One reboot plus one incident stay below it."""
 
-Rankings = Iterator[NodeScorer]
+NodeScorers = Iterator[NodeScorer]
 
 
-def node_stability(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def node_stability(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Avoid flapping nodes unless no stable node can take the task."""
 
     def explain(node: SchedulerNode) -> str:
         if not node.recent_failures:
             return "did not go down recently"
         history = f"went down {node.recent_failures} times recently"
-        return f"{history}: avoided" if node.recent_failures >= FLAPPING_DOWNS else history
+        return f"{history}: avoided" if node.recent_failures >= FLAPPING_FAILURES_MIN else history
 
-    if cluster.recent_failures_max >= FLAPPING_DOWNS:
-        yield NodeScorer(lambda node: float(node.recent_failures >= FLAPPING_DOWNS), explain)
+    if cluster.recent_failures_max >= FLAPPING_FAILURES_MIN:
+        yield NodeScorer(lambda node: float(node.recent_failures >= FLAPPING_FAILURES_MIN), explain)
 
 
 # Preferences, whose weights add up
 
 
-def preferred_affinity(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def preferred_affinity(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Score nodes by the summed weights of preferred node and service affinities and anti-affinities."""
     scorers = [_score_node_preference(preference) for preference in request.placement.preferences]
     for affinity in request.placement.affinities:
@@ -42,11 +42,12 @@ def preferred_affinity(request: PlacementRequest, cluster: ClusterTopology) -> R
     if not scorers:
         return
 
+    # Combine the preferences into one score. The candidate queue also needs the sum of the per-node terms alone.
     topology_keys = {NODE_ID}
     node_level_scorers = []
     for scorer in scorers:
-        topology_keys.update(scorer.per)
-        if scorer.per == (NODE_ID,):
+        topology_keys.update(scorer.topology_keys)
+        if scorer.topology_keys == (NODE_ID,):
             node_level_scorers.append(scorer)
 
     def value(node: SchedulerNode) -> float:
@@ -63,6 +64,7 @@ def preferred_affinity(request: PlacementRequest, cluster: ClusterTopology) -> R
 
 
 def _score_node_preference(preference: NodePreference) -> NodeScorer:
+    """Build a score that subtracts the weight on matching nodes, or adds it if such nodes are to be avoided."""
     constraint = preference.constraint
     weight = preference.weight if preference.anti else -preference.weight
     description = f"{'avoided' if preference.anti else 'preferred'}: {preference.constraint}"
@@ -74,8 +76,12 @@ def _score_node_preference(preference: NodePreference) -> NodeScorer:
 
 
 def _score_service_affinity(affinity: ServiceAffinity, cluster: ClusterTopology) -> NodeScorer:
-    """Score an affinity by whether a task is present, and an anti-affinity by how many are."""
-    count = neighbours(affinity, cluster)
+    """Build the score of a preferred affinity or anti-affinity to another service.
+
+    An affinity earns its weight once if any task of that service is in the node's topology domain. An anti-affinity
+    costs its weight for each such task.
+    """
+    count = build_affinity_counter(affinity, cluster)
     relation = "away" if affinity.anti else "beside"
 
     def value(node: SchedulerNode) -> float:
@@ -84,7 +90,7 @@ def _score_service_affinity(affinity: ServiceAffinity, cluster: ClusterTopology)
         return -affinity.weight * (count(node) > 0)
 
     def explain(node: SchedulerNode) -> str:
-        return f"{count(node)} of {affinity.service} {place_text(affinity.per, node)}, to be {relation}"
+        return f"{count(node)} of {affinity.service} {describe_domain(affinity.per, node)}, to be {relation}"
 
     return NodeScorer(value, explain, (affinity.per,))
 
@@ -92,57 +98,62 @@ def _score_service_affinity(affinity: ServiceAffinity, cluster: ClusterTopology)
 # Spreading, so that losing a node or a failure domain costs a service as little as possible
 
 
-def topology_spread(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def topology_spread(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Prefer the topology domains with the fewest tasks of the service, for each `placement.preferences` label."""
-    for per in request.placement.spread:
-        yield _score_spread(request, per, cluster)
+    for topology_key in request.placement.spread:
+        yield _score_spread(request, topology_key, cluster)
 
 
-def fewest_tasks_of_service(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def fewest_tasks_of_service(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Prefer the nodes with the fewest tasks of the service."""
     service = request.service
     if request.placement.strategy is PlacementStrategy.SPREAD:
-        yield _score_task_count(lambda node: node.tasks_of.get(service, 0), lambda _: f"of {service}")
+        yield _score_task_count(lambda node: node.task_count_by_service.get(service, 0), lambda _: f"of {service}")
 
 
-def zone_spread(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def zone_spread(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Prefer the zones with the fewest tasks of the service, even without a spread preference."""
-    is_spread = request.placement.strategy is PlacementStrategy.SPREAD and ZONE not in request.placement.spread
-    if is_spread and len(set(cluster.attribute_by_node(ZONE).values())) > 1:
+    needs_default_spread = (
+        request.placement.strategy is PlacementStrategy.SPREAD and ZONE not in request.placement.spread
+    )
+    if needs_default_spread and len(set(cluster.attribute_by_node(ZONE).values())) > 1:
         yield _score_spread(request, ZONE, cluster)
 
 
-def _score_spread(request: PlacementRequest, per: str, cluster: ClusterTopology) -> NodeScorer:
-    count = cluster.task_counts_by_domain(per, request.service).count
-    return _score_task_count(count, lambda node: f"of {request.service} {place_text(per, node)}", per)
+def _score_spread(request: PlacementRequest, topology_key: str, cluster: ClusterTopology) -> NodeScorer:
+    """Build a score that prefers the topology domain, such as the zone, with the fewest tasks of the service."""
+    count = cluster.task_counts_by_domain(topology_key, request.service).count
+    return _score_task_count(
+        count, lambda node: f"of {request.service} {describe_domain(topology_key, node)}", topology_key
+    )
 
 
 def _score_task_count(
-    count: Callable[[SchedulerNode], int], which: Callable[[SchedulerNode], str], per: str = NODE_ID
+    count: Callable[[SchedulerNode], int], describe: Callable[[SchedulerNode], str], topology_key: str = NODE_ID
 ) -> NodeScorer:
-    """Build a score that prefers fewer tasks."""
+    """Build a score that prefers a low `count` of tasks. `describe` completes the explanation, as in "3 tasks …"."""
 
     def explain(node: SchedulerNode) -> str:
         number = count(node)
-        return f"{number} task{'' if number == 1 else 's'} {which(node)}"
+        return f"{number} task{'' if number == 1 else 's'} {describe(node)}"
 
-    return NodeScorer(count, explain, (per,))
+    return NodeScorer(count, explain, (topology_key,))
 
 
 # Proximity, in a cluster whose nodes are far apart
 
 
-def data_proximity(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
-    """Prefer the nodes near a volume of the task's stack."""
+def data_proximity(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
+    """Prefer the nodes with the lowest network latency to a node that stores a volume of the task's stack."""
     if not cluster.has_distances:
         return
     stack = stack_of(request.service)
-    holders = [node for node in cluster.nodes.values() if stack in node.stacks_with_data]
-    if holders:
-        yield _score_distance({"its stack's data": holders})
+    data_nodes = [node for node in cluster.nodes.values() if stack in node.stacks_with_data]
+    if data_nodes:
+        yield _score_distance({"its stack's data": data_nodes})
 
 
-def stack_proximity(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def stack_proximity(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Prefer the nodes near a task of each other service of the stack."""
     if not cluster.has_distances:
         return
@@ -152,30 +163,35 @@ def stack_proximity(request: PlacementRequest, cluster: ClusterTopology) -> Rank
 
 
 def _score_distance(targets: Mapping[str, Sequence[SchedulerNode]]) -> NodeScorer:
-    """Build a score that prefers a short distance to the nearest node of each target."""
+    """Build a score that prefers a low total round-trip time to the targets.
+
+    `targets` maps a display name to a group of nodes, of which only the nearest one counts.
+    """
 
     def measure(node: SchedulerNode) -> dict[str, int]:
         distances_ms = {}
         for name, target_nodes in targets.items():
-            # The targets' measurements count, so that a node cannot attract tasks by claiming to be near.
+            # Use the times that the target nodes have measured, so that a node cannot attract tasks by claiming to be
+            # near. Only distant peers are listed, so a missing entry counts as 0.
             distances_ms[name] = min(target.distances_ms.get(node.id, 0) for target in target_nodes)
         return distances_ms
 
     def explain(node: SchedulerNode) -> str:
-        distant = []
+        descriptions = []
         for name, distance_ms in measure(node).items():
             if distance_ms:
-                distant.append(f"{distance_ms} ms from {name}")
-        return ", ".join(distant) or f"near {', '.join(targets)}"
+                descriptions.append(f"{distance_ms} ms from {name}")
+        return ", ".join(descriptions) or f"near {', '.join(targets)}"
 
-    # Only a doubling counts, which leaves the choice among the nodes of one distant site to the later scores.
+    # `bit_length` is a base-2 logarithm, so similar distances get the same score. The nodes of one distant site
+    # therefore tie, and the later scores choose among them.
     return NodeScorer(lambda node: sum(measure(node).values()).bit_length(), explain)
 
 
 # Image locality
 
 
-def image_locality(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def image_locality(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Prefer nodes that already have the image."""
     image = request.image
     if image and any(node.images for node in cluster.nodes.values()):
@@ -188,49 +204,50 @@ def image_locality(request: PlacementRequest, cluster: ClusterTopology) -> Ranki
 # Load: spread or bin-pack, as the service specifies
 
 
-def most_allocated(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def most_allocated(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Prefer the node with the smallest free share of CPU and memory, when bin-packing."""
 
     def reserved_share_sum(node: SchedulerNode) -> float:
-        return sum(_reserved_shares(node, unknown=0.0))
+        return sum(_reserved_shares(node, if_unknown=0.0))
 
     def explain(node: SchedulerNode) -> str:
         return f"{1 - reserved_share_sum(node) / 2:.0%} free"
 
     if request.placement.strategy is PlacementStrategy.BINPACK:
+        # The CPU and memory shares are each a fraction of 1, so this is the sum of the two free shares.
         yield NodeScorer(lambda node: 2.0 - reserved_share_sum(node), explain)
 
 
-def most_tasks(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def most_tasks(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Prefer the node with the most tasks, when bin-packing tasks without reservations."""
     if request.placement.strategy is PlacementStrategy.BINPACK:
-        yield NodeScorer(lambda node: -node.tasks, _ALL_TASKS.explain)
+        yield NodeScorer(lambda node: -node.task_count, _TOTAL_TASKS_SCORER.explain)
 
 
-def fewest_tasks(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def fewest_tasks(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Prefer the node with the fewest tasks of all services, when spreading."""
     if request.placement.strategy is PlacementStrategy.SPREAD:
-        yield _ALL_TASKS
+        yield _TOTAL_TASKS_SCORER
 
 
-def least_allocated(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
+def least_allocated(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
     """Prefer the node whose scarcer resource (CPU or memory) is least reserved, when spreading."""
 
     def largest_share(node: SchedulerNode) -> float:
-        return max(_reserved_shares(node, unknown=1.0))
+        return max(_reserved_shares(node, if_unknown=1.0))
 
     if request.placement.strategy is PlacementStrategy.SPREAD:
         yield NodeScorer(largest_share, lambda node: f"{largest_share(node):.0%} reserved")
 
 
-_ALL_TASKS = _score_task_count(lambda node: node.tasks, lambda _: "in total")
+_TOTAL_TASKS_SCORER = _score_task_count(lambda node: node.task_count, lambda _: "in total")
 
 
-def _reserved_shares(node: SchedulerNode, unknown: float) -> tuple[float, float]:
-    """Return the node's reserved shares of CPU and memory, or `unknown` if its facts have not arrived."""
+def _reserved_shares(node: SchedulerNode, if_unknown: float) -> tuple[float, float]:
+    """Return the reserved fractions of the node's CPU and memory; `if_unknown` for both if its capacity is unknown."""
     capacity = node.capacity
     if capacity is None:
-        return unknown, unknown
+        return if_unknown, if_unknown
     cpu_share = node.reserved_cpus / capacity.cpus if capacity.cpus else 0.0
     memory_share = node.reserved_memory_bytes / capacity.memory_bytes if capacity.memory_bytes else 0.0
     return cpu_share, memory_share
@@ -245,14 +262,23 @@ REBALANCING_SCORES = (
     data_proximity,
     fewest_tasks,
 )
-"""The scores that justify moving a running task. Not `stack_proximity`, by which services could chase each other."""
+"""The scores that justify moving a running task.
+
+`stack_proximity` is left out, because two services could keep moving towards each other's previous nodes.
+"""
 
 SCORES = (
-    *REBALANCING_SCORES[:-1],
+    node_stability,
+    preferred_affinity,
+    topology_spread,
+    fewest_tasks_of_service,
+    zone_spread,
+    data_proximity,
     stack_proximity,
     most_allocated,
     most_tasks,
-    REBALANCING_SCORES[-1],
+    fewest_tasks,
     image_locality,
     least_allocated,
 )
+"""All scores, most important first: a later score only breaks ties. `REBALANCING_SCORES` must have the same order."""

@@ -230,7 +230,7 @@ class FakeCluster:
             self.state,
             self.observed,
             self.now,
-            gone=frozenset((dead | self.gone) - self.doubted),
+            failed_nodes=frozenset((dead | self.gone) - self.doubted),
             hosts_without_agent=frozenset(self.hosts_there),
             listening_since=listening_since,
             leases=leases,
@@ -240,8 +240,8 @@ class FakeCluster:
         )
         attempts: list[ReconcileInput] = []
 
-        def attempt(aside: Mapping[ServiceId, str]) -> ReconcileResult:
-            attempts.append(replace(inputs, aside=aside))
+        def attempt(quarantined: Mapping[ServiceId, str]) -> ReconcileResult:
+            attempts.append(replace(inputs, quarantined=quarantined))
             return reconcile(attempts[-1])
 
         whole = run_with_fault_isolation(attempt)
@@ -259,10 +259,10 @@ class FakeCluster:
         if part is None:
             return
         self.partial_passes += 1
-        assert (part.node_transactions, part.service_transactions, part.others) == (
+        assert (part.node_transactions, part.service_transactions, part.independent_transactions) == (
             whole.node_transactions,
             whole.service_transactions,
-            whole.others,
+            whole.independent_transactions,
         )
         assert part.problems == whole.problems
         assert whole.wake_at is None or (part.wake_at is not None and part.wake_at <= whole.wake_at)
@@ -373,6 +373,11 @@ class FakeCluster:
             self.publish(task, Phase.BACKOFF, message="exits at once", restarts=self.restarts_of_bad)
         elif phase is not Phase.EXITED:
             self.publish(task, Phase.RUNNING, Health.HEALTHY)
+
+
+def run_pass(reconciler: IncrementalReconciler, inputs: ReconcileInput) -> ReconcileResult:
+    """Run an incremental reconcile pass if possible, otherwise a full one."""
+    return reconciler.try_incremental_pass(inputs) or reconciler.run_full_pass(inputs)
 
 
 def put_keys(transaction: Transaction) -> list[str]:

@@ -26,7 +26,7 @@ from swarmlet.workloads.controllers.nodes import commands as node_wishes
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.services.lease_table import LeaseTable
 from swarmlet.workloads.controllers.stacks import commands as stack_wishes
-from tests.workloads.controllers.controllers_builders import APP, START, FakeCluster, a_stack
+from tests.workloads.controllers.controllers_builders import APP, START, FakeCluster, a_stack, run_pass
 
 NAMES = ("n1", "n2", "n3")
 LEASES_S = (LEASE_MIN_S, 10.0, 14.0)
@@ -233,8 +233,8 @@ class World:
             for id_, node in self.cluster.nodes.items()
         }
         now = START + clock
-        outcome = host.passes.run_pass(
-            ReconcileInput(state, ObservedState(nodes), now, gone=frozenset(gone), leases=leases)
+        outcome = run_pass(
+            host.passes, ReconcileInput(state, ObservedState(nodes), now, failed_nodes=frozenset(gone), leases=leases)
         )
         if outcome.transactions and self._really_leads(host):
             self.proposed.append(outcome.transactions)

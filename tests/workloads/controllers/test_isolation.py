@@ -10,7 +10,7 @@ from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.workloads.controllers.isolation import (
-    FAILED_ROUNDS_MAX,
+    FAILED_PASSES_MAX,
     HANDOVER_INTERVAL_MIN_S,
     RETRY,
     ServiceFault,
@@ -174,8 +174,8 @@ def test_service_that_fails_for_days_is_still_retried() -> None:
 
 def test_failing_leader_steps_down_at_most_once_per_interval() -> None:
     tenure = StepDownPolicy()
-    assert [tenure.should_step_down_after_failure(0.0) for _ in range(FAILED_ROUNDS_MAX)] == [False] * (
-        FAILED_ROUNDS_MAX - 1
+    assert [tenure.should_step_down_after_failure(0.0) for _ in range(FAILED_PASSES_MAX)] == [False] * (
+        FAILED_PASSES_MAX - 1
     ) + [True]
     assert not any(tenure.should_step_down_after_failure(HANDOVER_INTERVAL_MIN_S / 2) for _ in range(100))
     assert tenure.should_step_down_after_failure(HANDOVER_INTERVAL_MIN_S)

@@ -16,7 +16,7 @@ from swarmlet.workloads.controllers.outcome import DEFAULT_SETTINGS, ReconcileIn
 from swarmlet.workloads.controllers.services.plan import ServicePlan
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.tiers import scaled
-from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack, a_template
+from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack, a_template, run_pass
 from tests.workloads.controllers.job_builders import JobCluster, a_job
 
 NAMES = ("n1", "n2", "n3")
@@ -128,13 +128,15 @@ def test_quarantined_service_is_not_a_preemption_candidate() -> None:
     cluster.settle()
     cluster.deploy(a_stack(sized(3500, priority=5), name="big"))
     cluster.reconcile()
-    inputs = ReconcileInput(cluster.state, cluster.observed, cluster.now, aside={ServiceId("faulty.app"): "a fault"})
+    inputs = ReconcileInput(
+        cluster.state, cluster.observed, cluster.now, quarantined={ServiceId("faulty.app"): "a fault"}
+    )
     passes = IncrementalReconciler()
-    assert "for preempted tasks to stop" in passes.run_pass(inputs).problems[BIG].message
+    assert "for preempted tasks to stop" in run_pass(passes, inputs).problems[BIG].message
 
     assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("small")))
 
-    outcome = passes.run_pass(replace(inputs, state=cluster.state))
+    outcome = run_pass(passes, replace(inputs, state=cluster.state))
     assert "for stopping tasks to release their resources" in outcome.problems[BIG].message
 
 

@@ -23,7 +23,7 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.leader import handover, leadership
 from tests.cluster.in_process_nodes import running_nodes, until
-from tests.workloads.controllers.controllers_builders import FakeCluster
+from tests.workloads.controllers.controllers_builders import FakeCluster, run_pass
 
 BAD, GOOD = ServiceId("web.bad"), ServiceId("web.good")
 """In the order in which the leader proposes their transactions."""
@@ -46,7 +46,7 @@ async def test_service_with_failing_transactions_blocks_no_other_service(
     spoilt: Transaction, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def decide(passes: IncrementalReconciler, inputs: ReconcileInput) -> ReconcileResult:
-        outcome = passes.run_pass(inputs)
+        outcome = run_pass(passes, inputs)
         return replace(outcome, service_transactions={**outcome.service_transactions, BAD: [spoilt]})
 
     monkeypatch.setattr(leadership, "run_reconcile_pass", decide)
@@ -66,8 +66,8 @@ async def test_service_with_rejected_transactions_is_retried_with_backoff(
     too_large = Transaction((), (Put("x", b"x" * (OBJECT_SIZE_BYTES_MAX + 1)),))
 
     async def decide(passes: IncrementalReconciler, inputs: ReconcileInput) -> ReconcileResult:
-        outcome = passes.run_pass(inputs)
-        if BAD not in inputs.state.services or BAD in inputs.aside:
+        outcome = run_pass(passes, inputs)
+        if BAD not in inputs.state.services or BAD in inputs.quarantined:
             return outcome
         tried_at.append(time.monotonic())
         return replace(outcome, service_transactions={BAD: [too_large]})

@@ -107,7 +107,7 @@ def test_tasks_per_node_differ_by_at_most_one(nodes: int, tasks: int) -> None:
     for _ in range(tasks):
         ledger.place(a_request())
 
-    counts = [node.tasks for node in nodes_of(ledger)]
+    counts = [node.task_count for node in nodes_of(ledger)]
     assert max(counts) - min(counts) <= 1
 
 
@@ -120,7 +120,9 @@ def test_tasks_per_zone_differ_by_at_most_one(zones: list[str], tasks: int) -> N
     for _ in range(tasks):
         ledger.place(request)
 
-    counts = {zone: [node.tasks for node in nodes_of(ledger) if node.labels["zone"] == zone] for zone in set(zones)}
+    counts = {
+        zone: [node.task_count for node in nodes_of(ledger) if node.labels["zone"] == zone] for zone in set(zones)
+    }
     in_zones = [sum(of_zone) for of_zone in counts.values()]
     assert max(in_zones) - min(in_zones) <= 1
     assert all(max(of_zone) - min(of_zone) <= 1 for of_zone in counts.values())
@@ -164,7 +166,7 @@ def test_tasks_on_unknown_nodes_are_not_counted() -> None:
 
     ledger.assign(NodeId("n9"), a_request())
 
-    assert nodes_of(ledger)[0].tasks == 0
+    assert nodes_of(ledger)[0].task_count == 0
     assert ledger.cluster.nodes.get(NodeId("n9")) is None
 
 
@@ -186,5 +188,5 @@ def test_ten_thousand_tasks_of_a_hundred_services_visit_each_node_twice_per_serv
             assert isinstance(ledger.place(request), SuccessfulPlacement)
 
     assert asked <= 2 * 100 * 1000 + 2 * 10_000
-    assert {node.tasks for node in nodes_of(ledger)} == {10}
+    assert {node.task_count for node in nodes_of(ledger)} == {10}
     assert sum(node.reserved_memory_bytes for node in nodes_of(ledger)) == 10_000 * MIB

@@ -190,7 +190,7 @@ def test_task_without_requirements_passes_the_filters() -> None:
 
 
 def test_only_the_own_stack_s_failed_pull_rejects_a_node() -> None:
-    node = a_node("n1", images_missed=frozenset({("shop", "hash")}))
+    node = a_node("n1", failed_pulls=frozenset({("shop", "hash")}))
 
     assert why(PlacementRequest(ServiceId("shop.db"), image="hash"), node) == "could not pull the image"
     assert why(PlacementRequest(ServiceId("bank.db"), image="hash"), node) == ""

@@ -73,11 +73,11 @@ def fits_without(
 @given(cluster=full_clusters, request=important)
 def test_victim_set_is_minimal(cluster: tuple[ClusterCapacity, Residents], request: PlacementRequest) -> None:
     ledger, residents = cluster
-    before = {node.id: (node.tasks, node.reserved_memory_bytes) for node in nodes_of(ledger)}
+    before = {node.id: (node.task_count, node.reserved_memory_bytes) for node in nodes_of(ledger)}
 
     found = Preemption(ledger, residents).find_victims(request)
 
-    assert {node.id: (node.tasks, node.reserved_memory_bytes) for node in nodes_of(ledger)} == before
+    assert {node.id: (node.task_count, node.reserved_memory_bytes) for node in nodes_of(ledger)} == before
     if found is None:
         return
     assert all(victim.request.priority < request.priority for victim in found.victims)
@@ -151,7 +151,7 @@ def test_equal_tasks_search_only_the_nodes_where_something_changed() -> None:
         residents[found.node].remove(found.victims[0])
         ledger.assign(found.node, large)
 
-    assert preemption.searched <= 10 + 4
+    assert preemption.searched_node_count <= 10 + 4
 
 
 def test_preemption_prefers_fewer_victims_then_smaller_ones() -> None:

@@ -72,7 +72,7 @@ def moved(found: Services, done: list[TaskMove]) -> Services:
 @given(drawn=services)
 def test_rebalancing_terminates_and_moves_no_task_back(drawn: list[tuple[Placement, int, Counts]]) -> None:
     ledger, found = a_cluster(drawn)
-    total = sum(node.tasks for node in nodes_of(ledger))
+    total = sum(node.task_count for node in nodes_of(ledger))
 
     for _ in range(30):
         done = find_rebalancing_moves(ledger, found, 100)
@@ -84,7 +84,7 @@ def test_rebalancing_terminates_and_moves_no_task_back(drawn: list[tuple[Placeme
     else:
         raise AssertionError("it never ends")
 
-    assert sum(node.tasks for node in nodes_of(ledger)) == total
+    assert sum(node.task_count for node in nodes_of(ledger)) == total
     assert not has_overbooked(ledger)
     for request, movable in found:
         for node in (node for node, tasks in movable.items() if tasks):
@@ -103,7 +103,7 @@ def test_single_service_is_balanced_with_the_minimum_of_moves(counts: Counts) ->
 
     done = find_rebalancing_moves(ledger, found, 100)
 
-    after = [node.tasks for node in nodes_of(ledger)]
+    after = [node.task_count for node in nodes_of(ledger)]
     assert max(after) - min(after) <= 1
     assert len(done) == needed
 

@@ -113,10 +113,12 @@ def test_bin_packing_fills_one_node_after_the_other() -> None:
     for _ in range(5):
         assert isinstance(ledger.place(a_request(memory_mib=400, placement=BINPACK)), SuccessfulPlacement)
 
-    assert sorted(node.tasks for node in nodes_of(ledger)) == [0, 1, 2, 2]
+    assert sorted(node.task_count for node in nodes_of(ledger)) == [0, 1, 2, 2]
     for _ in range(3):
         ledger.place(a_request("other.app", placement=BINPACK))
-    assert sorted(node.tasks for node in nodes_of(ledger)) == [0, 1, 2, 5], "what reserves nothing goes where most are"
+    assert sorted(node.task_count for node in nodes_of(ledger)) == [0, 1, 2, 5], (
+        "what reserves nothing goes where most are"
+    )
 
 
 def test_bin_packing_takes_the_tightest_gap() -> None:

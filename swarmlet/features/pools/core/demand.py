@@ -39,7 +39,7 @@ class Demand(Struct, frozen=True):
     @classmethod
     def measure(cls, inputs: ReconcileInput) -> "Demand":
         """Compute the demand, leaving out services that the leader fails to reconcile."""
-        return run_with_fault_isolation(lambda aside: _measure(replace(inputs, aside=aside)))
+        return run_with_fault_isolation(lambda quarantined: _measure(replace(inputs, quarantined=quarantined)))
 
     def copy_nodes(self, without: NodeId | None = None) -> list[SchedulerNode]:
         """Return node accounts that a simulation may modify."""

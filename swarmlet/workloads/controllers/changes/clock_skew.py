@@ -23,8 +23,9 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.task import TaskRecord
 
 AHEAD_MAX_S = 60.0
+"""How far in the future a timestamp may be and still count as harmless clock skew."""
 BEHIND_MAX_S = 86_400.0
-"""The largest plausible lag of a leader's clock."""
+"""How far this leader's clock can plausibly be behind. A larger gap means that the writer's clock was ahead."""
 
 
 def is_in_future(timestamp: float, now: float) -> bool:
@@ -33,7 +34,7 @@ def is_in_future(timestamp: float, now: float) -> bool:
 
 
 def task_changed_at(view: ClusterView, record: TaskRecord) -> float:
-    """Return when the task's status last changed; its creation time if its node's clock is ahead."""
+    """Return when the task's status last changed, or its creation time if the reported time is in the future."""
     reported_at = record.status.changed_at if record.status else 0.0
     if is_in_future(reported_at, view.now):
         return record.task.created_at
@@ -50,7 +51,7 @@ def schedule_stall_message(job: Job, now: float) -> str | None:
 
 def has_future_timestamps(state: ClusterState, services: Iterable[ServiceId], now: float) -> bool:
     """Return whether any of the services has a future timestamp that `reset_future_timestamps` would reset."""
-    # Try the reset on a state that holds only these services' objects.
+    # Copy these services' objects into an empty state and compute the reset for that, to avoid scanning all objects.
     partial_state = ClusterState()
     for prefix, table in state.tables.items():
         if "service" not in table.by:
@@ -67,26 +68,28 @@ def reset_future_timestamps(state: ClusterState, now: float) -> list[Transaction
     steps: list[Transaction] = []
     furthest_timestamp = now
     for objects, fields in _timestamp_fields(state, now):
-        read_timestamps = attrgetter(fields[0], *fields)  # with a single field, attrgetter would not return a tuple
+        # The first field is passed twice, because `attrgetter` returns a tuple only for two or more fields.
+        read_timestamps = attrgetter(fields[0], *fields)
         for stored in objects:
             latest = max(read_timestamps(stored.value))
             if is_in_future(latest, now) and stored.value.key not in state.unreadable:
                 furthest_timestamp = max(furthest_timestamp, latest)
                 steps.append(_build_reset(stored, fields, now))
 
-    # An autoscaler's history holds many timestamps, so it is deleted instead, which restarts its windows.
+    # An autoscaler's history contains many timestamps. It is deleted instead of repaired, which only restarts the
+    # autoscaler's stabilization windows.
     for history in state.autoscaling.values():
         if is_in_future(history.value.seen_at, now):
             furthest_timestamp = max(furthest_timestamp, history.value.seen_at)
             steps.append(history.build_delete())
 
-    lead = format_duration(furthest_timestamp - now)
-    reason = f"timestamps up to {lead} in the future were reset to now: a leader's clock was wrong"
+    largest_offset = format_duration(furthest_timestamp - now)
+    reason = f"timestamps up to {largest_offset} in the future were reset to now: a leader's clock was wrong"
     return batch_transactions(steps, reason)
 
 
 def _build_reset(stored: Versioned[Any], fields: Iterable[str], now: float) -> Transaction:
-    """Return the step that limits an object's timestamp fields to now."""
+    """Return the transaction that sets each of the object's future timestamps to now."""
     changes: dict[str, object] = {name: min(getattr(stored.value, name), now) for name in fields}
     if isinstance(stored.value, Node):
         changes["recent_failures"] = tuple(min(failed_at, now) for failed_at in stored.value.recent_failures)
@@ -94,20 +97,20 @@ def _build_reset(stored: Versioned[Any], fields: Iterable[str], now: float) -> T
 
 
 def _timestamp_fields(state: ClusterState, now: float) -> Iterator[tuple[Iterable[Versioned[Any]], tuple[str, ...]]]:
-    """Yield, per kind, the stored objects and their timestamp fields that controllers count from."""
+    """Yield, for each kind of object, the stored objects and the names of the timestamps that timeouts count from."""
     yield state.tasks.values(), ("created_at", "stopped_at")
     yield state.nodes.values(), ("status_since",)
-    # If it is this leader's clock that is behind, rewinding a schedule would repeat its runs.
-    rewindable_jobs = [stored for stored in state.jobs.values() if _saw_clock_jump(stored.value, now)]
+    # A job's schedule is reset only if a clock that was ahead wrote it. If this leader's clock is behind instead,
+    # moving the schedule back would start runs a second time.
+    rewindable_jobs = [stored for stored in state.jobs.values() if _was_scheduled_by_fast_clock(stored.value, now)]
     yield rewindable_jobs, ("scheduled_until", "missed_last")
     yield state.job_runs.values(), ("created_at",)
     yield state.one_off_runs.values(), ("created_at",)
     yield state.rollouts.values(), ("started_at", "failures_count_from", "step_reached_at")
 
 
-def _saw_clock_jump(job: Job, now: float) -> bool:
-    """Return whether the job's schedule was advanced by a fast clock, as opposed to being read by a slow one.
-
-    A forward clock jump skips scheduled times, which are recorded as missed.
-    """
+def _was_scheduled_by_fast_clock(job: Job, now: float) -> bool:
+    """Return whether the job's schedule is in the future because its writer's clock was ahead."""
+    # A clock that jumps forward skips scheduled runs and records them as missed, so a missed run in the future reveals
+    # such a jump. So does a gap that is too large to be explained by this leader's clock being behind.
     return job.missed_last > now or job.scheduled_until > now + BEHIND_MAX_S

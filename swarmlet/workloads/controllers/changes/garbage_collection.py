@@ -15,14 +15,14 @@ from swarmlet.workloads.controllers.changes.steps import batch_transactions
 GARBAGE_COLLECTION_REASON = "garbage-collect orphaned records"
 
 
-def collect_garbage(state: ClusterState, written: Collection[str]) -> list[Transaction]:
-    """Return transactions that delete orphaned objects, skipping the keys in `written`, which this pass writes."""
+def collect_garbage(state: ClusterState, written_keys: Collection[str]) -> list[Transaction]:
+    """Return transactions that delete orphaned objects, skipping the keys in `written_keys`, which this pass writes."""
     steps: list[Transaction] = []
     for table in state.tables.values():
         if table.kind.outlives_owners:
             continue
         for owner in table.kind.owners:
-            steps += _delete_orphans(state, table, owner, written)
+            steps += _delete_orphans(state, table, owner, written_keys)
     steps += _delete_unreferenced(state)
     return batch_transactions(steps, GARBAGE_COLLECTION_REASON)
 
@@ -37,23 +37,28 @@ def _delete_unreferenced(state: ClusterState) -> Iterator[Transaction]:
 
 
 def _delete_orphans(
-    state: ClusterState, table: ObjectTable, owner: OwnerReference, written: Collection[str]
+    state: ClusterState, table: ObjectTable, owner: OwnerReference, written_keys: Collection[str]
 ) -> Iterator[Transaction]:
-    """Yield the steps that delete the table's objects whose owner is gone or no longer needs them."""
+    """Yield the transactions that delete the objects in `table` whose owner is gone or no longer needs them.
+
+    `owner` describes which field of these objects names their owner, and of which kind that owner is.
+    """
     for owner_name, owned_objects in table.by[owner.field].items():
         owner_key = owner.prefix + owner_name
-        if owner_key in written:
-            continue
+        if owner_key in written_keys:
+            continue  # this pass changes the owner, so the next pass decides
         stored_owner = state.tables[owner.prefix].objects.get(owner_name)
         if stored_owner is None and owner_key in state.unreadable:
-            continue  # it exists, although this leader cannot decode it
+            # The owner still exists. A newer swarmlet version wrote it, so this leader cannot decode it.
+            continue
         if stored_owner is not None and owner.needs(stored_owner.value):
             continue
 
         # The deletion fails if the owner is created or changed meanwhile. Revision 0 stands for an absent key.
         owner_guard = RevisionPrecondition(owner_key, stored_owner.revision if stored_owner else 0)
         for stored in owned_objects.values():
-            if stored.value.key not in written and not _owns_any(state, table.kind.prefix, stored.value.key):
+            # An object that owns others is kept until those have been deleted.
+            if stored.value.key not in written_keys and not _owns_any(state, table.kind.prefix, stored.value.key):
                 yield stored.build_delete().with_preconditions(owner_guard)
 
 

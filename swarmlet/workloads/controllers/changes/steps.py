@@ -1,4 +1,4 @@
-"""Pack atomic steps into a few size-limited transactions.
+"""Pack steps (small transactions that must not be split) into a few store transactions of limited size.
 
 A step is the smallest change that is correct by itself and is never split. A transaction carries the deduplicated
 comparisons of all its steps. Within one pass, no two steps write the same object, and no transaction compares an object
@@ -15,18 +15,22 @@ from swarmlet.model.transaction import Operation, Put, RevisionPrecondition, Tra
 from swarmlet.workloads.controllers.view.task import TaskRecord
 
 OPERATIONS_MAX = 200
-"""Per transaction: 100 tasks fit in one or two, and none blocks the Raft log for long."""
+"""The limit on writes per transaction. Changes to 100 tasks fit in one or two, and none blocks Raft for long."""
 BYTES_MAX = 1024 * 1024
-"""Per transaction, for services with large templates. A single step may exceed both limits."""
+"""The size limit of a transaction, which matters for large task templates. A single step may exceed both limits."""
 
 
 def batch_transactions(
-    steps: Iterable[Transaction], reason: str, shared: tuple[RevisionPrecondition, ...] = ()
+    steps: Iterable[Transaction], reason: str, shared_preconditions: tuple[RevisionPrecondition, ...] = ()
 ) -> list[Transaction]:
-    """Merge small transactions, in order, into as few as the limits allow, each with the preconditions `shared`."""
+    """Merge the steps, in order, into as few transactions as the limits allow.
+
+    Each resulting transaction is described by `reason`, and has the preconditions of its steps plus
+    `shared_preconditions`.
+    """
     transactions = []
     for chunk in _split_into_chunks(steps):
-        compares = list(shared)
+        compares = list(shared_preconditions)
         operations: list[Operation] = []
         for step in chunk:
             compares += step.compares
@@ -37,7 +41,7 @@ def batch_transactions(
 
 
 def _split_into_chunks(steps: Iterable[Transaction]) -> Iterator[list[Transaction]]:
-    """Yield runs of consecutive steps within the limits. A step that exceeds them alone is a chunk of its own."""
+    """Yield groups of consecutive steps that stay within the limits. An oversized step forms a group by itself."""
     chunk: list[Transaction] = []
     chunk_operations = 0
     chunk_bytes = 0
@@ -58,6 +62,7 @@ def _split_into_chunks(steps: Iterable[Transaction]) -> Iterator[list[Transactio
 
 
 def _size_bytes(step: Transaction) -> int:
+    """Return the total size of the keys and values that the step writes."""
     size_bytes = 0
     for operation in step.operations:
         size_bytes += len(operation.key)
@@ -67,17 +72,17 @@ def _size_bytes(step: Transaction) -> int:
 
 
 class StopDecision(Struct):
-    """A decision to stop or delete a task, with its reason and the comparisons that guard it."""
+    """A decision to stop or delete a task, with its reason and the preconditions under which it may commit."""
 
     record: TaskRecord
     reason: str
     guards: tuple[RevisionPrecondition, ...]
     drop: bool = False
-    """Delete the task object instead of marking it to stop."""
+    """Whether to delete the stored task instead of marking it to stop."""
     outcome: TaskOutcome = TaskOutcome.NONE
     """The outcome to record for a job run's task."""
     if_others_stay: bool = False
-    """The stop is valid only while the service's other tasks keep running."""
+    """Whether the stop may commit only if the service's other tasks have not been stopped in the meantime."""
     code: StopCode = StopCode.OTHER
 
     def to_transaction(self, now: float) -> Transaction:
@@ -96,6 +101,6 @@ class StopDecision(Struct):
 
     @property
     def depends_on_node_update(self) -> bool:
-        """Whether stopping the task depends on a node update in this reconcile pass, so both must commit together."""
+        """Whether the stop is based on a node that this pass updates, so that both must commit together."""
         node = self.record.node
-        return node is not None and node.changes and node.unchanged_precondition in self.guards
+        return node is not None and node.has_pending_update and node.unchanged_precondition in self.guards

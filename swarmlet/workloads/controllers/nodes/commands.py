@@ -82,11 +82,13 @@ def build_node_deletion(state: ClusterState, name: str) -> Transaction:
 
 def find_stored_node(state: ClusterState, name: str) -> Versioned[Node]:
     """Look up a node by name or id. Raises `AdmissionError`."""
+    # Each candidate is (name, is up). If several nodes have the name, the one that is up is chosen.
     candidates = {id_: (node.value.name, node.value.status is NodeStatus.UP) for id_, node in state.nodes.items()}
     return state.nodes[resolve_node_id(name, candidates)]
 
 
 def _write(state: ClusterState, stored: Versioned[Node], after: Node, reason: str) -> Transaction:
+    """Return the transaction that stores the changed node after admission checks; empty if nothing changed."""
     if after == stored.value:
         return Transaction((), (), reason=f"{reason} (unchanged)")
     compares = admit_change(state, DesiredChange(nodes={after.id: after})).compares

@@ -28,30 +28,37 @@ from swarmlet.workloads.scheduler.rules import PreparedRules, SchedulerRules
 
 _RULES = SchedulerRules(ELIGIBILITY_FILTERS, ())
 _NO_CLUSTER = ClusterTopology(())
-_NOBODY = ServiceId("")
+"""A placeholder: the eligibility filters look only at a node's own attributes, not at other nodes or tasks."""
+_NO_SERVICE = ServiceId("")
+"""A placeholder: the eligibility filters do not depend on the service's id."""
 
 
 class NodeEligibility:
     """Cached checks of whether a node matches a service's constraints, platform and tolerations."""
 
-    def __init__(self, nodes: Mapping[NodeId, SchedulerNode], held: Container[ServiceId] = ()) -> None:
-        """`held` lists the services that are pinned by their data (`view.volumes.VolumeRelations.pinned`)."""
+    def __init__(self, nodes: Mapping[NodeId, SchedulerNode], pinned_services: Container[ServiceId] = ()) -> None:
+        """Prepare the checks. `pinned_services` are the services that local volumes tie to particular nodes."""
         self._nodes = nodes
-        self._pinned_services = held
+        self._pinned_services = pinned_services
         self._cache: dict[tuple[int, NodeId], tuple[ServiceSpec, str]] = {}
-        """Keyed by the spec's `id()`. The spec is kept alive so that its id is not reused."""
+        """The rejection reason by (`id()` of the spec, node).
+
+        The value holds the spec, so that its id is not reused.
+        """
 
     def update_cached_images(self, nodes: Mapping[NodeId, SchedulerNode]) -> None:
-        """Replace nodes whose only change is their cached images."""
+        """Replace the given nodes, which may differ only in their images, so that the cached results stay valid."""
         self._nodes = {**self._nodes, **nodes}
 
     def ineligibility_reason(self, spec: ServiceSpec, node: NodeId) -> str:
         """Return why the node violates the service's constraints or platform; empty if it matches."""
         scheduler_node = self._nodes.get(node)
         if scheduler_node is None or scheduler_node.capacity is None:
-            return ""  # a node is assumed to match until its facts have arrived
+            # The node has not reported its platform and labels yet. Assume that it matches, so that no task is evicted
+            # on missing information.
+            return ""
 
-        # A service that restricts nothing needs neither the scheduler's filters nor a cache entry.
+        # Fast path: without constraints or a platform, only the image's architectures can rule the node out.
         placement = spec.placement
         runs_image = placement.architectures is None or scheduler_node.architecture in placement.architectures
         if runs_image and not placement.constraints and not placement.platform:
@@ -73,6 +80,7 @@ class NodeEligibility:
         return not must_leave_node(node, spec) and not self.ineligibility_reason(spec, node.id)
 
     def _has_role_for(self, spec: ServiceSpec, node: NodeId) -> bool:
+        """Return whether the node satisfies the service's `node.role` constraints."""
         scheduler_node = self._nodes.get(node)
         if scheduler_node is None:
             return True
@@ -88,7 +96,8 @@ class NodeEligibility:
     def misplacement_reason(self, service: ServiceId, spec: ServiceSpec, node: NodeId) -> str:
         """Return why a task must leave a node that no longer matches its service; empty if it may stay."""
         if service in self._pinned_services:
-            return ""  # its data is on this node
+            # The task cannot run anywhere else, because its volumes are on this node.
+            return ""
         return self.ineligibility_reason(spec, node)
 
     def accepts_new_tasks(self, node: NodeId, spec: ServiceSpec) -> bool:
@@ -103,10 +112,11 @@ class NodeEligibility:
         return not self.ineligibility_reason(spec, node)
 
     def cannot_start_reason(self, task: Task, spec: ServiceSpec, status: TaskStatus | None) -> str:
-        """Return why a task should move off a node that cannot start it (missing image, failed disk, no log).
+        """Return why a task should move off a node that cannot start it; empty if it should stay.
 
-        The result is empty if no other node would do better, or for pod members and global tasks. The caller checks
-        data pinning.
+        The causes are a failed image pull, a failed disk, or a node that does not receive the Raft log. A task stays if
+        no other node would do better, and so do pod members and global tasks. The caller must check whether volumes tie
+        the task to its node.
         """
         node = self._nodes.get(task.node)
         if node is None or spec.mode is ServiceMode.GLOBAL or task.template.pod:
@@ -129,16 +139,18 @@ class NodeEligibility:
         return ""
 
     def _is_accepted_anywhere(self, spec: ServiceSpec) -> bool:
+        """Return whether any node accepts new tasks of the service, ignoring capacity."""
         return any(self.accepts_new_tasks(node, spec) for node in self._nodes)
 
 
 def _run_eligibility_filters(spec: ServiceSpec, node: SchedulerNode) -> str:
     """Return why the scheduler's filters for constraints and platform reject the node; empty if they accept it."""
-    # The voters change automatically, which must not evict tasks. So `node.role` constraints are left out.
+    # `node.role` constraints are left out. A node's role changes whenever the leader picks other Raft voters, and that
+    # must not evict tasks.
     constraints = tuple(constraint for constraint in spec.placement.constraints if constraint.attribute != ROLE)
     placement = spec.placement.model_copy(update={"constraints": constraints})
     spec_without_roles = spec.model_copy(update={"placement": placement})
-    request = build_placement_request(_NOBODY, spec.template, spec_without_roles)
+    request = build_placement_request(_NO_SERVICE, spec.template, spec_without_roles)
     refusal = PreparedRules.for_request(request, _NO_CLUSTER, _RULES).rejection_reason(node)
     return f"{node.name}: {refusal}" if refusal else ""
 
@@ -147,12 +159,14 @@ def find_eviction_reason(
     task: Task, record: NodeRecord | None, service: Service | None, eligibility: NodeEligibility, now: float
 ) -> str:
     """Return why the task must be evicted from its node; empty if it may stay."""
+    # An eviction may have been requested explicitly, for example by rebalancing. Other causes take precedence.
     requested_reason = task.relocate
     if record is None:
         return requested_reason
     node = record.node
 
-    # A pinned task stays on a draining node until its volumes have moved, or until the deadline.
+    # A drain evicts all tasks, except that a task with local volumes stays until these have moved to another node or
+    # the drain's deadline has passed.
     if node.drain is not None and (node.drain.is_overdue(now) or not eligibility.is_pinned_by_data(task.service)):
         return f"{node.name} is drained"
     taint = find_evicting_taint(node, service.spec if service else None)
@@ -161,7 +175,9 @@ def find_eviction_reason(
     if service is None:
         return requested_reason
 
-    # The rollout moves tasks of other revisions anyway. It cannot move a global task or a single member of a pod.
+    # Evict the task if the node no longer matches the service's constraints. A task of an older revision is left to the
+    # rollout, which replaces it anyway. That does not work for a global task, which gets no replacement on another
+    # node, or for a pod member, which can move only with its whole pod.
     is_current = task.revision == service.revision
     if is_current or service.spec.mode is ServiceMode.GLOBAL or task.template.pod:
         return eligibility.misplacement_reason(service.id, service.spec, node.id) or requested_reason
@@ -169,7 +185,10 @@ def find_eviction_reason(
 
 
 def is_stop_first(spec: ServiceSpec) -> bool:
-    """Return whether the spec alone makes a service stop-first. See `ClusterView.requires_stop_first`."""
+    """Return whether the spec requires a replica's old task to stop before its replacement starts.
+
+    `ClusterView.requires_stop_first` also considers the volumes that exist in the cluster.
+    """
     stop_first = spec.rollout.update.order is UpdateOrder.STOP_FIRST and not spec.rollout.blue_green
     return stop_first or spec.template.exclusive or any(mount.has_node_local_data for mount in spec.template.mounts)
 

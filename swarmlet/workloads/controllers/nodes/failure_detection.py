@@ -34,28 +34,41 @@ FAILURE_REPORT_TTL_S = 3.0
 class FailureReport(Struct, frozen=True):
     """One voter's report of the nodes that it considers failed."""
 
-    gone: frozenset[NodeId]
+    failed_nodes: frozenset[NodeId]
     heard_at: float
     """When the report was received, on the same clock as `now`."""
 
 
 def locally_failed_nodes(
-    own: NodeId, observed: ObservedState, committed: Iterable[NodeId], listened_s: float, unseen_after_s: float
+    local_node: NodeId,
+    observed: ObservedState,
+    stored_nodes: Iterable[NodeId],
+    listened_s: float,
+    unseen_after_s: float,
 ) -> frozenset[NodeId]:
-    """Return the nodes that the local failure detector declared dead, or never saw within `unseen_after_s`."""
+    """Return the nodes that this node's own failure detector regards as failed.
+
+    Args:
+        local_node: This node, which never reports itself.
+        observed: What gossip knows about each node.
+        stored_nodes: The members according to the cluster state.
+        listened_s: For how long this node has been receiving gossip.
+        unseen_after_s: After how much of that time a member that was never heard from counts as failed.
+    """
     failed_nodes = {id_ for id_, node in observed.nodes.items() if node.liveness is Liveness.DEAD}
     if listened_s >= unseen_after_s:
-        # Gossip cannot declare a node dead that it has never seen, such as one that stays off after a cluster restart.
-        failed_nodes |= set(committed) - observed.nodes.keys()
-    return frozenset(failed_nodes - {own})
+        # Gossip declares only nodes dead that it has seen before. That misses a node which stays off after a restart of
+        # the whole cluster.
+        failed_nodes |= set(stored_nodes) - observed.nodes.keys()
+    return frozenset(failed_nodes - {local_node})
 
 
 def quorum_failed_nodes(
-    voter_sets: Iterable[frozenset[NodeId]], opinions: Mapping[NodeId, FailureReport], now: float
+    voter_sets: Iterable[frozenset[NodeId]], reports: Mapping[NodeId, FailureReport], now: float
 ) -> frozenset[NodeId]:
     """Return the nodes that a majority of every non-empty voter set reports as failed."""
-    # During joint consensus there are two voter sets, and both must agree.
-    verdicts = [_failed_by_majority(voters, opinions, now) for voters in voter_sets if voters]
+    # While Raft changes its voters (joint consensus), there is an old and a new voter set, and both must agree.
+    verdicts = [_failed_by_majority(voters, reports, now) for voters in voter_sets if voters]
     if not verdicts:
         return frozenset()
     return frozenset.intersection(*verdicts)
@@ -64,37 +77,45 @@ def quorum_failed_nodes(
 def _failed_by_majority(
     voters: frozenset[NodeId], reports: Mapping[NodeId, FailureReport], now: float
 ) -> frozenset[NodeId]:
+    """Return the nodes that a majority of `voters` has recently reported as failed."""
     votes_by_node = Counter[NodeId]()
     for voter in voters:
         report = reports.get(voter)
         if report is not None and now - report.heard_at <= FAILURE_REPORT_TTL_S:
-            votes_by_node.update(report.gone)
-    # The majority is that of all voters, including the silent ones, so an isolated leader cannot fail the others.
+            votes_by_node.update(report.failed_nodes)
+    # The majority is counted among all voters, not only those that have reported. Otherwise a leader that is cut off
+    # from the network could declare all other nodes failed by itself.
     votes_needed = majority(len(voters))
     return frozenset(node for node, votes in votes_by_node.items() if votes >= votes_needed)
 
 
-def count_reachable_voters(own: NodeId, voters: frozenset[NodeId], observed: ObservedState) -> int:
+def count_reachable_voters(local_node: NodeId, voters: frozenset[NodeId], observed: ObservedState) -> int:
     """Count the voters that this node sees as alive, including itself.
 
     Suspected voters do not count: an isolated node suspects everyone but declares nobody dead for a while.
     """
-    return sum(voter == own or observed.liveness(voter) is Liveness.ALIVE for voter in voters)
+    return sum(voter == local_node or observed.liveness(voter) is Liveness.ALIVE for voter in voters)
 
 
-TCP_PROBE_EVERY_S = 1.0
-TCP_PROBE_WITHIN_S = 0.5
+TCP_PROBE_INTERVAL_S = 1.0
+"""The interval at which the leader tries to connect to a host whose agent has stopped responding to gossip."""
+TCP_PROBE_TIMEOUT_S = 0.5
+"""The timeout of one such connection attempt."""
 CONCURRENT_PROBES_MAX = 32
 """Concurrent TCP probes. Each holds a few file descriptors for half a second."""
 SILENT = (Liveness.SUSPECT, Liveness.DEAD)
+"""The liveness values of a node that has stopped responding without announcing its departure."""
 
 
 class TcpProbeResult(Enum):
     """The result of a TCP connection attempt to an agent's port."""
 
     REFUSED = auto()
-    TAKEN = auto()
+    """The host is up, but no agent listens on the port."""
+    ACCEPTED = auto()
+    """The connection was accepted: the agent is starting, or it hangs."""
     UNANSWERED = auto()
+    """The attempt got no answer, so the host is presumed down."""
 
 
 class _Host(Struct):
@@ -102,10 +123,10 @@ class _Host(Struct):
 
     silent_since: float
     probed_at: float | None = None
-    refused: bool = False
-    """The host has refused a connection, which shows that it is up."""
-    back_at: float | None = None
-    """When its agent became reachable again."""
+    is_up_without_agent: bool = False
+    """Whether the probes show that the host is up while its agent is down or restarting."""
+    agent_returned_at: float | None = None
+    """When the agent responded to gossip again, or None while it is still silent."""
 
 
 class HostReachabilityTracker:
@@ -119,18 +140,19 @@ class HostReachabilityTracker:
         """Update the unreachable hosts from gossip liveness and return those due for a probe, longest wait first."""
         silent_nodes = {node for node, node_liveness in liveness.items() if node_liveness in SILENT}
 
-        # A returned agent stays failed in other voters' reports for a while. Its host counts as up for that long.
+        # Stop tracking hosts whose agent responds again. Other voters' failure reports stay valid a little longer, so a
+        # host that was known to be up is kept until they expire. Otherwise it would briefly count as down.
         for node in self._hosts.keys() - silent_nodes:
             host = self._hosts[node]
-            if host.back_at is None:
-                host.back_at = now
-            if not host.refused or now - host.back_at >= FAILURE_REPORT_TTL_S:
+            if host.agent_returned_at is None:
+                host.agent_returned_at = now
+            if not host.is_up_without_agent or now - host.agent_returned_at >= FAILURE_REPORT_TTL_S:
                 del self._hosts[node]
 
         due_nodes = []
         for node in silent_nodes:
             # An agent that falls silent again after its return starts a new history.
-            if node not in self._hosts or self._hosts[node].back_at is not None:
+            if node not in self._hosts or self._hosts[node].agent_returned_at is not None:
                 self._hosts[node] = _Host(silent_since=now)
             if self._is_probe_due(self._hosts[node], now):
                 due_nodes.append(node)
@@ -147,33 +169,39 @@ class HostReachabilityTracker:
         host = self._hosts.get(node)
         if host is None:
             return False
-        # Accepting after a refusal means that the agent is restarting. Accepting from the start means that it hangs.
-        is_restarting = probe is TcpProbeResult.TAKEN and host.refused
+        # A refused connection proves that the host is up. If the port accepts connections after that, the agent is
+        # restarting. If it has accepted them all along, the agent hangs, which is treated like a failed host.
+        is_restarting = probe is TcpProbeResult.ACCEPTED and host.is_up_without_agent
         is_host_up = probe is TcpProbeResult.REFUSED or is_restarting
-        has_changed = host.probed_at is None or host.refused != is_host_up
+        has_changed = host.probed_at is None or host.is_up_without_agent != is_host_up
         host.probed_at = now
-        host.refused = is_host_up
+        host.is_up_without_agent = is_host_up
         return has_changed
 
     def hosts_up_without_agent(self, now: float) -> frozenset[NodeId]:
         """Return the hosts that are up although their agent is down."""
         return frozenset(
-            node for node, host in self._hosts.items() if host.refused and self._is_in_grace_period(host, now)
+            node
+            for node, host in self._hosts.items()
+            if host.is_up_without_agent and self._is_in_grace_period(host, now)
         )
 
     def awaiting_first_probe(self, now: float) -> frozenset[NodeId]:
-        """Return the hosts whose first probe is still in progress."""
+        """Return the hosts whose first probe is still in progress, so that it is too early to declare them down."""
         nodes = set()
         for node, host in self._hosts.items():
-            is_undecided = host.probed_at is None and host.back_at is None
-            if is_undecided and now - host.silent_since < 2 * TCP_PROBE_WITHIN_S:
+            is_undecided = host.probed_at is None and host.agent_returned_at is None
+            # The wait is limited to twice a probe's timeout, in case no result arrives.
+            if is_undecided and now - host.silent_since < 2 * TCP_PROBE_TIMEOUT_S:
                 nodes.add(node)
         return frozenset(nodes)
 
     def _is_probe_due(self, host: _Host, now: float) -> bool:
         if not self._is_in_grace_period(host, now):
-            return False  # its tasks are replaced whatever a probe finds
-        return host.probed_at is None or now - host.probed_at >= TCP_PROBE_EVERY_S
+            # After the grace period the node's tasks count as lost whether or not its host is up.
+            return False
+        return host.probed_at is None or now - host.probed_at >= TCP_PROBE_INTERVAL_S
 
     def _is_in_grace_period(self, host: _Host, now: float) -> bool:
-        return now - host.silent_since < self.agent_grace_s + TCP_PROBE_EVERY_S
+        """Return whether the host's tasks may still run without their agent, allowing for one more probe."""
+        return now - host.silent_since < self.agent_grace_s + TCP_PROBE_INTERVAL_S

@@ -1,4 +1,4 @@
-"""The cluster's feature level, which gates new features during a rolling upgrade.
+"""The cluster's feature level: a number that enables new features only once every node's version supports them.
 
 It is the minimum level of all members. Failed and absent members count until they are forgotten, because they may
 return and read the store. It never decreases, since data that needs it may already be written. It does not
@@ -21,7 +21,8 @@ def raise_feature_level(
 ) -> Transaction | None:
     """Return the transaction that raises the feature level to what all nodes and Raft `members` support, or None."""
     if state.upgrade is not None and state.upgrade.value.state is not UpgradeState.SUCCEEDED:
-        return None  # nodes may still revert to the old version
+        # An upgrade is unfinished, so nodes may still be rolled back to the old version.
+        return None
 
     all_nodes = _member_ids(state, observed) | set(members)
     common_level = min((node_feature_level(observed, node) for node in all_nodes), default=FIRST_LEVEL)
@@ -68,7 +69,7 @@ def version_skew_warnings(state: ClusterState, observed: ObservedState) -> list[
                 "state: upgrade it"
             )
 
-    # Warn about outdated nodes only once all of them are absent, so that they alone hold the level back.
+    # Warn only if every outdated node is offline. The level is then held back solely by nodes that may never return.
     if state.active_feature_level < SUPPORTED_LEVEL:
         outdated_names = outdated_node_names(state, observed)
         if outdated_names and live_nodes.keys().isdisjoint(outdated_names):

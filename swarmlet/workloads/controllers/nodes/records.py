@@ -27,9 +27,10 @@ from swarmlet.model.transaction import RevisionPrecondition, Versioned
 from swarmlet.workloads.controllers.outcome import ControllerSettings, ReconcileInput
 from swarmlet.workloads.scheduler import PlacementRequest, SchedulerNode
 
-DOWNS_KEPT_MAX = 5
-"""Failure times kept per node, enough for the scheduler to detect flapping."""
-STATUS_OF = {Liveness.ALIVE: NodeStatus.UP, Liveness.LEFT: NodeStatus.LEFT}
+RECENT_FAILURES_MAX = 5
+"""The number of failure times stored per node, which is enough for the scheduler to detect flapping."""
+_STATUS_BY_LIVENESS = {Liveness.ALIVE: NodeStatus.UP, Liveness.LEFT: NodeStatus.LEFT}
+"""The statuses that follow from gossip alone. Marking a node as DOWN needs a majority of voters."""
 
 
 class NodeRecord(Struct, frozen=True):
@@ -37,11 +38,13 @@ class NodeRecord(Struct, frozen=True):
 
     node: Node
     revision: int
-    changes: bool
-    """This pass writes the node."""
+    """The store revision at which the node was read; 0 if it is not stored yet."""
+    has_pending_update: bool
+    """Whether `node` differs from the stored node, so that this pass writes it."""
     observed: ObservedNode | None
-    gone: bool
-    """Its tasks are lost (see `services.silence`): it is down, or it left and its grace period is over."""
+    """What gossip knows about the node, or None if it was never heard from."""
+    is_lost: bool
+    """Whether the node's tasks count as lost: it is down, or its agent stopped and the grace period is over."""
 
     @property
     def unchanged_precondition(self) -> RevisionPrecondition:
@@ -83,7 +86,8 @@ def node_records(inputs: ReconcileInput) -> dict[NodeId, NodeRecord]:
         if node is not None:
             node = _apply_identity(node, state.identities.get(node_id), is_new=stored_node is None)
         if node is None:
-            continue  # gossip mentions it, but it is not a member
+            # Gossip mentions the node, but it is not a member of the cluster.
+            continue
 
         # Containers keep running without their agent, so they get a grace period before they count as lost.
         grace_ends_at = node.status_since + inputs.settings.agent_grace_s
@@ -91,16 +95,16 @@ def node_records(inputs: ReconcileInput) -> dict[NodeId, NodeRecord]:
         records[node_id] = NodeRecord(
             node=node,
             revision=stored.revision if stored else 0,
-            changes=node != stored_node,
+            has_pending_update=node != stored_node,
             observed=observed,
-            gone=node.status is NodeStatus.DOWN or has_left_for_good,
+            is_lost=node.status is NodeStatus.DOWN or has_left_for_good,
         )
     return records
 
 
 def _find_failure_status(inputs: ReconcileInput, node_id: NodeId, stored_node: Node | None) -> NodeStatus | None:
     """Return the status of a node that the voters report as failed, or None if it does not count as failed."""
-    if node_id not in inputs.gone:
+    if node_id not in inputs.failed_nodes:
         return None
     if node_id not in inputs.observed.nodes:
         # The leader has never heard from the node, which may just be starting, as after a restart of the cluster.
@@ -108,17 +112,22 @@ def _find_failure_status(inputs: ReconcileInput, node_id: NodeId, stored_node: N
             return None
         if inputs.now < node_startup_grace_deadline(stored_node, inputs.listening_since, inputs.settings):
             return None
-    # A host that still responds has only lost its agent.
+    # If the host still responds, only its agent has failed and its containers keep running. The status LEFT gives them
+    # a grace period, whereas DOWN counts them as lost at once.
     return NodeStatus.LEFT if node_id in inputs.hosts_without_agent else NodeStatus.DOWN
 
 
 def _apply_identity(node: Node, stored: Versioned[NodeIdentity] | None, *, is_new: bool) -> Node | None:
-    """Apply the name, role, initial labels and taints of the node's identity. A new node needs one."""
+    """Copy the name and role from the identity that the node received on joining the cluster.
+
+    Returns None for a new node without a valid identity, which must not become a member.
+    """
     if stored is None or stored.value.is_removed:
         return None if is_new else node
     identity = stored.value
     update: dict[str, object] = {"name": identity.name, "is_worker": identity.role is NodeRole.NODE}
-    if is_new:  # later, labels and taints belong to the operator's commands
+    # The labels and taints given on joining apply only once. Afterwards operators edit them on the node itself.
+    if is_new:
         update["labels"] = identity.labels
         update["taints"] = identity.taints
     return node.model_copy(update=update)
@@ -133,27 +142,31 @@ def _next_node_state(
     node: Node | None, observed: ObservedNode | None, now: float, failure_status: NodeStatus | None
 ) -> Node | None:
     """Return the stored node with its new status, a new node, or None if there should be none."""
-    # Gossip alone can mark a node as up or left. If it only suspects the node or finds it dead, the status stays.
+    # Unless the voters report a failure, gossip decides between UP and LEFT. If it only suspects the node or finds it
+    # dead, `status` stays None and the stored status is kept.
     status = failure_status
     if status is None and observed is not None:
-        status = STATUS_OF.get(observed.liveness)
+        status = _STATUS_BY_LIVENESS.get(observed.liveness)
 
     if node is None:
-        # A node never seen alive here is not a member yet: gossip may still mention long-dead nodes.
+        # The node is not stored yet. Create it only if it is alive, because gossip may still mention nodes that died
+        # long ago.
         if observed is None or status is not NodeStatus.UP:
             return None
         return Node(id=observed.id, name=observed.name, status=status, status_since=now)
     if node.status is not NodeStatus.UP and observed is None:
         return node
     if node.status is NodeStatus.DOWN and status is NodeStatus.LEFT:
-        return node  # its tasks were replaced already, so a late leave message changes nothing
+        # The node's tasks already count as lost. A late announcement of its departure must not give them a new grace
+        # period.
+        return node
 
     update: dict[str, object] = {}
     if status is not None and status is not node.status:
         update = {"status": status, "status_since": now}
         if failure_status is not None and node.status is NodeStatus.UP:
-            # An unplanned exit: a crashed agent counts as flapping, like a failed host.
-            update["recent_failures"] = (*node.recent_failures, now)[-DOWNS_KEPT_MAX:]
+            # Record the failure of the host or its agent, so that the scheduler can avoid a flapping node.
+            update["recent_failures"] = (*node.recent_failures, now)[-RECENT_FAILURES_MAX:]
     if observed is not None and status is NodeStatus.UP and observed.name != node.name:
         update["name"] = observed.name
     return node.model_copy(update=update) if update else node
@@ -165,17 +178,21 @@ WORKER = "worker"
 """Docker Swarm's word for a node that does not vote."""
 FLAP_WINDOW_S = 600.0
 """How long a node failure counts as recent."""
-IMAGE_MISSED_S = 60.0
-"""How long to avoid a node that could not pull an image. Short, since the pull may recover and others may be full."""
+FAILED_PULL_PENALTY_S = 60.0
+"""How long the scheduler avoids a node for an image that it failed to pull.
+
+This is short, because the failure may be temporary and the other nodes may be full.
+"""
 LINUX = "linux"
 """The only operating system that agents run on."""
 
 
 def build_scheduler_node(
-    node: Node, seen: ObservedNode | None, voters: Container[NodeId], now: float, level: int
+    node: Node, observed: ObservedNode | None, voters: Container[NodeId], now: float, feature_level: int
 ) -> SchedulerNode:
-    """Build the scheduler's view of a node, without tasks. `level` is the cluster's feature level."""
-    facts = seen.facts if seen else None
+    """Build the scheduler's view of a node from its stored and observed state, without any tasks."""
+    # `facts` is the node's own report of its hardware, labels and images. It is None until that report arrives.
+    facts = observed.facts if observed else None
     capacity = None
     labels: dict[str, str] = {}
     if facts:
@@ -183,14 +200,14 @@ def build_scheduler_node(
         labels.update(facts.self_declared_labels(is_worker=node.is_worker))
     labels.update(node.labels)  # the stored labels override those that the node declares itself
 
-    # Ports that the agent or other programs use count as taken by one task.
-    taken_ports = (*seen.ports.agent, *seen.ports.others) if seen else ()
+    # Host ports that the agent or other programs listen on are unavailable to tasks.
+    taken_ports = (*observed.ports.agent, *observed.ports.others) if observed else ()
     recent_failure_count = sum(now - failed_at < FLAP_WINDOW_S for failed_at in node.recent_failures)
     return SchedulerNode(
         id=node.id,
         name=node.name,
         status=node.status,
-        liveness=seen.liveness if seen else None,
+        liveness=observed.liveness if observed else None,
         capacity=capacity,
         device_ids=facts.device_ids if facts else {},
         labels=labels,
@@ -199,24 +216,24 @@ def build_scheduler_node(
         architecture=normalize_architecture(facts.architecture) if facts else "",
         taints=node.taints,
         cordoned=node.cordoned,
-        too_old=seen is not None and seen.level < level,
+        is_below_feature_level=observed is not None and observed.level < feature_level,
         images=frozenset(facts.images if facts else ()),
-        images_missed=failed_image_pulls(seen, now) if seen else frozenset(),
-        distances_ms=seen.distances_ms if seen else {},
-        disk_failed=seen is not None and seen.node_problems.disk_failed,
-        lacks_log=seen is not None and seen.connectivity.lacks_log,
+        failed_pulls=failed_image_pulls(observed, now) if observed else frozenset(),
+        distances_ms=observed.distances_ms if observed else {},
+        disk_failed=observed is not None and observed.node_problems.disk_failed,
+        lacks_log=observed is not None and observed.connectivity.lacks_log,
         recent_failures=recent_failure_count,
         host_ports=dict.fromkeys(taken_ports, 1),
     )
 
 
-def failed_image_pulls(seen: ObservedNode, now: float) -> frozenset[tuple[str, str]]:
-    """Return the stacks and images whose pulls failed on the node. Recently stopped tasks count too."""
+def failed_image_pulls(observed: ObservedNode, now: float) -> frozenset[tuple[str, str]]:
+    """Return the (stack, image) pairs whose pull has failed on the node, for a current or a recently stopped task."""
     failures = set()
-    for status in seen.tasks.values():
+    for status in observed.tasks.values():
         if not status.missing_image:
             continue
-        if status.phase is not Phase.STOPPED or now - status.changed_at < IMAGE_MISSED_S:
+        if status.phase is not Phase.STOPPED or now - status.changed_at < FAILED_PULL_PENALTY_S:
             failures.add((stack_of(status.service), status.missing_image))
     return frozenset(failures)
 
@@ -236,8 +253,11 @@ def build_placement_request(
     )
 
 
-def merge_pod_request(own: PlacementRequest, members: Iterable[Service]) -> PlacementRequest:
-    """Merge the requirements of all pod members into one request, keeping the preferences of `own`."""
+def merge_pod_request(first_request: PlacementRequest, members: Iterable[Service]) -> PlacementRequest:
+    """Return a request for a whole pod: `first_request` with the combined requirements of all members.
+
+    Preferences, as opposed to requirements, are taken from `first_request` alone.
+    """
     reservations = []
     placements = []
     host_ports: list[int] = []
@@ -247,16 +267,16 @@ def merge_pod_request(own: PlacementRequest, members: Iterable[Service]) -> Plac
         placements.append(request.placement)
         host_ports.extend(request.host_ports)
     return replace(
-        own,
+        first_request,
         reservations=sum_resources(reservations),
-        placement=_merge_placements(own.placement, placements),
+        placement=_merge_placements(first_request.placement, placements),
         host_ports=tuple(sorted(set(host_ports))),
         is_global=False,
     )
 
 
-def _merge_placements(own: Placement, placements: Iterable[Placement]) -> Placement:
-    """Combine placements into the union of their requirements and the intersection of their tolerations."""
+def _merge_placements(base: Placement, placements: Iterable[Placement]) -> Placement:
+    """Return placement rules that accept a node only if all of `placements` do, with the preferences of `base`."""
     constraints: list[Constraint] = []
     required_affinities: list[ServiceAffinity] = []
     platforms = []
@@ -279,8 +299,8 @@ def _merge_placements(own: Placement, placements: Iterable[Placement]) -> Placem
         architectures = tuple(sorted(set.intersection(*architecture_sets)))
     # "linux/arm64" is more specific than "linux".
     most_specific_platform = max(platforms, key=lambda platform: platform.count("/"), default="")
-    preferred_affinities = [affinity for affinity in own.affinities if not affinity.required]
-    return own.model_copy(
+    preferred_affinities = [affinity for affinity in base.affinities if not affinity.required]
+    return base.model_copy(
         update={
             "architectures": architectures,
             "constraints": tuple(dict.fromkeys(constraints)),

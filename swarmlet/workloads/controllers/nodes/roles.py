@@ -65,7 +65,8 @@ def build_node_removal(
     if stored.value.role is NodeRole.VOTER:
         _check_another_can_lead(state, observed, stored.value)
 
-    # Peers reject a removed voter before Raft has dropped it, so the other voters must form a live majority.
+    # Peers reject a removed node's connections as soon as this commits, while Raft still counts it as a voter. So the
+    # other voters must be able to form a majority without it.
     other_live_nodes = _live_members(state, observed) - {node_id}
     if any(node_id in voters and not has_majority(voters, other_live_nodes) for voters in quorums):
         message = (
@@ -74,7 +75,8 @@ def build_node_removal(
         )
         raise AdmissionError(AdmissionRefusal("no-quorum", stored.key, message, RefusalKind.CONFLICT))
 
-    # The identity stays, so that peers keep rejecting the node. Deleting the `Node` has its tasks replaced at once.
+    # The identity is kept and marked as removed, so that peers keep rejecting the node. Deleting the `Node` object
+    # makes the leader replace its tasks at once.
     steps = [_update_identity(state, stored, is_removed=True, removed_at=now)]
     steps += _remove_from_voter_list(state, node_id)
     if node_id in state.nodes:
@@ -85,12 +87,13 @@ def build_node_removal(
 def find_node_identity(state: ClusterState, name: str) -> Versioned[NodeIdentity]:
     """Look up a node identity by name or id, even if the node joined but never ran. Raises `AdmissionError`."""
     members = _members(state)
-    # All members count as up here, so none is preferred if several share the name.
+    # Each candidate is (name, is up). All are passed as up, so that none is preferred if several share the name.
     candidates = {id_: (stored.value.name, True) for id_, stored in members.items()}
     return members[resolve_node_id(name, candidates)]
 
 
 def _members(state: ClusterState) -> Mapping[NodeId, Versioned[NodeIdentity]]:
+    """Return the identities of all nodes that have joined and were not removed."""
     return {id_: stored for id_, stored in state.identities.items() if not stored.value.is_removed}
 
 
@@ -99,6 +102,7 @@ def _live_members(state: ClusterState, observed: ObservedState) -> frozenset[Nod
 
 
 def _check_another_can_lead(state: ClusterState, observed: ObservedState, leaving: NodeIdentity) -> None:
+    """Raise `AdmissionError` unless another live node has the role voter, and so could become the leader."""
     other_live_nodes = _live_members(state, observed) - {leaving.node}
     if not any(state.role_of(node) is NodeRole.VOTER for node in other_live_nodes):
         message = f"{leaving.name} is the last live node with the role voter: `swarmlet node promote` another first"
@@ -108,25 +112,32 @@ def _check_another_can_lead(state: ClusterState, observed: ObservedState, leavin
 def _update_identity(
     state: ClusterState, stored: Versioned[NodeIdentity], **fields: FieldOf[NodeIdentity]
 ) -> Transaction:
+    """Return the transaction that changes the given fields of a node's identity."""
     if stored.value.role is NodeRole.VOTER:
-        # A former voter still has the keys of the current CA roots, so record which roots these are.
+        # Voters hold the private keys of the cluster's root certificates, and a demoted or removed voter may have kept
+        # them. Record which roots it knew.
         roots = state.tables[ROOTS].objects.values()
         fields["known_roots"] = tuple(sorted(root_digest(root.value.certificate) for root in roots))
     return stored.build_update(**fields)
 
 
 def _remove_from_voter_list(state: ClusterState, node: NodeId) -> list[Transaction]:
+    """Return the transactions that take a node off the operator's list of voters, if it is on that list."""
     voter_list = state.voter_list
     if voter_list is None or node not in voter_list.value.nodes:
         return []
     remaining_voters = tuple(voter for voter in voter_list.value.nodes if voter != node)
     if not remaining_voters:
-        return [voter_list.build_delete()]  # the leader selects the voters again
+        # Without a list, the leader selects the voters automatically again.
+        return [voter_list.build_delete()]
     return [voter_list.build_update(nodes=remaining_voters)]
 
 
 def _guarded_transaction(state: ClusterState, node: NodeId, steps: list[Transaction], reason: str) -> Transaction:
-    """Merge the steps, guarded by every voter's identity, so that concurrent changes cannot remove too many voters."""
+    """Merge the steps into a transaction that commits only if no voter's identity has changed meanwhile.
+
+    Otherwise two concurrent removals could each pass the quorum check and together remove too many voters.
+    """
     guarded_keys = {IDENTITIES + node, NODES + node, VOTER_LIST}
     for identity in _members(state).values():
         if identity.value.role is NodeRole.VOTER:

@@ -1,4 +1,4 @@
-"""Track the node resources that each task holds, and build the scheduler's capacity ledger from them.
+"""Track the node resources that each task occupies (its allocation), and sum them up per node for the scheduler.
 
 A task holds its resources until it is gone, even after it was told to stop. A task about to be replaced does not count
 for spreading, so a rollout ends as balanced as a fresh deploy. An exited task counts for spreading but holds no
@@ -41,9 +41,12 @@ class Allocation(Struct, frozen=True):
     task: TaskRecord
     request: PlacementRequest
     leaving: bool
-    """It holds resources but does not count for spreading: it is about to stop or be replaced, or is a one-off."""
+    """Whether the task is stopping, is about to be replaced, or is a one-off command.
+
+    Such a task occupies resources, but does not count when the service's tasks are spread across nodes.
+    """
     is_planned: bool
-    """Its service or run exists and is not quarantined, so this pass may change it."""
+    """Whether this pass may stop the task: its service or job run still exists and is not quarantined."""
 
     @property
     def node(self) -> NodeId:
@@ -56,9 +59,9 @@ class Allocations:
 
     def __init__(self) -> None:
         self._by_service: dict[ServiceId, list[Allocation]] = {}
-        self._on_node: dict[NodeId, dict[ServiceId, list[Allocation]]] = defaultdict(dict)
-        self._accounts: dict[NodeId, SchedulerNode] = {}
-        """The sum of each node's allocations. An entry is dropped when they change."""
+        self._by_node: dict[NodeId, dict[ServiceId, list[Allocation]]] = defaultdict(dict)
+        self._node_totals: dict[NodeId, SchedulerNode] = {}
+        """A cache of each node's total reservations. An entry is dropped when the node's allocations change."""
         self._outdated: dict[ServiceId, ServicePlan | None] = {}
         """The services whose allocations must be rebuilt, each with its latest plan."""
 
@@ -76,27 +79,28 @@ class Allocations:
         return allocations
 
     def build_cluster_capacity(self, view: ClusterView, without: Iterable[Allocation] = ()) -> ClusterCapacity:
-        """Return a new, mutable account of all nodes' free capacity, leaving out the allocations in `without`."""
+        """Return a new ledger of all nodes' free capacity for the scheduler, ignoring the allocations in `without`."""
         self._rebuild_outdated(view)
         excluded_by_node: dict[NodeId, set[int]] = defaultdict(set)
         for allocation in without:
             excluded_by_node[allocation.node].add(id(allocation))
-        accounts = []
+        scheduler_nodes = []
         for record in view.nodes.values():
             excluded_ids = excluded_by_node.get(record.node.id, ())
-            accounts.append(self._build_account(view, record, excluded_ids))
-        return ClusterCapacity(accounts)
+            scheduler_nodes.append(self._build_node_with_reservations(view, record, excluded_ids))
+        return ClusterCapacity(scheduler_nodes)
 
     def _rebuild_outdated(self, view: ClusterView) -> None:
-        """Recompute the allocations of the invalidated services, and drop the node accounts that this changes."""
+        """Recompute the allocations of the invalidated services, and drop the cached totals of the affected nodes."""
         while self._outdated:
-            # A service is removed from the queue only afterwards, so that it stays outdated if this raises.
+            # The entry is deleted only after the computation, so that the service stays outdated if that raises.
             service, plan = next(iter(self._outdated.items()))
             with view.service_scope(service):
                 allocations = [*_allocate_replicas(view, service, plan), *_allocate_run_tasks(view, service)]
             del self._outdated[service]
 
-            # Group them by node. The nodes that the service has left get an empty list.
+            # Group the new allocations by node. A node on which the service no longer has tasks gets an empty list, so
+            # that its old allocations are removed below.
             allocations_by_node: dict[NodeId, list[Allocation]] = {}
             for previous in self._by_service.pop(service, ()):
                 allocations_by_node[previous.node] = []
@@ -105,39 +109,46 @@ class Allocations:
             if allocations:
                 self._by_service[service] = allocations
 
+            # Store them, keeping a node's cached total if the service's reservations there are unchanged.
             for node, new_allocations in allocations_by_node.items():
-                old_allocations = self._on_node[node].pop(service, ())
+                old_allocations = self._by_node[node].pop(service, ())
                 if not _have_same_effect(old_allocations, new_allocations):
-                    self._accounts.pop(node, None)
+                    self._node_totals.pop(node, None)
                 if new_allocations:
-                    self._on_node[node][service] = new_allocations
+                    self._by_node[node][service] = new_allocations
 
-    def _build_account(self, view: ClusterView, record: NodeRecord, excluded_ids: Collection[int]) -> SchedulerNode:
-        """Return the scheduler's view of a node with its tasks booked, except allocations whose `id()` is excluded."""
-        # Only the bookings are cached. The node's own properties may change in every pass.
+    def _build_node_with_reservations(
+        self, view: ClusterView, record: NodeRecord, excluded_ids: Collection[int]
+    ) -> SchedulerNode:
+        """Return the scheduler's view of a node, with the resources of its tasks reserved.
+
+        `excluded_ids` holds the Python `id()` of each allocation to leave out.
+        """
+        # Only the reservations are cached. Properties such as liveness and images are read anew each time.
         node_id = record.node.id
-        level = view.state.active_feature_level
-        node = build_scheduler_node(record.node, record.observed, view.voters, view.now, level)
+        feature_level = view.state.active_feature_level
+        node = build_scheduler_node(record.node, record.observed, view.voters, view.now, feature_level)
         node.stacks_with_data = view.volumes.stacks_by_node.get(node_id, frozenset())
-        if not excluded_ids and node_id in self._accounts:
-            return node.copy_reservations_from(self._accounts[node_id])
+        if not excluded_ids and node_id in self._node_totals:
+            return node.copy_reservations_from(self._node_totals[node_id])
 
-        # Add up in a fixed order, so that the floating-point sums do not depend on the cache's history.
-        account = replace(node).copy_reservations_from(node)
-        for _, allocations in sorted(self._on_node[node_id].items()):
+        # Sum the reservations on a copy of the node. The order is fixed, because floating-point sums depend on it, and
+        # an incremental pass must get exactly the same result as a full one.
+        node_total = replace(node).copy_reservations_from(node)
+        for _, allocations in sorted(self._by_node[node_id].items()):
             for allocation in allocations:
                 if id(allocation) not in excluded_ids:
-                    account.update_reservations(allocation.request, count=1, leaving=allocation.leaving)
+                    node_total.update_reservations(allocation.request, count=1, leaving=allocation.leaving)
         if excluded_ids:
-            return account
+            return node_total  # a partial sum must not be cached
 
-        # The caller books further tasks on the result, so it gets a copy.
-        self._accounts[node_id] = account
-        return node.copy_reservations_from(account)
+        # The caller will reserve more resources on the result, so return a copy of the cached total.
+        self._node_totals[node_id] = node_total
+        return node.copy_reservations_from(node_total)
 
 
 def _have_same_effect(before: Sequence[Allocation], after: Sequence[Allocation]) -> bool:
-    """Return whether two allocation lists produce the same node account."""
+    """Return whether two lists of allocations add up to the same reservations on a node."""
     if len(before) != len(after):
         return False
     for old, new in zip(before, after, strict=True):
@@ -148,12 +159,12 @@ def _have_same_effect(before: Sequence[Allocation], after: Sequence[Allocation])
 
 def _allocate_replicas(view: ClusterView, service_id: ServiceId, plan: ServicePlan | None) -> Iterator[Allocation]:
     """Yield the allocations of a service's replicas."""
-    # Replicas remain for a while after their service was removed or has become a job.
+    # `service` is None if the service was removed or changed into a job. Its tasks occupy resources until they stop.
     stored = view.state.services.get(service_id)
     service = stored.value if stored and stored.value.spec.job is None else None
     spec = service.spec if service else None
     current_revision = service.revision if service else None
-    is_planned = service is not None and service_id not in view.aside
+    is_planned = service is not None and service_id not in view.quarantined
     planned_stops = plan.stops if plan else {}
 
     request_by_revision: dict[RevisionHash, PlacementRequest] = {}
@@ -162,13 +173,15 @@ def _allocate_replicas(view: ClusterView, service_id: ServiceId, plan: ServicePl
             continue
         revision = record.task.revision
         if record.readiness is TaskReadiness.ENDED:
-            request = PlacementRequest(service_id)  # it counts for spreading, but reserves nothing
+            # An exited replica needs no resources, but still counts when the replicas are spread across nodes.
+            request = PlacementRequest(service_id)
         else:
             if revision not in request_by_revision:
                 request_by_revision[revision] = build_placement_request(service_id, record.task.template, spec)
             request = _with_task_devices(record, request_by_revision[revision])
 
-        # Tasks that are on their way out do not count for spreading, so a rollout ends as balanced as a fresh deploy.
+        # A task that is stopping or will be replaced does not count for spreading. Otherwise the old tasks would push
+        # the new ones to other nodes, and a rollout would end less balanced than a fresh deploy.
         is_stopping = not record.should_run or record.id in planned_stops
         awaits_replacement = revision != current_revision or bool(record.eviction_reason)
         yield Allocation(record, request, leaving=is_stopping or awaits_replacement, is_planned=is_planned)
@@ -178,9 +191,9 @@ def _allocate_run_tasks(view: ClusterView, service_id: ServiceId) -> Iterator[Al
     """Yield the allocations of the tasks of a job's runs, or of a service's one-off commands."""
     stored = view.state.services.get(service_id)
     spec = stored.value.spec if stored else None
-    is_planned_job = spec is not None and spec.job is not None and service_id not in view.aside
+    is_planned_job = spec is not None and spec.job is not None and service_id not in view.quarantined
     for record in view.run_tasks_of(service_id):
-        # An exited job task does not count for spreading: the next one may take its place.
+        # Unlike a replica, an exited job task does not count for spreading, so the next task may use the same node.
         if record.readiness is TaskReadiness.ENDED or record.is_gone or view.is_task_dead(record):
             continue
         request = build_placement_request(service_id, record.task.template, spec)
@@ -193,7 +206,7 @@ def _allocate_run_tasks(view: ClusterView, service_id: ServiceId) -> Iterator[Al
 
 
 def holds_no_resources(view: ClusterView, record: TaskRecord) -> bool:
-    """Return whether the task is gone, dead or stopped after exiting, and so has no allocation."""
+    """Return whether the task no longer counts on its node: it is stopped or lost, or has exited and should not run."""
     return (
         record.is_gone
         or view.is_task_dead(record)
@@ -202,7 +215,7 @@ def holds_no_resources(view: ClusterView, record: TaskRecord) -> bool:
 
 
 def _with_task_devices(record: TaskRecord, request: PlacementRequest) -> PlacementRequest:
-    """Add the task's own device assignments to the request that its revision shares."""
+    """Return the request, which all tasks of a revision share, extended by the devices assigned to this task."""
     return replace(request, allocated=record.task.devices) if record.task.devices else request
 
 
@@ -223,7 +236,7 @@ class PlacementVerdicts(Struct, frozen=True):
 
 
 def _next_slot(view: ClusterView, service: Service) -> int:
-    """Return the lowest slot that has no task of the current revision."""
+    """Return the lowest replica index that has no task of the current revision."""
     filled_slots = set()
     for record in view.tasks_of(service.id):
         if record.should_run and record.task.revision == service.revision:
@@ -241,14 +254,15 @@ def explain_task_placement(
     stored = inputs.state.services.get(service)
     request = build_placement_request(service, template, stored.value.spec if stored else None)
 
-    def allocate(aside: Mapping[ServiceId, str]) -> tuple[ClusterView, list[Allocation], Allocations]:
-        view = ClusterView.from_input(replace(inputs, aside=aside))
+    def allocate(quarantined: Mapping[ServiceId, str]) -> tuple[ClusterView, list[Allocation], Allocations]:
+        view = ClusterView.from_input(replace(inputs, quarantined=quarantined))
         allocations = build_allocations(view, ReconcilePlans.build(view))
         return view, allocations.all(view), allocations
 
     view, all_allocations, allocations = run_with_fault_isolation(allocate)
 
-    # Leave an existing task out of the ledger, so that its node is judged like any other.
+    # Ignore the task's own reservation. Otherwise its current node could be rejected for lacking the very resources
+    # that the task occupies there.
     own_allocations = [allocation for allocation in all_allocations if allocation.task.id == task]
     ledger = allocations.build_cluster_capacity(view, without=own_allocations)
 

@@ -1,4 +1,4 @@
-"""Find the nodes that can run a whole placement group: the services, pods and jobs that volumes connect.
+"""Find the nodes that can run a whole placement group: the tasks that share local volumes and so need the same node.
 
 A node qualifies if the scheduler's filters accept every member in turn, each with the reservations of the earlier ones
 booked. The members' current tasks, stopping tasks and tasks that the group may preempt do not count against it.
@@ -16,7 +16,7 @@ from swarmlet.workloads.controllers.placement.allocations import Allocation
 from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest
 
 _NO_TASK = PlacementRequest(ServiceId(""))
-"""Stands in for the members of a group that has none, which still needs a node that is up and not cordoned."""
+"""An empty request for a group of volumes that no service mounts. It still needs a node that is up and uncordoned."""
 
 
 def group_refusals(
@@ -27,16 +27,25 @@ def group_refusals(
     *,
     may_preempt: bool,
 ) -> dict[NodeId, str]:
-    """Return, for each node that cannot run the whole group, the first member that it rejects and why."""
+    """Return the nodes that cannot run the whole group, each with the reason for the first member that it rejects.
+
+    Args:
+        state: The stored cluster state.
+        group: The volumes and replicas that must be on one node.
+        ledger: The nodes' current reservations. It is not modified.
+        existing: The resources that existing tasks occupy.
+        may_preempt: Whether the resources of lower-priority tasks count as available.
+    """
     requests = _build_member_requests(state, group)
     filters = [ledger.prepare_filters(request) for request in requests]
 
-    # Try the group on copies of the nodes' accounts, so that the ledger stays unchanged.
-    trial_accounts = {}
-    for node, account in ledger.cluster.nodes.items():
-        trial_accounts[node] = replace(account).copy_reservations_from(account)
+    # Work on copies of the nodes' reservations, so that the ledger stays unchanged.
+    trial_nodes = {}
+    for node, scheduler_node in ledger.cluster.nodes.items():
+        trial_nodes[node] = replace(scheduler_node).copy_reservations_from(scheduler_node)
 
-    # Free the resources of the tasks that would make way for the group.
+    # Release the resources of the tasks that would not be in the group's way: the members' own current tasks, tasks
+    # that could be preempted, and tasks that are stopping.
     members = frozenset(group.replicas)
     group_priority = min(request.priority for request in requests)
     for allocation in existing:
@@ -45,23 +54,26 @@ def group_refusals(
         is_member = Replica(task.service, task.slot) in members or Replica(task.service, 0, task.node) in members
         is_victim = may_preempt and allocation.request.priority < group_priority and not task.template.pod
         is_stopping = not allocation.task.should_run
-        if (is_member or is_victim or is_stopping) and allocation.node in trial_accounts:
-            account = trial_accounts[allocation.node]
-            account.update_reservations(allocation.request, count=-1, leaving=allocation.leaving)
+        if (is_member or is_victim or is_stopping) and allocation.node in trial_nodes:
+            scheduler_node = trial_nodes[allocation.node]
+            scheduler_node.update_reservations(allocation.request, count=-1, leaving=allocation.leaving)
 
-    # Book one member after another on each node, until a filter rejects one.
+    # On each node, reserve the resources of one member after another until a filter rejects a member.
     refusals = {}
-    for node, account in trial_accounts.items():
+    for node, scheduler_node in trial_nodes.items():
         for request, member_filters in zip(requests, filters, strict=True):
-            if reason := member_filters.rejection_reason(account):
+            if reason := member_filters.rejection_reason(scheduler_node):
                 refusals[node] = f"{reason} (for {request.service})" if len(requests) > 1 else reason
                 break
-            account.update_reservations(request)
+            scheduler_node.update_reservations(request)
     return refusals
 
 
 def _build_member_requests(state: ClusterState, group: PlacementGroup) -> list[PlacementRequest]:
-    """Return a request for each member, without affinities to other members, which one node always satisfies."""
+    """Return a placement request for each member of the group.
+
+    Affinities between members are dropped, because members that run on one node always satisfy them.
+    """
     member_services = group.services
     requests = []
     for replica in group.replicas:

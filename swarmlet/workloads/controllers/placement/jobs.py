@@ -23,8 +23,9 @@ from swarmlet.workloads.controllers.placement.tasks import TaskPlacer
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 
 NODES_SHOWN_MAX = 5
+"""The number of nodes for which a waiting one-off command lists why they reject it."""
 TASKS_PER_PASS_MAX = 100
-"""Tasks of one run that fit into one transaction."""
+"""The limit on tasks of one run that a pass starts or finishes, so that they fit into one transaction."""
 
 
 class _RunUpdate(Struct, frozen=True):
@@ -32,18 +33,21 @@ class _RunUpdate(Struct, frozen=True):
 
     step: Transaction
     depends_on_node_update: bool = False
-    """It must commit together with this pass's update of a node."""
+    """Whether the transaction is based on a node that this pass updates, so that both must commit together."""
 
 
 def reconcile_job(
-    view: ClusterView, service: Versioned[Service], placing: TaskPlacer, decisions: ServiceDecisions
+    view: ClusterView, service: Versioned[Service], placer: TaskPlacer, decisions: ServiceDecisions
 ) -> None:
-    """Reconcile one job. Call it after all higher priorities, so that its preempted tasks are known."""
+    """Start a job's due run, place the tasks of its runs, and delete expired runs.
+
+    Call this after placing all services of higher priority, because they may preempt this job's tasks.
+    """
     job_id = service.value.id
     report = ProblemCollector()
     transactions: list[Transaction] = []
     decisions.service_transactions[job_id] = transactions
-    run_plans = [placing.reservations.plans.runs[run.value.id] for run in view.state.job_runs_of(job_id)]
+    run_plans = [placer.reservations.plans.runs[run.value.id] for run in view.state.job_runs_of(job_id)]
 
     # Create the run that a deploy or the schedule calls for. Its tasks start in the next pass.
     try:
@@ -63,7 +67,7 @@ def reconcile_job(
         plan.report = report
         if not _is_blocked(view, plan, is_earlier_run_busy):
             plan_missing_job_tasks(view, plan)
-            _place_run_tasks(plan, placing)
+            _place_run_tasks(plan, placer)
         if plan.busy:
             is_earlier_run_busy = True
 
@@ -71,7 +75,7 @@ def reconcile_job(
         if update is None:
             continue
         if update.depends_on_node_update:
-            decisions.with_nodes.append(update.step)
+            decisions.node_dependent_steps.append(update.step)
         else:
             transactions += batch_transactions([update.step], _describe_run_update(plan))
 
@@ -80,25 +84,28 @@ def reconcile_job(
         decisions.problems[job_id] = report.to_problem(job_id)
 
 
-def place_one_off_runs(view: ClusterView, service: ServiceId, placing: TaskPlacer, decisions: ServiceDecisions) -> None:
-    """Start a service's one-off commands, record how they ended, and delete those that no client has cleaned up."""
+def place_one_off_runs(view: ClusterView, service: ServiceId, placer: TaskPlacer, decisions: ServiceDecisions) -> None:
+    """Reconcile a service's one-off commands (as in `docker compose run`).
+
+    This starts their tasks, records how they ended, and deletes finished runs that their client has left behind.
+    """
     for stored in view.state.one_off_runs_of(service):
-        plan = placing.reservations.plans.runs[stored.value.id]
+        plan = placer.reservations.plans.runs[stored.value.id]
 
         # As in Compose, the command starts only after the service's dependencies.
-        wait = None
+        dependency_wait = None
         if stored.value.needs_dependencies and plan.run.state is RunState.PENDING:
-            wait = unmet_dependencies(view, view.state.services[service].value, is_first=True)
-        if wait is None:
+            dependency_wait = unmet_dependencies(view, view.state.services[service].value, is_first=True)
+        if dependency_wait is None:
             plan_missing_job_tasks(view, plan)
-            _place_run_tasks(plan, placing)
-        elif wait.is_permanent:
-            plan.end(RunState.FAILED, view.now, f"it {wait.text}; --no-deps runs it regardless")
+            _place_run_tasks(plan, placer)
+        elif dependency_wait.is_permanent:
+            plan.end(RunState.FAILED, view.now, f"it {dependency_wait.text}; --no-deps runs it regardless")
         else:
-            plan.report.add_message(wait.text)
-            plan.report.awaited.update(wait.awaited)
+            plan.report.add_message(dependency_wait.text)
+            plan.report.awaited.update(dependency_wait.awaited)
 
-        # Obstacles are reported on the run, because they are not a problem of the service.
+        # Store the reasons why the command cannot start in its own run, since they are not a problem of the service.
         if plan.run.state.is_active:
             node_refusals = [f"{node}: {refusal}" for node, refusal in plan.report.per_node.items()]
             obstacles = plan.report.lines + node_refusals[:NODES_SHOWN_MAX]
@@ -106,7 +113,7 @@ def place_one_off_runs(view: ClusterView, service: ServiceId, placing: TaskPlace
 
         update = _build_run_update(view, plan)
         if update is None and not plan.run.state.is_active:
-            # The client normally deletes its finished run, but it may have disconnected.
+            # The client normally deletes its finished run. In case it has disconnected, the run also expires.
             expires_at = plan.run.ended_at + view.settings.dead_kept_s
             view.schedule_reconcile(expires_at)
             if view.now >= expires_at:
@@ -115,7 +122,7 @@ def place_one_off_runs(view: ClusterView, service: ServiceId, placing: TaskPlace
         if update is None:
             continue
         if update.depends_on_node_update:
-            decisions.with_nodes.append(update.step)
+            decisions.node_dependent_steps.append(update.step)
         else:
             reason = f"{service}: one-off command {plan.run.id} ({plan.run.state})"
             transactions = decisions.service_transactions.setdefault(service, [])
@@ -123,34 +130,34 @@ def place_one_off_runs(view: ClusterView, service: ServiceId, placing: TaskPlace
 
 
 def _is_blocked(view: ClusterView, plan: JobRunPlan, is_earlier_run_busy: bool) -> bool:
-    """Return whether a run must wait before its first task, and report why."""
+    """Return whether a run may not start yet because of an earlier run or a dependency, and report the reason."""
     run = plan.run
     if run.started or not run.state.is_active:
         return False
     if is_earlier_run_busy and run.policy.concurrency is not ConcurrencyPolicy.ALLOW:
         plan.report.add_message(f"run {run.number} waits for the tasks of an earlier run to stop")
         return True
-    wait = unmet_dependencies(view, plan.service)
-    if wait is None:
+    dependency_wait = unmet_dependencies(view, plan.service)
+    if dependency_wait is None:
         return False
-    plan.report.add_message(f"run {run.number} {wait.text}")
-    plan.report.awaited.update(wait.awaited)
+    plan.report.add_message(f"run {run.number} {dependency_wait.text}")
+    plan.report.awaited.update(dependency_wait.awaited)
     return True
 
 
-def _place_run_tasks(plan: JobRunPlan, placing: TaskPlacer) -> None:
+def _place_run_tasks(plan: JobRunPlan, placer: TaskPlacer) -> None:
     """Place as many of the run's missing tasks as fit into its one transaction. The next pass continues."""
     if not plan.vacancies:
         return
     limit_by_count = max(TASKS_PER_PASS_MAX - len(plan.stops), 0)
-    # Every task contains a copy of the template.
+    # Every stored task contains a copy of the template, so a large template limits how many tasks fit.
     template_bytes = len(encode(plan.service.spec.template))
     limit_by_size = max(BYTES_MAX // template_bytes, 1)
     limit = min(limit_by_count, limit_by_size)
 
     is_one_off = plan.run.cause is RunTrigger.ONE_OFF
     total_text = "1 task" if is_one_off else f"{plan.run.completions} tasks of run {plan.run.number}"
-    placing.place(plan, plan.vacancies[:limit], total_text)
+    placer.place(plan, plan.vacancies[:limit], total_text)
 
 
 def _build_run_update(view: ClusterView, plan: JobRunPlan) -> _RunUpdate | None:
@@ -158,7 +165,8 @@ def _build_run_update(view: ClusterView, plan: JobRunPlan) -> _RunUpdate | None:
     stored_run = plan.before.value
     stops = list(plan.stops.values())[:TASKS_PER_PASS_MAX]
     if len(stops) < len(plan.stops) and plan.run.state is not stored_run.state:
-        # Not all task outcomes fit, so decide the run's state after the rest is recorded.
+        # More tasks have finished than one transaction can record. Undo the run's change of state for now; a later pass
+        # makes it again, once all outcomes are recorded.
         plan.run = plan.run.model_copy(update={"state": stored_run.state, "ended_at": 0.0, "reason": ""})
     if plan.creations:
         changes = {"state": RunState.RUNNING, "started": plan.run.started + len(plan.creations)}
@@ -168,7 +176,8 @@ def _build_run_update(view: ClusterView, plan: JobRunPlan) -> _RunUpdate | None:
     if plan.run == stored_run and not stops:
         return None
 
-    # The tasks commit only together with the run, so two leaders cannot exceed its parallelism.
+    # Tasks are created in the same transaction that updates the run. If two leaders try this concurrently, only one
+    # succeeds, so the run's parallelism is never exceeded.
     step = build_write(plan.run, plan.before).with_preconditions(plan.compare)
     depends_on_node_update = False
     for stop in stops:
@@ -176,11 +185,12 @@ def _build_run_update(view: ClusterView, plan: JobRunPlan) -> _RunUpdate | None:
         depends_on_node_update |= stop.depends_on_node_update
     for creation in plan.creations:
         step = step.merge(creation.step)
-        depends_on_node_update |= creation.node.changes
+        depends_on_node_update |= creation.node.has_pending_update
     return _RunUpdate(step, depends_on_node_update)
 
 
 def _describe_run_update(plan: JobRunPlan) -> str:
+    """Describe the changes to a run, as the reason of its transaction."""
     run = plan.run
     changes = []
     if plan.creations:

@@ -29,13 +29,14 @@ from swarmlet.workloads.controllers.view.task import TaskReadiness
 from swarmlet.workloads.scheduler.rebalance import MovableTasks, TaskMove, find_rebalancing_moves
 
 MOVES_MAX = 50
-"""Per request. After this many moves the cluster must be evaluated again."""
+"""The limit on moves per operator request. Further moves need another request, which sees the new state."""
 QUIET_PERIOD_S = 60.0
 """How long no task may have started or stopped before an automatic move."""
 REASON = "rebalanced"
 INTERVAL_S = 5.0
+"""The time between two searches for an automatic move."""
 SERVICES_MAX = 20
-"""Services examined per automatic pass, which blocks other work. The next batch follows `INTERVAL_S` later."""
+"""The number of services examined per automatic search, which is limited because it blocks the leader's other work."""
 
 
 class RebalancePlan(Struct, frozen=True):
@@ -50,7 +51,7 @@ def plan_rebalance(inputs: ReconcileInput, moves_max: int = MOVES_MAX) -> Rebala
     """Plan the moves for an operator's rebalance request, up to `moves_max`."""
 
     def plan_without(quarantined: Mapping[ServiceId, str]) -> RebalancePlan:
-        view = ClusterView.from_input(replace(inputs, aside=quarantined))
+        view = ClusterView.from_input(replace(inputs, quarantined=quarantined))
         return _plan_moves(view, moves_max)
 
     return run_with_fault_isolation(plan_without)
@@ -66,7 +67,7 @@ def auto_rebalance(view: ClusterView) -> list[Transaction]:
             if record.should_run and record.eviction_reason:
                 is_any_task_moving = True
 
-    # Each move creates a task, so the quiet period also separates one move from the next.
+    # A move creates a task and so restarts the quiet period, which spaces out consecutive moves.
     quiet_at = last_change_at + QUIET_PERIOD_S
     if view.now < quiet_at:
         view.schedule_reconcile(quiet_at)
@@ -74,7 +75,8 @@ def auto_rebalance(view: ClusterView) -> list[Transaction]:
     if is_any_task_moving:
         return []
 
-    # The clock selects the batch of services, so nothing has to be remembered between passes.
+    # Each search examines only `SERVICES_MAX` services. Deriving the batch from the current time rotates through all
+    # services without keeping any state between passes.
     batch_offset = int(view.now / INTERVAL_S) * SERVICES_MAX
     plan = _plan_moves(view, moves_max=1, batch_offset=batch_offset)
     view.schedule_reconcile(view.now + INTERVAL_S)
@@ -102,7 +104,7 @@ def _plan_moves(view: ClusterView, moves_max: int, batch_offset: int | None = No
 
 
 def _round_robin_batch(plans: dict[ServiceId, ServicePlan], offset: int | None) -> list[ServicePlan]:
-    """Return all plans, or a round-robin batch that starts at `offset`."""
+    """Return `SERVICES_MAX` plans starting at `offset` and wrapping around, or all plans if `offset` is None."""
     all_plans = list(plans.values())
     if offset is None or len(all_plans) <= SERVICES_MAX:
         return all_plans
@@ -115,11 +117,15 @@ def _may_move(view: ClusterView, plan: ServicePlan) -> bool:
     """Return whether rebalancing may move the service's tasks."""
     spec = plan.service.spec
     if plan.stops or plan.vacancies or plan.report.lines:
-        return False  # it has not converged
+        # The service is still starting or stopping tasks, or has a problem.
+        return False
     if plan.is_global or spec.template.pod:
-        return False  # its tasks cannot choose their nodes one by one
+        # A global task is bound to its node, and a pod member cannot move without the rest of its pod.
+        return False
     if view.requires_stop_first(plan.service):
-        return False  # a move would interrupt the replica
+        # The old task would have to stop before the new one starts, which means downtime.
+        return False
+    # A bin-packed service is concentrated on few nodes on purpose.
     return spec.placement.strategy is not PlacementStrategy.BINPACK
 
 

@@ -29,22 +29,23 @@ from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest, Succ
 from swarmlet.workloads.scheduler.preemption import Preemption, PreemptionCandidate, PreemptionPlan
 
 ServiceSlot = tuple[ServiceId, int]
+"""One replica: its service and its index."""
 
 EXTRA_NODE_SEARCHES_MAX = 32
-"""Node searches for victims allowed per pass, in addition to one search of every node.
+"""How many more searches for preemption victims a pass may make than the cluster has nodes.
 
-Each search blocks the agent for about 0.25 ms.
+Each search covers one node and blocks the agent for about 0.25 ms.
 """
 
 
-def lowest_priority(state: ClusterState, aside: Container[ServiceId] = ()) -> int:
-    """Return the lowest priority of any service or job with runs. Only higher priorities can preempt.
+def lowest_priority(state: ClusterState, quarantined: Container[ServiceId] = ()) -> int:
+    """Return the lowest priority among all services and all jobs with runs. A task needs a higher one to preempt.
 
-    The quarantined services in `aside` do not count, because their tasks are never preempted.
+    Quarantined services, which the pass leaves unchanged, do not count, because their tasks are never preempted.
     """
     priorities = []
     for service_id, stored in state.services.items():
-        if service_id in aside:
+        if service_id in quarantined:
             continue
         service = stored.value
         if service.spec.job is None or state.job_runs_of(service.id):
@@ -53,25 +54,25 @@ def lowest_priority(state: ClusterState, aside: Container[ServiceId] = ()) -> in
 
 
 class CapacityReservations(Struct):
-    """Node capacity during one reconcile pass, with reservations of the capacity that stopping tasks will free.
+    """The nodes' free capacity during one reconcile pass, both now and in the near future.
 
-    It has two accounts of the nodes' free capacity. The `ledger` says what fits now. The projection says what will fit
-    once all stopping tasks are gone, and is built only when a task does not fit now. Bookings go into both.
+    `ledger` holds the capacity that is free now. The projection holds the capacity that will be free once all stopping
+    tasks are gone, and is built only when a task does not fit now. Every reservation is entered in both.
     """
 
     view: ClusterView
     plans: ReconcilePlans
     allocations: Allocations
     is_full_pass: bool = True
-    """The plans cover all services (a full pass)."""
+    """Whether `plans` covers all services, which preemption requires."""
     _ledger: ClusterCapacity | None = None
     _projection: "_Projection | None" = None
     _searched_node_count: int = 0
-    """Nodes searched by successful preemptions."""
+    """The number of nodes that successful preemptions have searched in this pass."""
     _placements: list[SuccessfulPlacement] = field(default_factory=list)
-    """The tasks placed in this pass, for a projection that is built later."""
+    """The tasks placed in this pass, which must be entered in the projection if it is built later."""
     _holds: dict[ServiceSlot, SuccessfulPlacement] = field(default_factory=dict)
-    """Capacity set aside for the members of pods and placement groups that are not placed yet."""
+    """Placeholder reservations for tasks that are not placed yet, but must join others on a particular node."""
 
     @property
     def ledger(self) -> ClusterCapacity:
@@ -91,10 +92,10 @@ class CapacityReservations(Struct):
         if self._projection is not None:
             self._projection.ledger.assign(placed.node, placed.request)
 
-    def hold_capacity(self, slot: ServiceSlot, node: NodeId, room: PlacementRequest) -> None:
-        """Set aside current and projected capacity on a node for a pod member that is not placed yet."""
-        # A `leaving` booking takes resources, but does not count as a task for spreading and anti-affinity.
-        booked_request = self.ledger.reserve(node, room, leaving=True)
+    def hold_capacity(self, slot: ServiceSlot, node: NodeId, resources: PlacementRequest) -> None:
+        """Reserve resources on a node as a placeholder for a replica that must run there but is not placed yet."""
+        # `leaving` makes the placeholder occupy resources without counting as a task for spreading and affinities.
+        booked_request = self.ledger.reserve(node, resources, leaving=True)
         self._holds[slot] = SuccessfulPlacement(node, booked_request)
         if self._projection is not None:
             self._projection.ledger.assign(node, booked_request, leaving=True)
@@ -108,46 +109,48 @@ class CapacityReservations(Struct):
         if self._projection is not None:
             self._projection.ledger.release(hold.node, hold.request, leaving=True)
 
-    def reserve(self, plan: Plan, request: PlacementRequest, only: NodeId | None) -> bool:
-        """Reserve future capacity for a task that does not fit now, preempting if needed. Return whether it worked.
+    def reserve(self, plan: Plan, request: PlacementRequest, required_node: NodeId | None) -> bool:
+        """Reserve future capacity for a task that does not fit now, preempting lower priorities if necessary.
 
-        `only` is the node that the task must run on, if any.
+        Returns whether capacity was reserved. `required_node` is None if the task may run on any node.
         """
-        if request.priority <= lowest_priority(self.view.state, self.view.aside):
+        if request.priority <= lowest_priority(self.view.state, self.view.quarantined):
             return False
         if not self.is_full_pass:
             raise NeedsFullPass  # the victim may belong to a service outside this incremental pass
 
-        # Preempt only if the tasks that are stopping anyway, such as an earlier pass's victims, free too little.
+        # Tasks that are already stopping, such as the victims of an earlier pass, may free enough. Preempt further
+        # tasks only if they do not.
         projection = self._ensure_projection()
-        placement = projection.place(request, only)
+        placement = projection.place(request, required_node)
         if placement is None:
-            searched_before = projection.preemption.searched
-            preemption = projection.preemption.find_victims(request, only)
+            searched_before = projection.preemption.searched_node_count
+            preemption = projection.preemption.find_victims(request, required_node)
             if preemption is None:
                 return False
-            self._searched_node_count += projection.preemption.searched - searched_before
+            self._searched_node_count += projection.preemption.searched_node_count - searched_before
             self._stop_victims(projection, plan, preemption)
             booked_request = projection.ledger.reserve(preemption.node, request)
             placement = SuccessfulPlacement(preemption.node, booked_request)
 
-        # Book the waiting task as if it ran already, so that no lower priority moves in.
+        # Reserve the waiting task's resources in the current ledger too, so that no task of lower priority takes the
+        # capacity as it becomes free.
         self.ledger.assign(placement.node, placement.request)
         return True
 
-    def fits_after_stops(self, request: PlacementRequest, only: NodeId | None) -> bool:
+    def fits_after_stops(self, request: PlacementRequest, required_node: NodeId | None) -> bool:
         """Return whether the task will fit once stopping tasks are gone, without reserving anything."""
         if all(allocation.task.should_run for allocation in self.allocations.all(self.view)):
-            return False
+            return False  # no task is stopping
         projection = self._ensure_projection()
-        placement = projection.place(request, only)
+        placement = projection.place(request, required_node)
         if placement is None:
             return False
         projection.ledger.release(placement.node, placement.request)  # it was only a trial
         return True
 
     def _stop_victims(self, projection: "_Projection", preemptor: Plan, preemption: PreemptionPlan) -> None:
-        """Add the victims' stops to the plans of their services and runs, and update both accounts."""
+        """Plan to stop the preempted tasks, and update the current and the projected capacity accordingly."""
         reason = f"preempted by {preemptor.service.id}, whose priority is {preemptor.service.spec.priority}"
         node = preemption.node
         for victim in preemption.victims:
@@ -160,16 +163,17 @@ class CapacityReservations(Struct):
             else:
                 self.plans.services[record.task.service].stop_task(record, reason, preemptor.compare)
 
-            # The victim holds its resources until it is gone, but no longer counts for spreading.
+            # Enter the victim again as `leaving`: it occupies its resources until it has stopped, but no longer counts
+            # when its service's tasks are spread across nodes.
             self.ledger.release(node, victim.request)
             self.ledger.assign(node, victim.request, leaving=True)
 
     def _ensure_projection(self) -> "_Projection":
-        """Return the capacity once all stopping tasks are gone, computing it on first use."""
+        """Return the capacity that will be free once all stopping tasks are gone, computing it on first use."""
         if self._projection is not None:
             return self._projection
 
-        # A task is stopping if this pass or an earlier one has told it to.
+        # Separate the tasks that stay from those that this pass or an earlier one has marked to stop.
         stopped_in_this_pass = self.plans.collect_stopped_tasks()
         remaining: dict[TaskId, Allocation] = {}
         stopping: list[Allocation] = []
@@ -181,11 +185,12 @@ class CapacityReservations(Struct):
 
         candidates: dict[NodeId, list[PreemptionCandidate]] = defaultdict(list)
         for task_id, allocation in remaining.items():
-            # Tasks of removed services stop anyway, quarantined services are left alone, and a partial pod is useless.
+            # A task cannot be preempted if its service is removed or quarantined (not `is_planned`), if it is being
+            # replaced anyway, or if it belongs to a pod, whose other members would be useless without it.
             if allocation.is_planned and not allocation.leaving and not allocation.task.task.template.pod:
                 candidates[allocation.node].append(PreemptionCandidate(task_id, allocation.request))
 
-        # The allocations cover only stored tasks, so repeat this pass's bookings.
+        # The allocations cover only tasks that are already stored, so add the reservations made in this pass.
         ledger = self.allocations.build_cluster_capacity(self.view, without=stopping)
         for placement in self._placements:
             ledger.assign(placement.node, placement.request)

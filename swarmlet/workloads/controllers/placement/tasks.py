@@ -1,4 +1,4 @@
-"""Create tasks for vacancies, using the scheduler and one capacity ledger for all services and jobs.
+"""Choose a node for each vacancy (a replica that needs a new task), and build the transaction that creates the task.
 
 Empty slots are filled before any rollout, by priority. Tasks that do not fit may reserve capacity (see `reservations`).
 Each creation is guarded by its service, its node and the absence of its key. Volumes restrict the choice of node
@@ -46,24 +46,27 @@ from swarmlet.workloads.scheduler import PlacementRequest, SuccessfulPlacement, 
 from swarmlet.workloads.scheduler.filters import data_locality, placement_group
 from swarmlet.workloads.scheduler.rules import rule_display_name
 
+TASK_ID_CHARACTERS = 12
 COLLISIONS_MAX = 100
-"""48-bit ids rarely collide; 100 collisions in a row indicate a bug."""
+"""The limit on attempts to derive an unused task id. Ids have 48 bits, so reaching it indicates a bug."""
 
 
 class _PlacementResults(Struct):
     """The scheduler's results for a group of identical tasks."""
 
     placed: list[tuple[MissingTask, SuccessfulPlacement]] = field(default_factory=list)
-    reserved: int = 0
-    """Tasks that wait for capacity which stopping tasks will free."""
-    refused: list[Unplaceable] = field(default_factory=list)
-    unplaced: int = 0
+    waiting_count: int = 0
+    """The number of tasks that do not fit yet, but have reserved the capacity that stopping tasks will free."""
+    refusals: list[Unplaceable] = field(default_factory=list)
+    """The nodes' reasons from each failed attempt. Identical tasks after a failure are not attempted."""
+    unplaced_count: int = 0
+    """The number of tasks that found neither a node nor a reservation."""
 
     def add(self, other: "_PlacementResults") -> None:
-        """Count the tasks that another request could not place."""
-        self.reserved += other.reserved
-        self.unplaced += other.unplaced
-        self.refused += other.refused
+        """Add the waiting and unplaced tasks of `other` to these results. Its placed tasks are not copied."""
+        self.waiting_count += other.waiting_count
+        self.unplaced_count += other.unplaced_count
+        self.refusals += other.refusals
 
 
 class TaskPlacer:
@@ -73,21 +76,26 @@ class TaskPlacer:
         self.view = view
         self.reservations = reservations
         self._pod_nodes: dict[PodKey, NodeId] = {}
-        """The current or planned node of each pod instance."""
+        """The current or planned node of each pod instance (the tasks that share one network namespace)."""
         self._pod_guards: dict[PodKey, RevisionPrecondition] = {}
-        """Per pod, a guard that an existing member is unchanged, required to place another beside it."""
+        """For each running pod instance, the precondition that one of its tasks is unchanged.
+
+        The creation of a new member includes it, so that the member cannot join an instance that was stopped meanwhile.
+        """
         self._volumes = VolumeAssigner(view, reservations, self._pod_nodes)
         for pod, oldest_task in view.pods.anchors.items():
             self._register_existing_pod(pod, oldest_task.task.node)
 
     def _register_existing_pod(self, pod: PodKey, node: NodeId) -> None:
-        """Tie a pod instance to the node that it runs on, and hold capacity there for its missing members."""
+        """Record the node of a running pod instance, and reserve capacity there for its members that have no task."""
         plans = self.reservations.plans.services
         members = self.view.pods.members.get((pod.stack, pod.pod), ())
         if any(member.id not in plans for member in members):
-            return  # a pass that places any task has planned all pod members
+            # This is an incremental pass that does not cover the pod. Nothing needs to be reserved then, because any
+            # pass that places a task covers all pods.
+            return
 
-        # The plans' slots leave out the tasks that this pass stops.
+        # Find the instance's tasks that stay on the node. The plans' slots already omit the tasks that this pass stops.
         slot_key = (pod.slot, NO_NODE)
         remaining_tasks: list[TaskRecord] = []
         for member in members:
@@ -96,7 +104,8 @@ class TaskPlacer:
                 if is_in_pod and record.task.node == node:
                     remaining_tasks.append(record)
         if not remaining_tasks:
-            return  # the whole instance may start anew on any node
+            # No task ties the instance to this node any more, so it may be placed on any node.
+            return
 
         self._pod_nodes[pod] = node
         self._pod_guards[pod] = remaining_tasks[0].unchanged_precondition
@@ -105,12 +114,17 @@ class TaskPlacer:
             if slot_key not in plans[member.id].slots and pod.slot <= member.spec.replicas:
                 self._hold_capacity(pod, member)
 
-    def place_missing_tasks(self, plan: ServicePlan, *, beside: bool) -> None:
-        """Place the plan's surge tasks (`beside`) or missing replicas on nodes, and report those that do not fit."""
-        # Only tasks of one revision have the same requirements. During a rollout, several revisions may have vacancies.
+    def place_missing_tasks(self, plan: ServicePlan, *, surge: bool) -> None:
+        """Choose nodes for a service's new tasks, and report those that do not fit.
+
+        With `surge`, this places only the tasks that start alongside the old task that they replace. Without it, this
+        places only the other tasks.
+        """
+        # Group the vacancies by revision, because tasks are placed in batches with identical requirements. A pod
+        # instance that is being evicted gets no new members.
         vacancies_by_revision: dict[RevisionHash, list[MissingTask]] = {}
         for vacancy in plan.vacancies:
-            if vacancy.beside is beside and vacancy.pod not in self.view.pods.leaving:
+            if vacancy.beside is surge and vacancy.pod not in self.view.pods.leaving:
                 vacancies_by_revision.setdefault(vacancy.service.revision, []).append(vacancy)
         for vacancies in vacancies_by_revision.values():
             self.place(plan, vacancies, f"{plan.desired_replicas} tasks")
@@ -132,12 +146,13 @@ class TaskPlacer:
         # Each replica may have volumes of its own, and thus its own choice of nodes.
         unrestricted: list[MissingTask] = []
         failures = _PlacementResults()
-        for vacancy in map(self._with_node_of_volumes, vacancies):
+        for vacancy in map(self._bind_global_one_off, vacancies):
             needs = self._volumes.needs_of(plan, vacancy)
             if needs is None:
-                continue  # it has to wait for its volumes
+                # The task's volumes are not available yet, so a later pass places it.
+                continue
             if needs.assigned:
-                self._place_with_data(plan, vacancy, request, needs)
+                self._place_with_existing_volumes(plan, vacancy, request, needs)
             elif needs.claims or needs.refusals:
                 results = self._place_with_new_volumes(plan, vacancy, request, needs)
                 failures.add(results)
@@ -147,37 +162,44 @@ class TaskPlacer:
         if unrestricted:
             self._place_anywhere(plan, unrestricted, request, total_text)
 
-    def _with_node_of_volumes(self, vacancy: MissingTask) -> MissingTask:
-        """Bind a one-off command of a global service to a node, since each node has its own volumes."""
+    def _bind_global_one_off(self, vacancy: MissingTask) -> MissingTask:
+        """Choose the node in advance for a one-off command of a global service. Other vacancies are unchanged.
+
+        A global service has separate volumes on each node, so the node determines which volumes the command mounts.
+        """
         service = self.view.state.services[vacancy.service.id].value
         slot, bound_node = vacancy.key
         if bound_node or service.spec.mode is not ServiceMode.GLOBAL or service.id not in self.view.volumes.users:
             return vacancy
         return replace(vacancy, key=(slot, node_for_one_off(self.view, service)))
 
-    def _place_with_data(self, plan: Plan, vacancy: MissingTask, request: PlacementRequest, needs: VolumeNeeds) -> None:
-        """Place a task on the node that has its volumes, or report why it waits for that node."""
+    def _place_with_existing_volumes(
+        self, plan: Plan, vacancy: MissingTask, request: PlacementRequest, needs: VolumeNeeds
+    ) -> None:
+        """Place a task on the node that stores its volumes, or report why that node cannot take it."""
         data_nodes = frozenset(volume.node for volume in needs.assigned)
         request = replace(request, data_nodes=data_nodes)
         results = self._schedule(plan, [vacancy], request)
         self._add_creations(plan, results, needs)
-        if not results.reserved and not results.unplaced:
+        if not results.waiting_count and not results.unplaced_count:
             return
 
-        # The wait is only temporary if tasks that are stopping already will make room.
+        # The task does not fit. If tasks that are already stopping will make room, report the wait as temporary.
         data_node = min(data_nodes)
         node_name = self.view.node_name(data_node)
         replica_name = describe_vacancy(self.view, vacancy)
         is_bound_elsewhere = vacancy.node not in (None, data_node)
         may_await_stops = not vacancy.beside and not is_bound_elsewhere
-        if results.reserved or (may_await_stops and self.reservations.fits_after_stops(request, data_node)):
+        if results.waiting_count or (may_await_stops and self.reservations.fits_after_stops(request, data_node)):
             plan.report.add_message(f"{replica_name} waits until other tasks on {node_name} have stopped")
             return
 
+        # Otherwise the replica is blocked. Report why the node with its volumes rejects it.
         if data_node in self.view.nodes:
-            # The scheduler has no reason for the data's node if it was asked about another one.
+            # If the task or its pod is bound to a different node, the scheduler tried only that node and has no reason
+            # for this one.
             fallback = "another node" if is_bound_elsewhere else "the rest of its pod is on another node"
-            refusal = results.refused[0].reasons.get(data_node, fallback)
+            refusal = results.refusals[0].reasons.get(data_node, fallback)
         else:
             refusal = waits.REMOVED
         explanation = waits.describe_wait_for_data_node(self.view, needs.assigned, refusal)
@@ -185,7 +207,7 @@ class TaskPlacer:
         plan.report.add_message(plan.blocked_reason)
         plan.report.per_node.setdefault(node_name, refusal)
 
-        # Consecutive replicas that wait for their data share one entry in the report.
+        # If the report's last entry is also about replicas that wait for their volumes, merge this replica into it.
         entries = plan.report.unplaceable
         rule = rule_display_name(data_locality)
         count = 1
@@ -196,13 +218,15 @@ class TaskPlacer:
     def _place_with_new_volumes(
         self, plan: Plan, vacancy: MissingTask, request: PlacementRequest, needs: VolumeNeeds
     ) -> _PlacementResults:
-        """Place a task whose volumes have no node yet, on a node that suits their whole placement group."""
+        """Place a task whose volumes do not exist yet, on a node that also suits all tasks that will share them."""
         results = self._schedule(plan, [vacancy], replace(request, group_refusals=needs.refusals))
         self._add_creations(plan, results, needs)
 
-        # The task alone might fit, so explain that the obstacle is the group.
+        # If every node is ruled out for the group of tasks that share the volumes, say so. The failure would otherwise
+        # be puzzling, because this task alone might fit.
         group = needs.group
-        if len(group.replicas) > 1 and needs.refusals and self.view.nodes.keys() <= needs.refusals.keys():
+        is_every_node_refused = bool(needs.refusals) and self.view.nodes.keys() <= needs.refusals.keys()
+        if len(group.replicas) > 1 and is_every_node_refused:
             reasons = [f"{self.view.node_name(node)} {reason}" for node, reason in sorted(needs.refusals.items())]
             plan.report.add_message(
                 f"no node can run all {len(group.replicas)} tasks of {waits.list_names(group.services)}, "
@@ -219,15 +243,20 @@ class TaskPlacer:
         self._add_creations(plan, results)
 
     def _schedule(self, plan: Plan, vacancies: Sequence[MissingTask], request: PlacementRequest) -> _PlacementResults:
-        """Book a node for each of the identical tasks. For a task that does not fit, try to reserve future capacity."""
+        """Reserve a node for each of the identical tasks.
+
+        For a task that does not fit now, try to reserve capacity that stopping or preempted tasks will free.
+        """
         results = _PlacementResults()
         ledger = self.reservations.ledger
-        # Reservations free no capacity now. Once all nodes have refused a task, the next one needs no search.
+        # Preempted tasks release their resources only later. So once all nodes have refused one task, they will refuse
+        # the following ones too, and that result is reused instead of searching again.
         earlier_refusal: Unplaceable | None = None
         for index, vacancy in enumerate(vacancies):
             if self.reservations.is_preemption_exhausted:
-                break
+                break  # the next pass places the remaining tasks
 
+            # The node may be dictated by the vacancy, its pod or its volumes. Otherwise the scheduler chooses.
             if vacancy.node:
                 placement = ledger.place_on(vacancy.node, request)
             elif vacancy.pod:
@@ -243,23 +272,26 @@ class TaskPlacer:
                 continue
 
             if vacancy.leaving is not None and vacancy.leaving.task.relocate_to:
-                # The node that rebalancing chose no longer accepts the task, so the old task stays.
+                # The new task was to replace one that rebalancing moves to a specific node. That node no longer accepts
+                # it, so cancel the move and keep the old task.
                 plan.cancelled_evictions.append(vacancy.leaving)
                 continue
 
-            # A surge task's predecessor still serves, and a partial pod is useless, so neither may preempt.
+            # Two kinds of task never preempt others: one that starts alongside its old task, which still serves, and a
+            # pod member, which is useless without the rest of its pod.
             may_preempt = not vacancy.beside and not vacancy.pod
             if may_preempt and self.reservations.reserve(plan, request, vacancy.node):
-                results.reserved += 1
+                results.waiting_count += 1
                 if not vacancy.node:
                     earlier_refusal = placement
                 continue
 
-            results.refused.append(placement)
-            results.unplaced += 1
+            results.refusals.append(placement)
+            results.unplaced_count += 1
+            # A task that is bound to a node or a pod says nothing about the others, which are bound elsewhere.
             if vacancy.node is None and not vacancy.pod:
                 # No node fits this task, so none fits the identical ones after it.
-                results.unplaced += len(vacancies) - index - 1
+                results.unplaced_count += len(vacancies) - index - 1
                 break
         return results
 
@@ -273,13 +305,15 @@ class TaskPlacer:
             pod_placement = ledger.place(merge_pod_request(request, members))
             if isinstance(pod_placement, Unplaceable):
                 return pod_placement
-            # Split the pod's booking into one hold per member, because the members are placed one by one.
+            # The node fits the whole pod. Replace that combined reservation with one placeholder per member, because
+            # the members are placed one at a time.
             ledger.release(pod_placement.node, pod_placement.request)
             self._pod_nodes[pod] = pod_placement.node
             for member in members:
                 self._hold_capacity(pod, member)
 
-        # Exchange this member's hold for a real booking. Like a global task, it joins its node despite a cordon.
+        # Replace this member's placeholder with its real reservation. `is_global` makes the scheduler ignore a cordon,
+        # which must not keep a member from joining its pod.
         self.reservations.release_held_capacity((service.id, pod.slot))
         placement = ledger.place_on(self._pod_nodes[pod], replace(request, is_global=True))
         if isinstance(placement, Unplaceable):
@@ -287,7 +321,7 @@ class TaskPlacer:
         return placement
 
     def _hold_capacity(self, pod: PodKey, service: Service) -> None:
-        """Set aside a member's resources and host ports on the node of its pod instance."""
+        """Reserve a pod member's resources and host ports on the pod's node, as a placeholder until it is placed."""
         request = build_placement_request(service.id, service.spec.template)
         resources = PlacementRequest(service.id, request.reservations, host_ports=request.host_ports)
         self.reservations.hold_capacity((service.id, pod.slot), self._pod_nodes[pod], resources)
@@ -295,26 +329,27 @@ class TaskPlacer:
     def _report_unplaced(
         self, plan: Plan, vacancy: MissingTask, request: PlacementRequest, results: _PlacementResults, total_text: str
     ) -> None:
-        """Explain in the plan's report why tasks were not placed. `vacancy` represents all of them."""
+        """Explain in the plan's report why tasks were not placed. `vacancy` is any one of these identical tasks."""
         report = plan.report
-        if results.reserved:
-            report.add_message(f"{results.reserved} of {total_text} wait for preempted tasks to stop")
-        if not results.unplaced:
+        if results.waiting_count:
+            report.add_message(f"{results.waiting_count} of {total_text} wait for preempted tasks to stop")
+        if not results.unplaced_count:
             return
 
-        # The wait is only temporary if tasks that are stopping already will make room.
-        subject = f"{results.unplaced} of {total_text}"
-        refusing_rule = results.refused[-1].rule
+        # If tasks that are already stopping will make room, report the wait as temporary. That does not apply to a task
+        # that starts alongside its old one, or to one that the other users of its volumes rule out.
+        subject = f"{results.unplaced_count} of {total_text}"
+        refusing_rule = results.refusals[-1].rule
         is_group_refused = refusing_rule == rule_display_name(placement_group)
         may_await_stops = not vacancy.beside and not is_group_refused
         if may_await_stops and self.reservations.fits_after_stops(request, vacancy.node):
             report.add_message(f"{subject} wait for stopping tasks to release their resources")
             return
 
-        # Record the requirements too: they show whether an additional node would help.
+        # Record the tasks' requirements, from which the node autoscaler can tell whether an additional node would help.
         report.unplaceable.append(
             UnplaceableTasks(
-                count=results.unplaced,
+                count=results.unplaced_count,
                 reason=refusing_rule,
                 reservations=request.reservations,
                 constraints=request.placement.constraints,
@@ -323,6 +358,7 @@ class TaskPlacer:
         )
         plan.blocked_reason = "there is no capacity for new tasks"
 
+        # Summarize the problem. `bound_node` is set only for a global service's task, which has no choice of node.
         _, bound_node = vacancy.key
         if vacancy.beside:
             assert isinstance(plan, ServicePlan)
@@ -336,13 +372,15 @@ class TaskPlacer:
         else:
             report.add_message(f"no node can run {subject}")
 
+        # List each node's reason for rejecting the tasks.
         reason_by_node: dict[NodeId, str] = {}
-        for refusal in results.refused:
+        for refusal in results.refusals:
             reason_by_node.update(refusal.reasons)
         for node, reason in reason_by_node.items():
             report.per_node.setdefault(self.view.node_name(node), reason)
 
     def _add_creations(self, plan: Plan, results: _PlacementResults, needs: VolumeNeeds | None = None) -> None:
+        """Add a task creation to the plan for each vacancy that was given a node."""
         for vacancy, placement in results.placed:
             creation = self._build_creation(plan, vacancy, placement, needs)
             plan.creations.append(creation)
@@ -355,7 +393,8 @@ class TaskPlacer:
         node = self.view.nodes[placement.node]
         slot, _ = vacancy.key
 
-        # A task is never older than its predecessor, which a leader with a fast clock may have timestamped.
+        # A new task must sort after the replica's previous task. That task's creation time may be in the future, if the
+        # leader that created it had a clock that was ahead.
         created_at = max(self.view.now, plan.started_at)
         predecessor_id = None
         generation = 0
@@ -395,7 +434,7 @@ class TaskPlacer:
         return TaskCreation(vacancy, task, step.merge(volume_step), node)
 
     def _name_slot(self, plan: Plan, vacancy: MissingTask) -> str:
-        """Return the name of the vacancy's slot, from which the task's id is derived."""
+        """Return a text that identifies the replica or job completion, from which the task's id is hashed."""
         slot, node = vacancy.key
         if plan.run_id:
             return f"run {plan.run_id} completion {slot}"
@@ -405,19 +444,25 @@ class TaskPlacer:
 
 
 def _image_digest(view: ClusterView, service: Service, node: NodeRecord) -> str:
-    """Return the digest that the revision's first tasks pulled, so later tasks ignore a moved tag."""
+    """Return the image digest that this revision's first tasks pulled on the node's architecture; empty if unknown.
+
+    Later tasks use that digest, so that all replicas run the same image even if its tag has moved.
+    """
     facts = node.observed.facts if node.observed else None
     digests = revision_history.image_digests(view.state, service.id, service.revision)
     return digests.get(facts.architecture, "") if facts else ""
 
 
 def derive_task_id(
-    service: ServiceId, service_revision: int, slot: str, predecessor: TaskId | None, taken: Container[TaskId]
+    service: ServiceId, service_revision: int, slot: str, predecessor: TaskId | None, existing_ids: Container[TaskId]
 ) -> TaskId:
-    """Derive a deterministic, unused task id. `slot` names the replica index, or the node and its uptime start."""
+    """Derive an unused task id by hashing the service, the replica (`slot`) and the replica's previous task.
+
+    Two leaders that fill the same vacancy derive the same id, so the store accepts only one of the two tasks.
+    """
     for attempt in range(COLLISIONS_MAX):
-        basis = "\n".join((service, str(service_revision), slot, predecessor or "", str(attempt)))
-        derived = TaskId(hashlib.sha256(basis.encode()).hexdigest()[:12])
-        if derived not in taken:
-            return derived
+        hash_input = "\n".join((service, str(service_revision), slot, predecessor or "", str(attempt)))
+        task_id = TaskId(hashlib.sha256(hash_input.encode()).hexdigest()[:TASK_ID_CHARACTERS])
+        if task_id not in existing_ids:
+            return task_id
     raise AssertionError(f"no free task id for {service} {slot} in {COLLISIONS_MAX} attempts")

@@ -42,13 +42,15 @@ from swarmlet.workloads.scheduler import PlacementRequest
 
 
 class VolumeNeeds(Struct):
-    """The volumes of a vacancy, and how they restrict its node."""
+    """The volumes that a new task will mount, and how they restrict the choice of its node."""
 
     service: Service
     claims: Sequence[VolumeClaim]
+    """The task's mounts, each with the name of the volume behind it."""
     group: PlacementGroup
+    """The volumes and replicas that must be on the same node as the task, because they share volumes or a pod."""
     assigned: Sequence[Volume] = ()
-    """The volumes whose node the task must run on."""
+    """The volumes that already have a node, on which the task must therefore run."""
     refusals: Mapping[NodeId, str] = field(default_factory=dict)
     """The nodes on which the group's volumes must not be created, with reasons."""
 
@@ -57,28 +59,35 @@ class VolumeAssigner:
     """The assigner of volumes to the new tasks of one reconcile pass."""
 
     def __init__(self, view: ClusterView, reservations: CapacityReservations, pods: Mapping[PodKey, NodeId]) -> None:
-        """`pods` is the placer's live record of the node of each pod instance."""
+        """Prepare for one pass. `pods` maps each pod instance to its node, and the caller keeps it up to date."""
         self._view = view
         self._reservations = reservations
         self._pod_nodes = pods
         self._assigned_in_this_pass: set[str] = set()
-        """The names and host paths of the unprovisioned volumes that this pass has given to a task."""
-        # All replicas of a service may share one group. Finding it anew for each would take quadratic time.
+        """The names and host paths of the new volumes for which this pass has already chosen a node."""
+        # Cache these lookups. All replicas of a service may be in one placement group, and computing it again for each
+        # replica would take quadratic time.
         self._group_of = cache(view.volumes.usage.group_of)
         self._host_paths = cache(self._find_host_paths)
 
     def needs_of(self, plan: Plan, vacancy: MissingTask) -> VolumeNeeds | None:
-        """Return what a vacancy's volumes require, or None if it has to wait, in which case the plan reports why."""
+        """Return the volume requirements of a new task, or None if it cannot be created in this pass.
+
+        If the task has to wait for longer than one pass, the reason is added to the plan's report.
+        """
         view = self._view
         state = view.state
-        # Only the template belongs to the vacancy's revision. The other settings apply to all revisions.
+        # The vacancy may be for an older revision, of which only the task template applies. All other settings come
+        # from the current service.
         service = state.services[vacancy.service.id].value
         slot, node = vacancy.key
         replica = Replica(service.id, 0, node) if service.spec.mode is ServiceMode.GLOBAL else Replica(service.id, slot)
 
-        # Find the volumes that the task mounts, and the placement group that the node-local ones tie it to.
+        # Find the volumes that the task mounts, and its placement group: all the replicas and volumes that must be on
+        # the same node because they are connected through node-local volumes.
         claims = claims_of(state, service, slot, node, vacancy.service.spec.template)
         if plan.run_id:
+            # Job runs and one-off commands get their anonymous volumes from the container engine.
             claims = [claim for claim in claims if not claim.is_anonymous]
         local_names = tuple(claim.name for claim in claims if is_node_local(state, claim))
         group = self._group_of(local_names)
@@ -88,7 +97,9 @@ class VolumeAssigner:
         volume_names = [*group.volumes, *(claim.name for claim in claims)]
 
         if self._is_any_assigned_in_this_pass(volume_names):
-            return None  # that write triggers the next pass, which sees the volume's node
+            # This pass has just chosen a node for one of the volumes. Committing that choice triggers another pass,
+            # which places this task on the same node.
+            return None
         if obstacle := waits.describe_unusable_claim(state, claims):
             plan.blocked_reason = f"{describe_vacancy(view, vacancy)} waits, {obstacle}"
             plan.report.add_message(plan.blocked_reason)
@@ -97,16 +108,18 @@ class VolumeAssigner:
         # A pod runs on one node, so the volumes of its other members tie this task as well.
         needs.assigned = self._find_assigned([*local_names, *self._volumes_of_pod_partners(vacancy)])
 
+        # The task waits while an operation such as a move is using a volume, or while an old task may still write to
+        # one.
         wait_reason = blocking_operation(state, volume_names)
         if not wait_reason:
             wait_reason = self._describe_earlier_writer(claims, None if plan.run_id else replica)
         if not wait_reason:
             if replica.node:
-                # A global task's node is given. Only the names of its volumes remain to be chosen.
+                # The replica belongs to a global service, so its node is fixed. Only its volumes' names are open.
                 needs.claims = [self._first_copy_if_suitable(claim, node) for claim in claims]
             elif not needs.assigned and group.volumes:
                 if not self._assigned_in_this_pass.isdisjoint(self._host_paths(group)):
-                    return None
+                    return None  # this pass has just chosen a node for a host path, so the next pass continues
                 wait_reason = self._restrict_to_group(needs)
         if wait_reason:
             plan.report.add_message(f"{describe_vacancy(view, vacancy)} waits: {wait_reason}")
@@ -114,7 +127,11 @@ class VolumeAssigner:
         return needs
 
     def assign(self, needs: VolumeNeeds, node: NodeId) -> tuple[dict[str, VolumeRef], Transaction]:
-        """Return a new task's volumes by target, and the step that creates or guards them."""
+        """Assign volumes to a new task on `node`.
+
+        Returns the volumes by mount target, and a transaction that creates the new ones and requires the existing ones
+        to be unchanged.
+        """
         state = self._view.state
         step = Transaction((), ())
         volumes: dict[str, Volume] = {}
@@ -123,8 +140,9 @@ class VolumeAssigner:
         for name, claim in claims_by_name.items():
             stored = state.volumes.get(name)
             if stored and (stored.value.is_provisioned or self._find_assigned([name])):
-                # Guard the volume, so that a stale leader cannot start a task on a former primary.
-                # Guard its operation too, which advances without writing the volume.
+                # The volume already has a node. Require it to be unchanged, so that a leader with outdated state cannot
+                # start the task on a node from which the volume has since moved. Require the same of a running
+                # operation on the volume, whose progress is stored separately.
                 volumes[name] = stored.value
                 guards = [stored.unchanged_precondition]
                 if operation := state.volume_operations.get(stored.value.operation):
@@ -138,6 +156,7 @@ class VolumeAssigner:
                 if claim.host_path:
                     self._assigned_in_this_pass.add(claim.host_path)
 
+        # If this task has decided the node for a whole placement group, keep room there for the other members.
         is_first_of_group = not needs.assigned and len(needs.group.replicas) > 1
         if is_first_of_group and step.operations:
             self._hold_capacity(needs, node)
@@ -145,15 +164,20 @@ class VolumeAssigner:
         return volumes_by_target, step
 
     def _is_any_assigned_in_this_pass(self, volume_names: Iterable[str]) -> bool:
+        """Return whether this pass has already chosen a node for one of the named volumes."""
         for name in volume_names:
-            # A global task's copy, NAME~node-ID, might yet take the plain name (see `_first_copy_if_suitable`).
+            # A global service's volume on one node is called NAME~node-ID, except that its first copy may be called
+            # just NAME (see `_first_copy_if_suitable`). So both names are checked.
             plain_name = name.partition("~node-")[0]
             if name in self._assigned_in_this_pass or plain_name in self._assigned_in_this_pass:
                 return True
         return False
 
     def _restrict_to_group(self, needs: VolumeNeeds) -> str:
-        """Restrict a vacancy without assigned volumes to the nodes that suit its group. Return why it must wait."""
+        """Restrict `needs` to the nodes that suit the task's placement group, when its own volumes have no node yet.
+
+        Returns why the task must wait, or an empty string if it can be placed.
+        """
         group = needs.group
         # The group's node is decided as soon as one of its volumes or pods has a node.
         group_volumes = self._find_assigned(group.volumes)
@@ -167,7 +191,7 @@ class VolumeAssigner:
             needs.refusals = dict.fromkeys(other_nodes, "does not run the pod that needs its volumes")
             return ""
 
-        # This task is the first, so it chooses the node for all members.
+        # No member of the group has a node yet, so this task's node will be the node of all members.
         refusals, wait_reason = self._host_path_refusals(group)
         if not wait_reason:
             refusals = self._capacity_refusals(group, refusals)
@@ -175,7 +199,10 @@ class VolumeAssigner:
         return wait_reason
 
     def _capacity_refusals(self, group: PlacementGroup, refusals: dict[NodeId, str]) -> dict[NodeId, str]:
-        """Add the nodes that cannot run the whole group to `refusals`. Preemption is the last resort."""
+        """Return `refusals` plus the nodes that cannot run the whole group, each with a reason.
+
+        The resources of lower-priority tasks count as available only if no node would be left otherwise.
+        """
         if len(group.replicas) == 1:
             return refusals  # the scheduler checks a single task itself
         state = self._view.state
@@ -187,14 +214,18 @@ class VolumeAssigner:
         return group_refusals(state, group, ledger, allocations, may_preempt=True) | refusals
 
     def _host_path_refusals(self, group: PlacementGroup) -> tuple[dict[NodeId, str], str]:
-        """Return the nodes that must not get the group's host paths, and why that cannot be decided yet."""
+        """Rule out nodes for a group that mounts host paths, so that it runs where those paths have their content.
+
+        Returns the rejected nodes with their reasons, and a reason to wait if nodes have yet to report (otherwise
+        empty).
+        """
         view = self._view
         paths = self._host_paths(group)
         if not paths:
             return {}, ""
         refusals = self._nodes_with_another_copy(group, paths)
 
-        # Collect what each node that could run the group has reported: whether each path has content there.
+        # Each node reports whether the host paths have content on it. Collect the reports of all eligible nodes.
         specs = [view.state.services[service].value.spec for service in group.services]
         reports: dict[NodeId, Mapping[str, bool]] = {}
         for node, record in view.nodes.items():
@@ -203,10 +234,11 @@ class VolumeAssigner:
             if not any(view.eligibility.ineligibility_reason(spec, node) for spec in specs):
                 reports[node] = record.observed.host_paths if record.observed else {}
 
-        # If there is a choice, wait for all reports. The content may be on the node that has not answered.
-        silent_nodes = [view.node_name(node) for node, report in reports.items() if not report.keys() >= paths]
-        if silent_nodes and len(reports) > 1:
-            return {}, f"{waits.list_names(silent_nodes)} must first report whether {min(paths)} has content there"
+        # With several eligible nodes, wait until each has reported on all paths, since the content may be on any of
+        # them.
+        unreported_nodes = [view.node_name(node) for node, report in reports.items() if not report.keys() >= paths]
+        if unreported_nodes and len(reports) > 1:
+            return {}, f"{waits.list_names(unreported_nodes)} must first report whether {min(paths)} has content there"
 
         # Accept only the nodes on which the most paths have content.
         content_counts: dict[NodeId, int] = {}
@@ -214,16 +246,21 @@ class VolumeAssigner:
             content_counts[node] = sum(report.get(path, False) for path in paths)
         highest_count = max(content_counts.values(), default=0)
         if highest_count:
-            holders = [view.node_name(node) for node, count in content_counts.items() if count == highest_count]
-            reason = f"lacks the content of {waits.list_names(sorted(paths))}, which is on {waits.list_names(holders)}"
+            best_nodes = [view.node_name(node) for node, count in content_counts.items() if count == highest_count]
+            path_names = waits.list_names(sorted(paths))
+            reason = f"lacks the content of {path_names}, which is on {waits.list_names(best_nodes)}"
             for node, count in content_counts.items():
                 if count < highest_count:
                     refusals[node] = reason
         return refusals, ""
 
     def _nodes_with_another_copy(self, group: PlacementGroup, paths: frozenset[str]) -> dict[NodeId, str]:
-        """Return the nodes on which one of the paths is another replica's copy, which two replicas must not share."""
-        # The first replica's copy of a volume has the plain name. Those of later replicas are named NAME~SLOT.
+        """Return the nodes on which another replica already uses one of the host paths for its own copy of a volume.
+
+        Placing the group there would make two replicas share a directory that each should have to itself.
+        """
+        # When each replica has its own copy of a volume, the first is called NAME and the others NAME~INDEX. Strip the
+        # index to recognize copies of the same volume.
         plain_names = set()
         for name in group.volumes:
             prefix, _, suffix = name.rpartition("~")
@@ -241,6 +278,7 @@ class VolumeAssigner:
         return refusals
 
     def _find_host_paths(self, group: PlacementGroup) -> frozenset[str]:
+        """Return the host paths that the group's replicas mount."""
         paths = set()
         for replica in group.replicas:
             for claim in self._view.volumes.usage.claims.get(replica, ()):
@@ -249,7 +287,11 @@ class VolumeAssigner:
         return frozenset(paths)
 
     def _first_copy_if_suitable(self, claim: VolumeClaim, node: NodeId) -> VolumeClaim:
-        """Give a global task the plain volume name, unless the other services that mount it cannot run on its node."""
+        """Choose the name of a global service's volume on one node: NAME if possible, otherwise the per-node name.
+
+        Other services mount the volume as NAME, and would have to run on the same node. So this node's copy gets that
+        name only if it is still free and the node accepts all those services.
+        """
         view = self._view
         if claim.first_copy:
             for service in view.volumes.usage.group_of([claim.first_copy]).services:
@@ -259,10 +301,11 @@ class VolumeAssigner:
         return claim.as_first_copy()
 
     def _hold_capacity(self, needs: VolumeNeeds, node: NodeId) -> None:
-        """Keep the rest of this pass from filling the node before the group's other members follow."""
+        """Reserve capacity on the node for the group's other members, so that no other service takes it first."""
         for replica in needs.group.replicas:
             template = self._view.state.services[replica.service].value.spec.template
-            if replica.service != needs.service.id and not template.pod:  # a pod holds its own capacity
+            # Pod members are skipped, because their capacity is reserved when their pod is placed.
+            if replica.service != needs.service.id and not template.pod:
                 request = build_placement_request(replica.service, template)
                 resources = PlacementRequest(replica.service, request.reservations, host_ports=request.host_ports)
                 self._reservations.hold_capacity((replica.service, replica.slot), node, resources)
@@ -294,15 +337,20 @@ class VolumeAssigner:
         return None
 
     def _find_assigned(self, names: Iterable[str]) -> list[Volume]:
-        """Return the named volumes that must stay on their node."""
+        """Return the named volumes whose node is settled. Network volumes have no node and are skipped."""
         assigned = []
         for name in dict.fromkeys(names):
             stored = self._view.state.volumes.get(name)
             if stored is None or stored.value.volume_class is VolumeClass.NETWORK:
                 continue
             volume = stored.value
-            # An unprovisioned volume holds no data. It may change its node once no task or operation relies on it.
-            if volume.is_provisioned or volume.operation or _is_awaited(volume, self._tasks_by_volume[volume.name]):
+            # A volume that its node has not created (provisioned) yet holds no data. It may still be given to another
+            # node, unless an operation uses it or a task is about to create it.
+            if (
+                volume.is_provisioned
+                or volume.operation
+                or _is_needed_by_starting_task(volume, self._tasks_by_volume[volume.name])
+            ):
                 assigned.append(volume)
         return assigned
 
@@ -316,7 +364,7 @@ class VolumeAssigner:
             if replica is not None and replica.node and is_node_local(view.state, claim):
                 # A global service has a separate copy on each node.
                 tasks = [record for record in tasks if record.task.node == replica.node]
-            if writer := find_earlier_writer(view, claim, replica, tasks, self._stopping):
+            if writer := find_earlier_writer(view, claim, replica, tasks, self._tasks_stopped_in_this_pass):
                 location = f"{writer.task.service} on {view.node_name(writer.task.node)}"
                 return f"task {writer.id} of {location} may still write to volume {claim.name}"
         return ""
@@ -340,12 +388,16 @@ class VolumeAssigner:
         return tasks_by_volume
 
     @cached_property
-    def _stopping(self) -> frozenset[TaskId]:
+    def _tasks_stopped_in_this_pass(self) -> frozenset[TaskId]:
+        """The tasks that this pass has decided to stop."""
         return self._reservations.plans.collect_stopped_tasks()
 
 
 def node_for_one_off(view: ClusterView, service: Service) -> NodeId:
-    """Choose the node, and thus the volumes, for a one-off command of a global service, preferring one with a task."""
+    """Choose the node for a one-off command of a global service, which determines the volumes that it mounts.
+
+    Nodes that accept new tasks are preferred, and among them those that already run the service.
+    """
     nodes_with_task = {record.task.node for record in view.tasks_of(service.id) if record.should_run}
 
     def suitability(node: NodeId) -> tuple[bool, bool]:
@@ -354,18 +406,18 @@ def node_for_one_off(view: ClusterView, service: Service) -> NodeId:
     return max(view.nodes, key=suitability, default=NO_NODE)
 
 
-def _is_awaited(volume: Volume, tasks: Iterable[TaskRecord]) -> bool:
-    """Return whether one of the tasks is still expected to provision the volume."""
+def _is_needed_by_starting_task(volume: Volume, tasks: Iterable[TaskRecord]) -> bool:
+    """Return whether one of the tasks is about to start with this volume, so that its node will create it."""
     for record in tasks:
         if not record.should_run or record.readiness is TaskReadiness.LOST:
             continue
-        # Compare ids: a volume that is reassigned keeps its name, but gets a new id.
+        # Compare ids rather than names: a volume that is given to another node keeps its name but gets a new id.
         if any(ref.id == volume.id for ref in record.task.volumes.values()):
             return True
     return False
 
 
 def describe_vacancy(view: ClusterView, vacancy: MissingTask) -> str:
-    """Name a vacancy in a message."""
+    """Name a missing task for a message: by its node in a global service, otherwise by its replica index."""
     slot, node = vacancy.key
     return f"the task on {view.node_name(node)}" if node else f"replica {slot}"

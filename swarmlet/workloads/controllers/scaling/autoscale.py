@@ -228,7 +228,7 @@ def autoscale_services(
         service = versioned.value
         if not get_autoscale_settings(service.spec) or service.is_stopped:
             continue
-        if service.key in written or id_ in inputs.aside:
+        if service.key in written or id_ in inputs.quarantined:
             continue
         stored_record = state.autoscaling.get(id_)
         record = stored_record.value if stored_record else None

@@ -83,7 +83,7 @@ def scale_idle_to_zero(inputs: ReconcileInput, written: Collection[str]) -> tupl
     wake_times: list[float] = []
     for id_, unused_s in sorted(inputs.idle_s.items()):
         stored = state.services.get(id_)
-        if stored is None or id_ in state.asleep or id_ in inputs.aside or stored.key in written:
+        if stored is None or id_ in state.asleep or id_ in inputs.quarantined or stored.key in written:
             continue
         service = stored.value
         with wrap_errors_as_service_fault(id_):

@@ -159,8 +159,8 @@ def simulate_deploy(
 
 def _reconcile(state: ClusterState, observed: ObservedState, now: float, voters: Collection[NodeId]) -> ReconcileResult:
     down_nodes = frozenset(id_ for id_, node in state.nodes.items() if node.value.status is NodeStatus.DOWN)
-    inputs = ReconcileInput(state, observed, now, gone=down_nodes, voters=frozenset(voters))
-    return run_with_fault_isolation(lambda aside: reconcile(replace(inputs, aside=aside)))
+    inputs = ReconcileInput(state, observed, now, failed_nodes=down_nodes, voters=frozenset(voters))
+    return run_with_fault_isolation(lambda quarantined: reconcile(replace(inputs, quarantined=quarantined)))
 
 
 def _rollback_problems(

@@ -41,8 +41,9 @@ __all__ = ["ClusterView", "TaskReadiness", "TaskRecord"]
 
 
 NO_RUN = RunId("")
-DETECTION_S = 2.0
-"""About how long a node has been silent when it is declared down."""
+"""The run id of a service's replicas, as opposed to the tasks of a job run or a one-off command."""
+FAILURE_DETECTION_S = 2.0
+"""The typical time from a node's last sign of life until it is declared down."""
 
 
 class ClusterView(Struct):
@@ -55,32 +56,32 @@ class ClusterView(Struct):
     voters: Container[NodeId]
     eligibility: NodeEligibility
     volumes: VolumeRelations
-    aside: frozenset[ServiceId] = frozenset()
-    """Quarantined services, which this pass leaves unchanged (see `isolation`)."""
+    quarantined: frozenset[ServiceId] = frozenset()
+    """The services that this pass leaves unchanged because reconciling them failed (see `isolation`)."""
     clock_jumped_at: float = 0.0
-    """The time after the last clock jump, as in `ReconcileInput`."""
+    """The time just after the clock last jumped. Deadlines that were running restart from it."""
     tasks: dict[ServiceId, list[TaskRecord]] = field(default_factory=dict)
     """Each service's tasks, oldest first."""
     run_tasks: dict[RunId, list[TaskRecord]] = field(default_factory=dict)
     """Each job run's tasks, oldest first."""
     pods: PodTasks = field(default_factory=PodTasks)
     wake_times: dict[ServiceId | None, float] = field(default_factory=dict)
-    """When each service must next be reconciled. The key None applies to all services."""
+    """When each service must be reconciled again even if nothing changes. The key None stands for all services."""
     unfinished_drains: frozenset[NodeId] = frozenset()
     """Draining nodes that still run non-global tasks."""
     node_names: dict[NodeId, str] = field(default_factory=dict)
     """Display names: the node's name if it is unique, else its id."""
-    lacking_images: set[ServiceId] = field(default_factory=set)
+    services_lacking_images: set[ServiceId] = field(default_factory=set)
     """Services with tasks whose image cannot be pulled."""
-    in_pods: set[ServiceId] = field(default_factory=set)
+    services_in_pods: set[ServiceId] = field(default_factory=set)
     """Services with tasks that share pods."""
-    with_leases: set[ServiceId] = field(default_factory=set)
+    services_with_leases: set[ServiceId] = field(default_factory=set)
     """Services with tasks that need a lease."""
-    with_new_successes: set[ServiceId] = field(default_factory=set)
+    services_with_new_successes: set[ServiceId] = field(default_factory=set)
     """Services with tasks whose successful exit is not stored yet."""
-    _subject: ServiceId | None = None
-    """The service of the current `service_scope`."""
-    _runs: dict[ServiceId, set[RunId]] = field(default_factory=dict)
+    _current_service: ServiceId | None = None
+    """The service that is being reconciled (see `service_scope`), to which new timers belong."""
+    _runs_by_job: dict[ServiceId, set[RunId]] = field(default_factory=dict)
     """Each job's runs that have tasks."""
 
     @classmethod
@@ -88,7 +89,7 @@ class ClusterView(Struct):
         """Build the view from a reconcile pass's inputs and set the node-related timers."""
         state = inputs.state
         nodes = node_records(inputs)
-        quarantined = include_pod_members(state, inputs.aside)
+        quarantined = include_pod_members(state, inputs.quarantined)
         scheduler_nodes = _build_scheduler_nodes(nodes, inputs.voters, inputs.now, state.active_feature_level)
         volumes = VolumeRelations.of(state)
         view = cls(
@@ -99,7 +100,7 @@ class ClusterView(Struct):
             voters=inputs.voters,
             eligibility=NodeEligibility(scheduler_nodes, volumes.pinned),
             volumes=volumes,
-            aside=quarantined,
+            quarantined=quarantined,
             clock_jumped_at=inputs.clock_jumped_at,
             node_names=_choose_display_names(nodes),
         )
@@ -114,7 +115,8 @@ class ClusterView(Struct):
 
     def _schedule_node_timers(self, listening_since: float | None) -> None:
         """Request a pass for each time at which the state of a node or its tasks changes without an event."""
-        # On a node whose agent has left, a task counts as lost as soon as its lease ends.
+        # If a node's agent has stopped, nothing renews the leases of its tasks. Such a task counts as lost when its
+        # lease ends.
         for records in self.tasks.values():
             for task in records:
                 if task.lease_end and task.node is not None and task.node.node.status is NodeStatus.LEFT:
@@ -124,16 +126,18 @@ class ClusterView(Struct):
             node = record.node
             if node.drain is not None and node.drain.deadline is not None:
                 self.schedule_reconcile(node.drain.deadline)
+            # The tasks of a stopped agent count as lost when its grace period ends.
             if node.status is NodeStatus.LEFT:
                 self.schedule_reconcile(node.status_since + self.settings.agent_grace_s)
-            # A node that gossip has never seen may be marked down once it has had time to start.
+            # A node that is stored as UP but was never heard from may be marked down once its time to start is over.
             if listening_since is not None and record.is_up and record.observed is None:
                 self.schedule_reconcile(node_startup_grace_deadline(node, listening_since, self.settings))
 
     def data_of(self, service: Service, slot: int) -> list[Volume]:
-        """Return the provisioned volumes that tie a replica's next task to a node; empty if it may run anywhere."""
+        """Return the existing local volumes that tie the replica with index `slot` to a node, if any."""
         if service.spec.mode is ServiceMode.GLOBAL:
-            return []  # each node has its own volumes
+            # A global service has separate volumes on each node, so they never restrict where it runs.
+            return []
         claims = claims_of(self.state, service, slot)
         local_names = {claim.name for claim in claims if is_node_local(self.state, claim)}
         volumes = []
@@ -147,14 +151,15 @@ class ClusterView(Struct):
         """Return whether a replica's old task must have stopped before its replacement starts."""
         return is_stop_first(service.spec) or service.id in self.volumes.writers or service.id in self.volumes.pinned
 
-    def _is_held_by_data(self, service: Service, task: Task, node: NodeRecord | None) -> bool:
-        """Return whether a replacement would have to run on the same node, because of the task's volumes."""
+    def _is_pinned_by_volumes(self, service: Service, task: Task, node: NodeRecord | None) -> bool:
+        """Return whether the task's volumes would force its replacement onto the same node."""
         if not self.volumes.concerns(service.id):
             return False
         if self.data_of(service, task.slot):
             return True
 
-        # Without data of its own, the replica is still tied by its placement group, or by a host path with content.
+        # The replica has no volume with data yet. It is still tied to the node if it shares volumes or a pod with other
+        # replicas, or if it mounts a host path that has content on this node.
         replica = Replica(service.id, task.slot)
         group = self.volumes.usage.group_of(replicas=[replica])
         if len(group.replicas) > 1:
@@ -166,7 +171,7 @@ class ClusterView(Struct):
     def refresh_tasks(
         self, services: Iterable[ServiceId], observed: ObservedState, leases: ExclusiveTaskLeases
     ) -> None:
-        """Rebuild the task records of these services. Pod membership must be recomputed afterwards."""
+        """Rebuild the task records of the given services. The caller must then recompute `pods`."""
         for service in sorted(services):
             self._forget_tasks(service)
             records_by_run: dict[RunId, list[TaskRecord]] = defaultdict(list)
@@ -177,31 +182,38 @@ class ClusterView(Struct):
             for records in records_by_run.values():
                 records.sort(key=lambda record: (record.task.created_at, record.id))
 
-            # The tasks that belong to no run are the service's replicas.
+            # Tasks that belong to no job run or one-off command are the service's replicas.
             if NO_RUN in records_by_run:
                 self.tasks[service] = records_by_run.pop(NO_RUN)
             if records_by_run:
                 self.run_tasks |= records_by_run
-                self._runs[service] = set(records_by_run)
+                self._runs_by_job[service] = set(records_by_run)
 
     def _forget_tasks(self, service: ServiceId) -> None:
+        """Remove a service's task records from the view and from all its indexes."""
         self.tasks.pop(service, None)
-        for run in self._runs.pop(service, ()):
+        for run in self._runs_by_job.pop(service, ()):
             del self.run_tasks[run]
-        for index in (self.lacking_images, self.in_pods, self.with_leases, self.with_new_successes):
+        for index in (
+            self.services_lacking_images,
+            self.services_in_pods,
+            self.services_with_leases,
+            self.services_with_new_successes,
+        ):
             index.discard(service)
 
     def _index_task(self, service: ServiceId, record: TaskRecord) -> None:
-        """Add the task's service to the sets that spare incremental passes a scan of all tasks."""
+        """Add the task's service to each index that applies, so that incremental passes need not scan all tasks."""
         task = record.task
         if record.status and record.status.missing_image:
-            self.lacking_images.add(service)
+            self.services_lacking_images.add(service)
         if pod_key_of(task):
-            self.in_pods.add(service)
+            self.services_in_pods.add(service)
         if task.template.needs_lease:
-            self.with_leases.add(service)
+            self.services_with_leases.add(service)
+        # `may_start` is still true if the successful exit has been reported but not stored yet.
         if task.run == NO_RUN and record.succeeded and task.may_start:
-            self.with_new_successes.add(service)
+            self.services_with_new_successes.add(service)
 
     def _build_task_record(
         self, stored: Versioned[Task], observed: ObservedState, leases: ExclusiveTaskLeases
@@ -210,20 +222,22 @@ class ClusterView(Struct):
         task = stored.value
         node = self.nodes.get(task.node)
         status = observed.status(task.node, task.id)
+        # A task that must never run twice runs under a lease, and is killed on its node when the lease ends.
         lease_end = leases.expiry_of(task.id) if task.template.needs_lease else 0.0
         has_lease_ended = lease_end <= self.now
         readiness = classify_readiness(task, node, status, has_lease_ended)
 
-        # An exited task is not evicted: that would repeat its work elsewhere.
+        # A task that has exited is not evicted, because its replacement would repeat the finished work.
         eviction_reason = ""
-        if readiness is not TaskReadiness.ENDED and task.service not in self.aside:
+        if readiness is not TaskReadiness.ENDED and task.service not in self.quarantined:
             try:
                 eviction_reason = self._decide_eviction(task, node, status)
             except Exception as error:
+                # Attribute the error to this service, so that the pass can be repeated without it.
                 raise ServiceFault(task.service, error) from error
 
-        lease_is_over = task.desired is DesiredTaskState.STOP and has_lease_ended
-        return TaskRecord(task, stored, status, readiness, node, eviction_reason, lease_end, lease_is_over)
+        is_stopped_by_lease = task.desired is DesiredTaskState.STOP and has_lease_ended
+        return TaskRecord(task, stored, status, readiness, node, eviction_reason, lease_end, is_stopped_by_lease)
 
     def _decide_eviction(self, task: Task, node: NodeRecord | None, status: TaskStatus | None) -> str:
         """Return why the task must leave its node; empty if it may stay."""
@@ -233,14 +247,15 @@ class ClusterView(Struct):
         if reason or service is None:
             return reason
 
-        # A task also leaves a node that cannot start it, unless its replacement would be sent to the same node.
+        # A task also leaves a node that cannot start it, for example because of a failed disk. That is pointless if its
+        # volumes would send the replacement to the same node.
         reason = self.eligibility.cannot_start_reason(task, service.spec, status)
-        if reason and self._is_held_by_data(service, task, node):
+        if reason and self._is_pinned_by_volumes(service, task, node):
             return ""
         return reason
 
     def update_observed_nodes(self, nodes: Mapping[NodeId, ObservedNode]) -> None:
-        """Update the nodes' observed state. Of their facts, only the images may have changed."""
+        """Replace the observed state of the given nodes, whose hardware and labels must be unchanged."""
         records = {id_: replace(self.nodes[id_], observed=node) for id_, node in nodes.items() if id_ in self.nodes}
         self.nodes = {**self.nodes, **records}
         scheduler_nodes = _build_scheduler_nodes(records, self.voters, self.now, self.state.active_feature_level)
@@ -252,9 +267,11 @@ class ClusterView(Struct):
         if not draining_nodes:
             return
         for records in (*self.tasks.values(), *self.run_tasks.values()):
+            # All records in one list belong to the same service.
             service = self.state.services.get(records[0].task.service)
             if service is not None and service.value.spec.mode is ServiceMode.GLOBAL:
-                continue  # global tasks leave last, because the others may depend on them
+                # Global tasks are not counted. They leave a node last, because other tasks may depend on them.
+                continue
             for record in records:
                 if record.task.node not in draining_nodes or not occupies_node(record.task, record.status):
                     continue
@@ -263,19 +280,19 @@ class ClusterView(Struct):
 
     @contextmanager
     def service_scope(self, service: ServiceId) -> Iterator[None]:
-        """Attribute exceptions and timers in the block to this service."""
-        outer_subject = self._subject
-        self._subject = service
+        """Mark the block as reconciling one service: its timers belong to that service, and so do its exceptions."""
+        outer_service = self._current_service
+        self._current_service = service
         try:
             with wrap_errors_as_service_fault(service):
                 yield
         finally:
-            self._subject = outer_subject
+            self._current_service = outer_service
 
     def schedule_reconcile(self, moment: float) -> None:
-        """Request another reconcile pass at the given time, if that is in the future."""
-        if moment > self.now and moment < self.wake_times.get(self._subject, math.inf):
-            self.wake_times[self._subject] = moment
+        """Request another pass at `moment`, unless that is in the past or an earlier pass is already requested."""
+        if moment > self.now and moment < self.wake_times.get(self._current_service, math.inf):
+            self.wake_times[self._current_service] = moment
 
     def clear_reconcile_timers(self, services: Iterable[ServiceId]) -> None:
         """Clear the services' timers before they are reconciled again."""
@@ -288,28 +305,37 @@ class ClusterView(Struct):
         return self.settings.replace_after_s if declared_s is None else declared_s
 
     def is_overdue(self, record: NodeRecord | None, service: Service) -> bool:
-        """Return whether a node was removed, or has been silent for longer than the service waits for it."""
+        """Return whether the service should stop waiting for a failed node and replace its tasks there.
+
+        `record` is None if the node was removed from the cluster.
+        """
         if record is None:
             return True
-        if not record.gone:
+        if not record.is_lost:
             return False
         if record.node.status is NodeStatus.LEFT and service.spec.replace_after_s is None:
-            return True  # it has had the agent's grace period instead
-        silent_since = record.node.status_since - DETECTION_S
+            # Only the node's agent has stopped, and its grace period is over. That replaces the default wait.
+            return True
+        # The wait counts from the node's last sign of life, which was shortly before it was declared down.
+        silent_since = record.node.status_since - FAILURE_DETECTION_S
         due_at = silent_since + self.replace_after_s(service)
         self.schedule_reconcile(due_at)
         return self.now >= due_at
 
     def is_task_dead(self, task: TaskRecord) -> bool:
-        """Return whether the task was told to stop and its node confirms that, is lost, or does not know it."""
+        """Return whether a task that should stop can be regarded as stopped.
+
+        That is so if its node confirms the stop, is lost, or has not mentioned the task for a long time.
+        """
         return not task.should_run and (task.is_gone or self._is_unknown_to_its_node(task))
 
     def _is_unknown_to_its_node(self, task: TaskRecord) -> bool:
-        """Return whether the node's reports omit the task long after it was told to stop."""
+        """Return whether a live node still reports no status for a task, long after the task was marked to stop."""
         if task.status is not None or task.node is None or task.node.liveness is not Liveness.ALIVE:
             return False
         if task.task.template.needs_lease:
-            return False  # its lease decides
+            # A task with a lease counts as stopped only when its node says so or the lease has expired.
+            return False
         facts = task.node.observed.facts if task.node.observed else None
         if facts is None or facts.is_new:
             return False  # an agent that has just started may not have reported all its tasks yet
@@ -323,12 +349,12 @@ class ClusterView(Struct):
 
     def run_tasks_of(self, job: ServiceId) -> Iterator[TaskRecord]:
         """Yield the tasks of all of a job's runs."""
-        for run in sorted(self._runs.get(job, ())):
+        for run in sorted(self._runs_by_job.get(job, ())):
             yield from self.run_tasks[run]
 
     def services_with_tasks(self) -> set[ServiceId]:
         """Return the services and jobs that have tasks, including removed ones."""
-        return self.tasks.keys() | self._runs.keys()
+        return self.tasks.keys() | self._runs_by_job.keys()
 
     def node_name(self, node: NodeId) -> str:
         """Return a node's display name."""
@@ -352,9 +378,12 @@ class ClusterView(Struct):
 
 
 def _build_scheduler_nodes(
-    nodes: Mapping[NodeId, NodeRecord], voters: Container[NodeId], now: float, level: int
+    nodes: Mapping[NodeId, NodeRecord], voters: Container[NodeId], now: float, feature_level: int
 ) -> dict[NodeId, SchedulerNode]:
-    return {id_: build_scheduler_node(node.node, node.observed, voters, now, level) for id_, node in nodes.items()}
+    """Convert node records to the scheduler's representation, without any tasks."""
+    return {
+        id_: build_scheduler_node(node.node, node.observed, voters, now, feature_level) for id_, node in nodes.items()
+    }
 
 
 def _choose_display_names(nodes: Mapping[NodeId, NodeRecord]) -> dict[NodeId, str]:

@@ -1,4 +1,4 @@
-"""Pod instances: the tasks that share a network namespace, their node, and their joint eviction.
+"""Pod instances: the tasks of several services that share a network namespace, and so are placed and evicted together.
 
 - A pod instance consists of the same slot's tasks of all services in a stack with the same `pod`. It is on the node of
   its oldest task; a member found elsewhere is moved there.
@@ -30,7 +30,8 @@ class PodKey(NamedTuple):
 
 def pod_key_of(task: Task) -> PodKey | None:
     """Return the task's pod instance, or None if it is global or in no pod."""
-    if not task.template.pod or not task.slot:  # a global task has slot 0
+    # `slot` is the replica index, which is 0 for the task of a global service.
+    if not task.template.pod or not task.slot:
         return None
     return PodKey(stack_of(task.service), task.template.pod, task.slot)
 
@@ -68,27 +69,30 @@ class PodTasks(Struct, frozen=True):
     members: Mapping[tuple[StackName, str], list[Service]] = field(default_factory=dict)
     """The services of each (stack, pod)."""
     anchors: Mapping[PodKey, TaskRecord] = field(default_factory=dict)
-    """The oldest task of each instance, which determines its node."""
+    """The oldest task of each pod instance. Its node is the instance's node, where all other members must run."""
     leaving: frozenset[PodKey] = frozenset()
     """The instances that are being evicted from their node."""
 
 
 def group_pod_tasks(
-    state: ClusterState, tasks: Mapping[ServiceId, list[TaskRecord]], aside: frozenset[ServiceId] = frozenset()
+    state: ClusterState, tasks: Mapping[ServiceId, list[TaskRecord]], quarantined: frozenset[ServiceId] = frozenset()
 ) -> PodTasks:
-    """Group tasks into pod instances and mark, in `tasks`, the members that are evicted with their pod.
+    """Group tasks into pod instances, and find the instances that must leave their node.
 
-    Services in `aside`, which must include their pod partners, are skipped.
+    This modifies `tasks`: a member that must move with its instance gets an eviction reason. Pods of `quarantined`
+    services are skipped.
     """
     members_by_pod = {}
     member_ids: set[ServiceId] = set()
     for pod, members in services_by_pod(state).items():
-        if members[0].id not in aside:
+        # A pod's services are always quarantined together, so checking one of them is enough.
+        if members[0].id not in quarantined:
             members_by_pod[pod] = members
             member_ids.update(member.id for member in members)
     if not members_by_pod:
         return PodTasks()
 
+    # An instance consists of the tasks with the same replica index, one from each of the pod's services.
     tasks_by_instance: dict[PodKey, list[TaskRecord]] = defaultdict(list)
     for service in sorted(member_ids):
         for record in tasks.get(service, ()):
@@ -96,7 +100,7 @@ def group_pod_tasks(
             if key is not None and _ties_pod_to_node(record):
                 tasks_by_instance[key].append(record)
 
-    # An instance is on the node of its oldest task, and must leave that node if any member there must.
+    # An instance's node is that of its oldest task. If any member on that node is evicted, the whole instance is.
     anchors: dict[PodKey, TaskRecord] = {}
     eviction_reasons: dict[PodKey, str] = {}
     for key, records in tasks_by_instance.items():
@@ -107,6 +111,7 @@ def group_pod_tasks(
                 eviction_reasons[key] = record.eviction_reason
                 break
 
+    # Pass each instance's eviction on to all its members.
     for service in member_ids & tasks.keys():
         records = tasks[service]
         for index, record in enumerate(records):
@@ -115,6 +120,7 @@ def group_pod_tasks(
 
 
 def _ties_pod_to_node(record: TaskRecord) -> bool:
+    """Return whether the task still runs or is about to, so that the rest of its pod must be on the same node."""
     return record.should_run and record.readiness not in (TaskReadiness.LOST, TaskReadiness.ENDED)
 
 

@@ -1,4 +1,4 @@
-"""Task records, which join a task with its reported status, and the replica slots that hold them.
+"""Task records, which join a stored task with its reported status, and slots, which group the tasks of one replica.
 
 A missing status is not a failure: on a live node the task is presumed to be starting. Reports from a suspected or
 recently departed node are stale and count as missing. An EXITED task stays ended even if its node is lost.
@@ -22,14 +22,16 @@ from swarmlet.workloads.controllers.nodes.records import NodeRecord
 
 
 class TaskReadiness(IntEnum):
-    """A task's readiness rank for its service; higher is more valuable."""
+    """How useful a task currently is to its service. When tasks must be stopped, higher values are kept."""
 
     LOST = 0
+    """Its node has failed or was removed."""
     UNREADY = 1
     """Its node reports that it is not ready."""
     UNKNOWN = 2
     """Its node has reported no current status."""
     ENDED = 3
+    """It has exited and will not be restarted."""
     READY = 4
 
 
@@ -42,12 +44,16 @@ class TaskRecord(Struct, frozen=True):
     status: TaskStatus | None
     readiness: TaskReadiness
     node: NodeRecord | None
+    """The task's node, or None if that was removed from the cluster."""
     eviction_reason: str = ""
-    """Why it must leave its node; empty if it may stay or has exited."""
+    """Why the task must leave its node; empty if it may stay or has exited."""
     lease_end: float = 0.0
-    """The wall-clock time until which a task with a lease may still be running, whatever its node reports."""
-    lease_is_over: bool = False
-    """The task was told to stop and its lease has expired."""
+    """When the task's lease expires (wall-clock time); 0 if it needs none.
+
+    A task that must never run twice holds a lease, and is killed on its node when the lease expires.
+    """
+    is_stopped_by_lease: bool = False
+    """Whether the task is marked to stop and its lease has expired, which proves that it no longer runs."""
 
     @property
     def id(self) -> TaskId:
@@ -67,12 +73,14 @@ class TaskRecord(Struct, frozen=True):
     @property
     def node_unchanged_precondition(self) -> RevisionPrecondition:
         """The transaction precondition that the task's node is unchanged, or still absent."""
-        return self.node.unchanged_precondition if self.node else RevisionPrecondition(NODES + self.task.node, 0)
+        return (
+            self.node.unchanged_precondition if self.node else RevisionPrecondition(NODES + self.task.node, revision=0)
+        )
 
     @property
     def on_lost_node(self) -> bool:
         """Whether the task's node has failed or been removed."""
-        return self.node is None or self.node.gone
+        return self.node is None or self.node.is_lost
 
     @property
     def phase(self) -> Phase | None:
@@ -81,9 +89,11 @@ class TaskRecord(Struct, frozen=True):
 
     @property
     def is_gone(self) -> bool:
-        """Whether the task has stopped or its node is lost. A task with a lease must have stopped or lost it."""
+        """Whether the task can be regarded as no longer running."""
+        # A task with a lease must never run twice. Losing its node is no proof, since it may keep running behind a
+        # network partition.
         if self.task.template.needs_lease:
-            return self.lease_is_over or (self.phase is Phase.STOPPED and not self.should_run)
+            return self.is_stopped_by_lease or (self.phase is Phase.STOPPED and not self.should_run)
         return self.on_lost_node or self.phase is Phase.STOPPED
 
     @property
@@ -93,12 +103,16 @@ class TaskRecord(Struct, frozen=True):
 
     def is_retired(self, service: Service) -> bool:
         """Return whether a stop or restart of its service requires the task to stop. A completed task is exempt."""
-        return self.task.incarnation != service.incarnation and not (self.should_run and self.succeeded)
+        # Each stop or restart of a service increments its `incarnation`, so a task with an older one predates it.
+        if self.task.incarnation == service.incarnation:
+            return False
+        has_completed = self.should_run and self.succeeded
+        return not has_completed
 
     @property
     def exit_code(self) -> int | None:
         """The task's final exit code; None if it has not exited or the code is unknown."""
-        # The leader stores the code, so that it survives the node that reported it.
+        # The leader copies a reported exit code into the stored task, so that it outlives the node that reported it.
         if self.task.final_exit_code is not None:
             return self.task.final_exit_code
         if self.status is not None and self.status.phase is Phase.EXITED:
@@ -107,49 +121,52 @@ class TaskRecord(Struct, frozen=True):
 
 
 def classify_readiness(
-    task: Task, node: NodeRecord | None, status: TaskStatus | None, lease_is_over: bool
+    task: Task, node: NodeRecord | None, status: TaskStatus | None, has_lease_ended: bool
 ) -> TaskReadiness:
     """Classify a task as lost, unready, unknown, ended or ready from its status and its node."""
     if task.final_exit_code is not None or (status is not None and status.phase is Phase.EXITED):
         return TaskReadiness.ENDED
-    if node is None or node.gone:
+    if node is None or node.is_lost:
         return TaskReadiness.LOST
-    if task.template.needs_lease and lease_is_over and node.node.status is NodeStatus.LEFT:
-        return TaskReadiness.LOST  # its lease watchdog has killed it, so a returning agent would find nothing
+    if task.template.needs_lease and has_lease_ended and node.node.status is NodeStatus.LEFT:
+        # The agent has stopped and the lease has expired, so the watchdog on that node has killed the task.
+        return TaskReadiness.LOST
     if status is None or not node.is_alive or status.is_unobserved:
         return TaskReadiness.UNKNOWN
     return TaskReadiness.READY if status.ready else TaskReadiness.UNREADY
 
 
 def occupies_node(task: Task, status: TaskStatus | None) -> bool:
-    """Return whether a task runs or may still run on its node. A node without such tasks is drained of tasks.
+    """Return whether a task runs or may still run on its node. A drain is complete when no such task is left.
 
-    A finished task stays assigned, so that it is not run again, but it occupies nothing.
+    A finished task stays assigned to its node, so that it is not run again, but it does not count here.
     """
     if task.final_exit_code is not None:
         return False
     if status is None:
+        # Without a report, assume that the task runs, unless it is a job task whose outcome is already recorded.
         return task.outcome is TaskOutcome.NONE
     return status.phase not in (Phase.STOPPED, Phase.EXITED)
 
 
 SlotKey = tuple[int, NodeId]
-"""(replica index, no node) for a replicated service, or (0, node) for a global one."""
+"""The identity of one replica: (index from 1, NO_NODE) in a replicated service, or (0, node) in a global one."""
 
 
 def slot_key(task: Task, mode: ServiceMode) -> SlotKey:
-    """Return the task's slot. After a change from global to replicated mode, old tasks keep slots of their own."""
+    """Return the key of the replica to which the task belongs."""
+    # A task with index 0 was created while its service was global. It keeps its per-node key after a change of mode.
     if mode is ServiceMode.GLOBAL or task.slot == 0:
         return 0, task.node
     return task.slot, NO_NODE
 
 
 class ReplicaSlot(Struct):
-    """One replica index of a service, with its tasks of the desired revision and of older revisions."""
+    """The tasks of one replica. During a rollout or an eviction, it has both an old task and its replacement."""
 
     key: SlotKey
     updated: list[TaskRecord] = field(default_factory=list)
-    """Tasks of the desired revision. More than one only after a fault."""
+    """The tasks of the desired revision that are not being evicted. There is more than one only after a fault."""
     outdated: list[TaskRecord] = field(default_factory=list)
     """Evicted tasks and tasks of older revisions, oldest first. They serve until they are replaced."""
 
@@ -173,7 +190,7 @@ class ReplicaSlot(Struct):
 
 
 def task_rank(record: TaskRecord) -> tuple[TaskReadiness, float, str]:
-    """Return a deterministic sort key that ranks tasks by readiness, then age, then id."""
+    """Return a sort key by which the task most worth keeping is the greatest: the readiest, then the oldest."""
     return record.readiness, -record.task.created_at, record.id
 
 

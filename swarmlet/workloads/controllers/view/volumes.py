@@ -17,9 +17,12 @@ class VolumeRelations(Struct, frozen=True):
     users: frozenset[ServiceId]
     """Services and jobs that mount a volume."""
     writers: frozenset[ServiceId]
-    """Services whose tasks must not overlap with their predecessors, whatever their rollout policy says."""
+    """Services that write to a volume, so that an old task must stop before its replacement starts.
+
+    This overrides the order in their rollout policy.
+    """
     pinned: frozenset[ServiceId]
-    """Replicated services that volumes tie to particular nodes, and all that share a pod with them."""
+    """Replicated services whose local volumes tie them to particular nodes, and the services in a pod with them."""
     stacks_by_node: Mapping[NodeId, frozenset[StackName]]
     """The stacks whose replicated services have a volume on each node."""
 
@@ -31,6 +34,7 @@ class VolumeRelations(Struct, frozen=True):
         writers: set[ServiceId] = set()
         pinned: set[ServiceId] = set()
         stacks_by_node: dict[NodeId, frozenset[StackName]] = {}
+        # A claim is one mount of one replica, with the name of the volume behind it.
         for replica, claims in usage.claims.items():
             service = replica.service
             users.add(service)
@@ -38,7 +42,7 @@ class VolumeRelations(Struct, frozen=True):
                 if excludes_earlier_writers(state, claim):
                     writers.add(service)
 
-                # A volume restricts the choice of node only if it is local, and a global task has no choice anyway.
+                # Only a node-local volume ties a replica to a node. A global service's tasks have fixed nodes anyway.
                 is_global = bool(replica.node)
                 if is_global or not is_node_local(state, claim):
                     continue
@@ -61,5 +65,8 @@ class VolumeRelations(Struct, frozen=True):
 
 
 def excludes_earlier_writers(state: ClusterState, claim: VolumeClaim) -> bool:
-    """Return whether a claim's task waits for earlier writers. Network shares without a lease are made for many."""
+    """Return whether a task with this mount may start only after the volume's previous writer has stopped.
+
+    That applies to all writable mounts, except network shares without a lease, which are meant for concurrent writers.
+    """
     return not claim.mount.read_only and (claim.mount.needs_lease or is_node_local(state, claim))

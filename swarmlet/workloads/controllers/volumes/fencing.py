@@ -21,9 +21,9 @@ class FencingStatus(Struct, frozen=True):
     """The tasks that may still have some volumes mounted."""
 
     pending: tuple[TaskId, ...]
-    """Tasks that will provably stop soon: their node is alive, or their lease is running out."""
+    """Tasks whose stop will soon be certain, because their node is alive to report it or their lease will expire."""
     unreachable: tuple[TaskId, ...]
-    """Tasks without a lease on a node that is not alive. Nothing will be known about them until it returns."""
+    """Tasks without a lease on an unreachable node. Whether they run is unknown until the node returns."""
     recheck_at: float | None = None
     """When the status may change without any event."""
 
@@ -34,16 +34,19 @@ class FencingStatus(Struct, frozen=True):
 
 
 def check_fencing(inputs: ReconcileInput, volumes: Collection[Volume]) -> FencingStatus:
-    """Return whether all tasks that mount the volumes are stopped or fenced.
+    """Return the tasks that may still be using the volumes, because there is no proof yet that they have stopped.
 
-    The result stays valid only if an operation on the volumes `blocks_tasks` in `inputs.state`. A task without a
-    lease is missed if it was deleted while its node was lost, so a move relies on its source's confirmation instead.
+    The result stays valid only while a stored operation on the volumes keeps new tasks from starting (`blocks_tasks`).
+
+    This cannot detect a task without a lease whose record was deleted while its node was unreachable. A volume move
+    therefore relies on a confirmation from the source node instead.
 
     Args:
         inputs: Its `leases` must come from the current leader's lease table.
-        volumes: The volumes as they are now. Tasks on an earlier primary are ignored, since their copy is stale.
+        volumes: The volumes as they are now. Tasks on a volume's former node are ignored, since they can
+            only write to an outdated copy.
     """
-    pending = _unassigned_tasks(inputs, volumes)
+    pending = _find_deleted_running_tasks(inputs, volumes)
     unreachable: list[TaskId] = []
     recheck_times: list[float] = []
     volume_names = [volume.name for volume in volumes]
@@ -67,26 +70,30 @@ def check_fencing(inputs: ReconcileInput, volumes: Collection[Volume]) -> Fencin
 
 
 def _mounts_any(task: Task, volumes: Collection[Volume]) -> bool:
-    """Return whether the task mounts one of these very volumes, and not a stale copy or a former one of that name."""
+    """Return whether the task mounts one of the volumes, rather than an outdated copy or an earlier namesake."""
     mounted_ids = {ref.id for ref in task.volumes.values()}
     return any(volume.id in mounted_ids and volume.is_mountable_on(task.node) for volume in volumes)
 
 
 def _stopped_at(inputs: ReconcileInput, task: Task) -> float | None:
-    """Return the time from which a task is known not to run, which may be in the future; None if there is none yet."""
+    """Return the time from which the task is certain not to run, or None if there is no such time yet.
+
+    The result is 0.0 if the task is known to have stopped, and may be in the future, as when a lease has yet to expire.
+    """
     status = inputs.observed.status(task.node, task.id)
     has_exited = task.final_exit_code is not None or task.outcome in (TaskOutcome.SUCCEEDED, TaskOutcome.FAILED)
     if has_exited or (status is not None and status.phase is Phase.EXITED):
         return 0.0
     if task.desired is DesiredTaskState.RUN:
-        # Its node may still start it and renew its lease, so no time is final.
+        # The task is not marked to stop, so its node may still start it or renew its lease.
         return None
     if status is not None and status.phase is Phase.STOPPED:
         return 0.0
     if task.template.needs_lease:
         return inputs.leases.expiry_of(task.id)
 
-    # A missing status is evidence only if the node is alive and has had time to report its tasks.
+    # A task that its node does not report counts as stopped after a delay, but only if the node is alive and its agent
+    # has been running for long enough to report all tasks.
     node = inputs.observed.nodes.get(task.node)
     is_reporting = node is not None and node.liveness is Liveness.ALIVE and node.facts and not node.facts.is_new
     if is_reporting and status is None:
@@ -94,11 +101,14 @@ def _stopped_at(inputs: ReconcileInput, task: Task) -> float | None:
     return None
 
 
-def _unassigned_tasks(inputs: ReconcileInput, volumes: Collection[Volume]) -> list[TaskId]:
-    """Return the tasks that a returning primary still runs although they were deleted. Their mounts are unknown."""
+def _find_deleted_running_tasks(inputs: ReconcileInput, volumes: Collection[Volume]) -> list[TaskId]:
+    """Return the tasks that still run on the volumes' nodes although their records were deleted.
+
+    This happens when a lost node returns. Without a record their mounts are unknown, so each might use the volumes.
+    """
     task_ids = []
-    primaries = {volume.node for volume in volumes}
-    for node_id in sorted(primaries):
+    volume_nodes = {volume.node for volume in volumes}
+    for node_id in sorted(volume_nodes):
         node = inputs.observed.nodes.get(node_id)
         if node is None or node.liveness is not Liveness.ALIVE:
             continue

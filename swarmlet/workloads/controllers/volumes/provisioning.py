@@ -27,24 +27,27 @@ from swarmlet.model.volumes import Delivery, Volume, VolumeClass, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 
 IMAGE_VOLUMES_MAX = 32
-"""Per task. The list comes from a node, which must not be able to fill the store."""
+"""The limit on an image's VOLUME declarations per task. A node reports them, and must not be able to fill the store."""
 TARGET_CHARACTERS_MAX = 1024
+VOLUME_ID_CHARACTERS = 16
 
 
 def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float) -> Volume:
-    """Return the record of a new volume for a claim, assigned to a node but not provisioned yet."""
+    """Return the record of a new volume for a mount. It is assigned to `node`, which has yet to create it on disk."""
     mount = claim.mount
     options = _declared_options(service, claim) or VolumeOptions()
-    volume_class = mount.volume_class or VolumeClass.HOST  # None: a read-only host path
+    # A mount has no volume class if it is a read-only host path.
+    volume_class = mount.volume_class or VolumeClass.HOST
     if volume_class is VolumeClass.LOCAL:
         volume_class = options.volume_class  # the settings choose between a plain volume and btrfs
     is_network = volume_class is VolumeClass.NETWORK
 
-    # A name can be used again, so the id must differ, or an old copy would pass for the new volume.
+    # A volume's name can be reused after its removal. The id must then differ, or a copy of the old volume that is left
+    # on some node would be mistaken for the new volume.
     digest = hashlib.sha256(f"{claim.name} {node} {now!r}".encode()).hexdigest()
     return Volume(
         name=claim.name,
-        id=VolumeId(digest[:16]),
+        id=VolumeId(digest[:VOLUME_ID_CHARACTERS]),
         stack=service.stack,
         volume_class=volume_class,
         node=NO_NODE if is_network else node,
@@ -60,15 +63,16 @@ def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float)
 
 
 def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | None:
-    """Return the settings of a claim's volume. An anonymous one is stored like its service's named volumes.
+    """Return the storage settings that the service declares for a mount's volume, or None.
 
-    The data is often in the image's VOLUME rather than in the named volume, and could otherwise not fail over.
+    An anonymous volume inherits them from the service's named volumes. Applications often keep their data in the
+    image's VOLUME rather than in the named volume, and that data must be replicated too for a failover to work.
     """
     spec = service.spec
     if not claim.is_anonymous:
         return spec.volume_options.get(claim.mount.source)
 
-    # Follow the most replicated of the btrfs volumes that the service writes to.
+    # Among the btrfs volumes that the service writes to, inherit from the one with the most replicas.
     btrfs_options = []
     for mount in spec.template.mounts:
         options = spec.volume_options.get(mount.source)
@@ -84,7 +88,10 @@ def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | N
 
 
 def list_pending_conversions(state: ClusterState, services: Iterable[Service]) -> set[str]:
-    """Return the names of the plain volumes that their services, which need not be stored yet, declare as btrfs."""
+    """Return the names of existing plain volumes that these services declare as btrfs, and that need converting.
+
+    The services need not be stored yet.
+    """
     names = set()
     for service in services:
         if not service.spec.volume_options:
@@ -106,9 +113,13 @@ def _may_declare_options(service: Service, claim: VolumeClaim, volume: Volume) -
     return volume.stack == service.stack and not claim.mount.is_external
 
 
-def sync_volume_options(state: ClusterState, usage: VolumeUsage, written: Container[str]) -> Iterator[Transaction]:
-    """Yield the steps that give volumes the settings that their users declare, skipping the keys in `written`."""
-    # Collect the claims on each stored volume. The first claim of its own stack that declares options wins.
+def sync_volume_options(state: ClusterState, usage: VolumeUsage, written_keys: Container[str]) -> Iterator[Transaction]:
+    """Yield the transactions that update stored volumes to the settings that their services now declare.
+
+    Volumes whose keys are in `written_keys` are skipped, because this pass already writes them.
+    """
+    # Collect the mounts (claims) of each stored volume. Its options come from the first mount that declares any and
+    # belongs to the stack that owns the volume.
     claims_by_volume: dict[str, list[VolumeClaim]] = defaultdict(list)
     declared_options: dict[str, VolumeOptions | None] = {}
     for replica, claims in usage.claims.items():
@@ -124,22 +135,24 @@ def sync_volume_options(state: ClusterState, usage: VolumeUsage, written: Contai
     for name, volume_claims in claims_by_volume.items():
         stored = state.volumes[name]
         volume = stored.value
-        # A volume that its own stack does not claim keeps its options.
+        # If only other stacks mount the volume, it keeps its stored options.
         options = volume.options
         if name in declared_options:
             options = declared_options[name] or VolumeOptions()
         is_external = any(claim.mount.is_external for claim in volume_claims)
-        slot = volume.slot or max(claim.slot for claim in volume_claims)  # a volume created by hand has none yet
+        # A volume that an operator created by hand has no replica index yet, and takes that of its mounts.
+        slot = volume.slot or max(claim.slot for claim in volume_claims)
 
         is_changed = (options, is_external, slot) != (volume.options, volume.is_external, volume.slot)
-        if is_changed and stored.key not in written:
+        if is_changed and stored.key not in written_keys:
             yield stored.build_update(options=options, is_external=is_external, slot=slot)
 
 
 def unregistered_targets(state: ClusterState, task: Task, image_volumes: Collection[str]) -> list[str]:
-    """Return the VOLUME targets of a task's image that must become cluster volumes before its container is created.
+    """Return the paths that the task's image declares as VOLUME and for which no cluster volume is mounted yet.
 
-    The result is empty for jobs, one-off commands and services with disposable data, which use engine volumes.
+    They must be registered as volumes before the container is created. The result is empty for jobs, one-off commands
+    and services with disposable data, whose anonymous volumes the container engine manages.
     """
     stored = state.services.get(task.service)
     if task.run or (stored is not None and not keeps_anonymous_volumes(stored.value)):
@@ -164,7 +177,7 @@ def build_provisioning(
     Raises:
         AdmissionError: If the task is not the caller's or should not run, or if one of its volumes has changed.
     """
-    # The request comes from a node, whose view may be stale.
+    # Validate the request, because the calling node may be acting on outdated state.
     stored = state.tasks.get(task_id)
     if stored is None or stored.value.node != caller:
         raise _refusal(task_id, "it is not assigned to this node")
@@ -177,11 +190,13 @@ def build_provisioning(
     if problem:
         raise _refusal(task_id, problem)
 
+    # If the image declares VOLUME paths that have no volume yet, register those first. The node then calls again.
     new_targets = unregistered_targets(state, task, image_volumes)
     if new_targets:
         registration = _register_image_volumes(state, service.value, task, new_targets, now)
         return registration.with_preconditions(service.unchanged_precondition)
 
+    # Otherwise the node has created all the task's volumes, so mark them as provisioned.
     step = Transaction((stored.unchanged_precondition,), (), reason=f"{task.service}: volumes provisioned")
     for name in volume_names:
         volume = state.volumes[name]
@@ -191,7 +206,10 @@ def build_provisioning(
 
 
 def build_delivery(state: ClusterState, caller: NodeId, task_id: TaskId, target: str, result: Delivery) -> Transaction:
-    """Return the transaction that records what a node has merged into a task's volume. Raises `AdmissionError`."""
+    """Return the transaction that records which deployed files a node has copied into a task's volume.
+
+    Raises `AdmissionError`.
+    """
     stored = state.tasks.get(task_id)
     if stored is None or stored.value.node != caller or target not in stored.value.volumes:
         raise _refusal(task_id, "it is not assigned to this node")
@@ -204,7 +222,7 @@ def build_delivery(state: ClusterState, caller: NodeId, task_id: TaskId, target:
 def _register_image_volumes(
     state: ClusterState, service: Service, task: Task, targets: list[str], now: float
 ) -> Transaction:
-    """Return the step that creates an anonymous volume for each target, and adds them to the task."""
+    """Return the transaction that creates an anonymous volume for each VOLUME path and adds it to the task."""
     declared_targets = {mount.target for mount in task.template.mounts}
     registered_count = len(task.volumes.keys() - declared_targets)
     if registered_count + len(targets) > IMAGE_VOLUMES_MAX:
@@ -218,10 +236,12 @@ def _register_image_volumes(
         claim = anonymous_claim(state, service, target, task.slot, task.node)
         stored = state.volumes.get(claim.name)
         if stored and not stored.value.service and stored.value.stack == service.stack:
-            # It was imported ahead of the service. Once it is registered, the leader replaces this task.
+            # The volume was imported before the service existed, and has no owning service yet. Assign it to this
+            # service. The leader then replaces this task with one that mounts it.
             return stored.build_update(service=service.id, slot=claim.slot, target=target)
         if stored:
-            # The leader replaces this task with one that is created with the volume, once no other writer runs.
+            # Another task has registered the volume first. Once no other task writes to it, the leader replaces this
+            # task with one that mounts it from the start.
             raise _refusal(task.id, f"another task has registered volume {claim.name}")
         volume = build_volume(service, claim.as_first_copy(), task.node, now)
         step = step.merge(build_write(volume, None))
@@ -229,6 +249,6 @@ def _register_image_volumes(
     return step.merge(state.tasks[task.id].build_update(volumes=refs_by_target))
 
 
-def _refusal(task: TaskId, why: str) -> AdmissionError:
-    message = f"cannot provision the volumes of task {task}: {why}"
+def _refusal(task: TaskId, reason: str) -> AdmissionError:
+    message = f"cannot provision the volumes of task {task}: {reason}"
     return AdmissionError(AdmissionRefusal("volume-provisioning", TASKS + task, message, RefusalKind.CONFLICT))

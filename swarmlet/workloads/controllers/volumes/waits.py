@@ -27,7 +27,7 @@ NAMES_SHOWN_MAX = 3
 _SINGLE_NODE_RULES = SchedulerRules(
     [rule for rule in FILTERS if rule not in (service_affinity, service_anti_affinity, existing_anti_affinity)], ()
 )
-"""Affinities need the accounts of all nodes, which exist only once tasks are being placed."""
+"""The scheduler's filters that can be checked on one node alone. Affinities depend on other nodes' tasks."""
 
 
 class ReplacementObstacle(NamedTuple):
@@ -39,34 +39,36 @@ class ReplacementObstacle(NamedTuple):
     """Why the node with the data would reject the replacement, if that is the cause."""
 
 
-def replacement_obstacle(view: ClusterView, service: Service, old: TaskRecord) -> ReplacementObstacle:
-    """Return why volumes would keep the replacement of task `old` waiting.
+def replacement_obstacle(view: ClusterView, service: Service, old_task: TaskRecord) -> ReplacementObstacle:
+    """Return why volumes would keep the replacement of `old_task` from starting.
 
-    A stop-first rollout asks before it stops `old`, so that a running database is not traded for a waiting one.
+    A stop-first rollout checks this before it stops the old task, so that it does not stop a running database whose
+    replacement could not start.
     """
-    claims = claims_of(view.state, service, old.task.slot, old.task.node)
+    claims = claims_of(view.state, service, old_task.task.slot, old_task.task.node)
     if claim_problem := describe_unusable_claim(view.state, claims):
         return ReplacementObstacle(claim_problem)
 
-    # With data, the replacement can run only where that data is.
-    volumes = view.data_of(service, old.task.slot)
+    # If the replica has local volumes, its replacement can run only on their node, so check that node.
+    volumes = view.data_of(service, old_task.task.slot)
     if not volumes:
         return ReplacementObstacle()
     data_nodes = frozenset(volume.node for volume in volumes)
     data_node = view.nodes.get(min(data_nodes))
-    refusal = _node_refusal(view, service, old, data_node, data_nodes) if data_node else REMOVED
+    refusal = _node_refusal(view, service, old_task, data_node, data_nodes) if data_node else REMOVED
     if not refusal:
         return ReplacementObstacle()
     return ReplacementObstacle(describe_wait_for_data_node(view, volumes, refusal), refusal)
 
 
 def describe_unusable_claim(state: ClusterState, claims: Iterable[VolumeClaim]) -> str:
-    """Describe the first claim that no node could satisfy, with the next step; empty if there is none."""
+    """Describe the first mount whose volume is unusable on every node, with a remedy; empty if there is none."""
     for claim in claims:
         name = claim.name
         stored = state.volumes.get(name)
         if stored is None or not (stored.value.is_provisioned or stored.value.operation):
-            # Any other missing volume is created together with the task.
+            # The volume does not exist yet. That is a problem only for an external volume, because all others are
+            # created together with the task.
             if claim.mount.is_external:
                 commands = f"'swarmlet volume create {name}' or 'swarmlet volume import {name}'"
                 return f"its external volume {name} does not exist: run {commands}"
@@ -88,14 +90,14 @@ def describe_wait_for_data_node(view: ClusterView, volumes: Sequence[Volume], re
 
 
 def describe_held_drain(view: ClusterView, task: TaskRecord) -> str:
-    """Describe why a task keeps running on a draining node, and how to stop it if its volumes cannot move."""
+    """Describe why a task with local volumes keeps running on a draining node, and what will end the wait."""
     node_name = view.node_name(task.task.node)
     group = view.volumes.usage.group_of(replicas=[Replica(task.task.service, task.task.slot)])
     if not immovable_reason(view.state, group):
         volume_names = list_names(group.volumes)
         return f"stays on {node_name} until its volumes have moved ({volume_names}): see 'swarmlet volume ls'"
 
-    # The data cannot move, so only a deadline ends the wait.
+    # The volumes cannot be moved, so the task stops only when the drain reaches a deadline.
     outcome = f"stays on {node_name} with its data"
     drain = task.node.node.drain if task.node else None
     if drain is not None and drain.deadline is not None:
@@ -104,7 +106,7 @@ def describe_held_drain(view: ClusterView, task: TaskRecord) -> str:
 
 
 def immovable_reason(state: ClusterState, group: PlacementGroup) -> str:
-    """Return why a placement group cannot be moved to another node; empty if it can."""
+    """Return why a group of volumes and the tasks that share them cannot move to another node; empty if they can."""
     for name in group.volumes:
         stored = state.volumes.get(name)
         if stored is not None and stored.value.volume_class is VolumeClass.HOST:
@@ -125,32 +127,37 @@ def list_names(names: Iterable[str]) -> str:
 
 
 def _node_refusal(
-    view: ClusterView, service: Service, old: TaskRecord, record: NodeRecord, data_nodes: frozenset[NodeId]
+    view: ClusterView, service: Service, old_task: TaskRecord, record: NodeRecord, data_nodes: frozenset[NodeId]
 ) -> str:
-    """Return why a node would reject the replacement of task `old`; empty if it would accept it."""
-    # Build the scheduler's account of the node as it would be once `old` has stopped.
-    account = build_scheduler_node(record.node, record.observed, view.voters, view.now, view.state.active_feature_level)
-    services_on_node = {task.service for task in view.state.tasks_on(account.id)}
-    for neighbour_id in sorted(services_on_node):
-        neighbour = view.state.services.get(neighbour_id)
-        if neighbour is None or neighbour.value.spec.priority < service.spec.priority:
-            continue  # its tasks are stopping, or can be preempted
-        for other in (*view.tasks_of(neighbour_id), *view.run_tasks_of(neighbour_id)):
-            keeps_running = other.should_run and other.readiness is not TaskReadiness.ENDED and other.id != old.id
-            if keeps_running and other.task.node == account.id:
-                reservation = build_placement_request(neighbour_id, other.task.template)
+    """Return why a node would reject the replacement of `old_task`; empty if it would accept it."""
+    # Build the scheduler's view of the node, with the reservations of all tasks that would remain after the old task
+    # has stopped.
+    scheduler_node = build_scheduler_node(
+        record.node, record.observed, view.voters, view.now, view.state.active_feature_level
+    )
+    services_on_node = {task.service for task in view.state.tasks_on(scheduler_node.id)}
+    for other_service_id in sorted(services_on_node):
+        other_service = view.state.services.get(other_service_id)
+        if other_service is None or other_service.value.spec.priority < service.spec.priority:
+            # The tasks of a removed service are stopping, and those of a lower priority can be preempted.
+            continue
+        for other in (*view.tasks_of(other_service_id), *view.run_tasks_of(other_service_id)):
+            keeps_running = other.should_run and other.readiness is not TaskReadiness.ENDED and other.id != old_task.id
+            if keeps_running and other.task.node == scheduler_node.id:
+                reservation = build_placement_request(other_service_id, other.task.template)
                 reservation = replace(reservation, allocated=other.task.devices)
-                account.update_reservations(reservation, leaving=neighbour_id == service.id)
+                # The service's own tasks are about to be replaced, so they count only for their resources.
+                scheduler_node.update_reservations(reservation, leaving=other_service_id == service.id)
 
     # Run the scheduler's filters on that node alone.
     request = build_placement_request(service.id, service.spec.template, service.spec)
     request = replace(request, data_nodes=data_nodes)
-    rules = PreparedRules.for_request(request, ClusterTopology([account]), _SINGLE_NODE_RULES)
-    return rules.rejection_reason(account) or ""
+    rules = PreparedRules.for_request(request, ClusterTopology([scheduler_node]), _SINGLE_NODE_RULES)
+    return rules.rejection_reason(scheduler_node) or ""
 
 
 def _next_step(view: ClusterView, volumes: Sequence[Volume]) -> str:
-    """Advise the operator on a node that holds the volumes and refuses their task."""
+    """Return advice for the operator when the node that stores the volumes cannot run their task."""
     volume = volumes[0]
     node = view.nodes.get(volume.node)
     if node is None:

@@ -1,4 +1,4 @@
-"""Decide which tasks must let go of their volumes, and which ones a new writer has to wait for.
+"""Decide which tasks must stop because of their volumes, and which old tasks a new writer of a volume must wait for.
 
 - A task stops at once, outside any disruption budget, if an operation needs its volumes or if they are no longer the
   ones that it must mount. Its slot is then refilled like that of a lost task, so no failure is counted.
@@ -30,22 +30,25 @@ def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) 
     """Return why a task must stop because of a volume; empty if it may go on."""
     task = record.task
     state = view.state
-    if not (task.volumes or view.volumes.concerns(service.id)) or record.readiness is TaskReadiness.ENDED:
+    involves_volumes = bool(task.volumes) or view.volumes.concerns(service.id)
+    if not involves_volumes or record.readiness is TaskReadiness.ENDED:
         return ""
 
-    # A mounted volume has changed, or an operation needs it.
+    # The task must stop if one of its volumes has changed, or if an operation such as a move needs exclusive access.
     if problem := volume_problem(state, task):
         return problem
-    if not _outlasts_failover(view, record):
+    if not _may_run_during_failover(view, record):
         volume_names = [ref.name for ref in task.volumes.values()]
         if operation := blocking_operation(state, volume_names):
             return operation
 
+    # Only tasks of global services have slot 0, so a mismatch means that the service has changed its mode.
     has_mode_changed = (task.slot == 0) != (service.spec.mode is ServiceMode.GLOBAL)
     if task.run or has_mode_changed:
-        return ""  # it ends by itself, or with the change of mode
+        # A job's task or a one-off command ends by itself, and a task of the former mode is replaced anyway.
+        return ""
 
-    # Its mounts now stand for other volumes than those that it was created with.
+    # The task must also stop if one of its mounts now resolves to a different volume than when it was created.
     for claim in claims_of(state, service, task.slot, task.node, task.template):
         mounted = task.volumes.get(claim.mount.target)
         has_other_volume = mounted is not None and mounted.name != claim.name
@@ -55,8 +58,11 @@ def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) 
     return "" if task.volumes else _pod_volume_elsewhere(view, task)
 
 
-def _outlasts_failover(view: ClusterView, record: TaskRecord) -> bool:
-    """Return whether a failover leaves a task without a lease alone until it commits, as it may yet be abandoned."""
+def _may_run_during_failover(view: ClusterView, record: TaskRecord) -> bool:
+    """Return whether the task may keep running although a failover of its volumes is in progress.
+
+    A failover may still be abandoned, so a task without a lease is not stopped before the failover has committed.
+    """
     if record.task.template.needs_lease:
         return False
 
@@ -69,7 +75,7 @@ def _outlasts_failover(view: ClusterView, record: TaskRecord) -> bool:
     if operation_kinds != {OperationKind.FAILOVER}:
         return False
 
-    # The task is spared only while its node still has the primary copies that it should hold.
+    # The exception does not apply if the task's node reports that a volume it should store is missing.
     node = record.node.observed if record.node else None
     if node is None:
         return True
@@ -77,7 +83,7 @@ def _outlasts_failover(view: ClusterView, record: TaskRecord) -> bool:
 
 
 def _pod_volume_elsewhere(view: ClusterView, task: Task) -> str:
-    """Return why a pod member without volumes must follow the data of the other members; empty if it is there."""
+    """Return a reason to stop a pod member if the other members' volumes are on a different node; otherwise empty."""
     pod = pod_key_of(task)
     if pod is None:
         return ""
@@ -88,7 +94,7 @@ def _pod_volume_elsewhere(view: ClusterView, task: Task) -> str:
             if stored and stored.value.is_provisioned and is_node_local(view.state, claim):
                 volumes.append(stored.value)
 
-    # If the data is spread over several nodes, there is no node to follow it to.
+    # If the pod's volumes are on several nodes, moving the task would not help.
     data_nodes = {volume.node for volume in volumes}
     if len(data_nodes) != 1 or task.node in data_nodes:
         return ""
@@ -102,31 +108,33 @@ def find_earlier_writer(
     tasks: Iterable[TaskRecord],
     stops: Container[TaskId],
 ) -> TaskRecord | None:
-    """Return a task that must be gone before a new task may write to a claim's volume.
+    """Return an old task that must have stopped before a new task may write to a volume, or None.
 
     Args:
-        view: The cluster as the pass found it.
-        claim: A writable claim of the new task.
+        view: The cluster's state at the start of the pass.
+        claim: A writable mount of the new task.
         replica: The replica that the new task fills; None for a job's task.
         tasks: The tasks that mount the claim's volume or its host path.
-        stops: The tasks that this pass tells to stop.
+        stops: The tasks that this pass has decided to stop.
     """
     for record in tasks:
         if record.readiness is TaskReadiness.ENDED or record.is_gone or view.is_task_dead(record):
             continue
-        if not _writes(view, record.task, claim):
+        if not _can_write_to(view, record.task, claim):
             continue
         # A task that was told to stop may write until it is gone, for example to flush a database.
         is_leaving = not record.should_run or record.id in stops or record.task.service not in view.state.services
         if is_leaving or _is_superseded(view, record.task, claim, replica):
+            # If the old task has a lease, its expiry ends the wait without any other event.
             view.schedule_reconcile(record.lease_end)
             return record
     return None
 
 
-def _writes(view: ClusterView, task: Task, claim: VolumeClaim) -> bool:
-    """Return whether a task writes to the files of a claim, rather than to a stale copy or to another node's path."""
+def _can_write_to(view: ClusterView, task: Task, claim: VolumeClaim) -> bool:
+    """Return whether the task can write to the same files that `claim` mounts."""
     stored = view.state.volumes.get(claim.name)
+    # A task on a node where the volume is no longer mountable can only be writing to an outdated copy.
     if stored and stored.value.is_provisioned and not stored.value.is_mountable_on(task.node):
         return False
 
@@ -143,8 +151,12 @@ def _writes(view: ClusterView, task: Task, claim: VolumeClaim) -> bool:
 
 
 def _is_superseded(view: ClusterView, task: Task, claim: VolumeClaim, replica: Replica | None) -> bool:
-    """Return whether a running task is the new task's predecessor, or its service has given the volume up."""
-    # Runs of jobs and one-off commands are intended writers.
+    """Return whether a running task must stop before the new task for `replica` may write to the volume.
+
+    That is so if the new task replaces it, or if its service should no longer write to the volume.
+    """
+    # Job runs and one-off commands may write concurrently with other tasks. So may a task that reaches the files only
+    # through their host path.
     if task.run or all(ref.name != claim.name for ref in task.volumes.values()):
         return False
 
@@ -156,8 +168,9 @@ def _is_superseded(view: ClusterView, task: Task, claim: VolumeClaim, replica: R
     if service.spec.job is not None:
         return True  # the task is left over from before its service became a job
     if replica is not None and replica.service == service.id:
-        return False  # another replica of the same service is an intended writer
+        # Replicas of one service that share a volume are meant to write concurrently.
+        return False
 
-    # So is another service, unless its current spec no longer writes to the volume.
+    # Another service may write concurrently too, but only if its current spec still mounts the volume as writable.
     current_claims = view.volumes.usage.claims.get(task_replica, ())
     return not any(other.name == claim.name and not other.mount.read_only for other in current_claims)

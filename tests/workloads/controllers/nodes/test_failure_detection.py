@@ -101,7 +101,7 @@ def test_node_is_failed_exactly_when_a_majority_reports_it(
     gone = quorum_failed_nodes([voting], opinions, NOW)
 
     for node in (A, B, C, D, E, X):
-        against = [voter for voter in voting if voter in opinions and node in opinions[voter].gone]
+        against = [voter for voter in voting if voter in opinions and node in opinions[voter].failed_nodes]
         assert (node in gone) == (len(against) * 2 > len(voting) > 0)
 
 

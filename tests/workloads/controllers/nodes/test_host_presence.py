@@ -4,8 +4,8 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 from swarmlet.workloads.controllers.nodes.failure_detection import (
     FAILURE_REPORT_TTL_S,
-    TCP_PROBE_EVERY_S,
-    TCP_PROBE_WITHIN_S,
+    TCP_PROBE_INTERVAL_S,
+    TCP_PROBE_TIMEOUT_S,
     HostReachabilityTracker,
     TcpProbeResult,
 )
@@ -22,7 +22,7 @@ def test_only_hosts_of_silent_agents_are_probed_and_at_intervals() -> None:
     presence.record_probe(N1, TcpProbeResult.REFUSED, now=0.1)
 
     assert presence.observe(liveness, 0.2) == []
-    assert presence.observe(liveness, 0.1 + TCP_PROBE_EVERY_S) == [N1]
+    assert presence.observe(liveness, 0.1 + TCP_PROBE_INTERVAL_S) == [N1]
 
 
 def test_host_refusing_connections_is_up_until_it_stops_responding() -> None:
@@ -43,7 +43,7 @@ def test_host_state_is_undecided_until_the_first_probe_ends() -> None:
     presence.record_probe(N1, TcpProbeResult.UNANSWERED, now=0.1)
 
     assert presence.awaiting_first_probe(0.1) == {N2}
-    assert presence.awaiting_first_probe(2 * TCP_PROBE_WITHIN_S) == frozenset(), (
+    assert presence.awaiting_first_probe(2 * TCP_PROBE_TIMEOUT_S) == frozenset(), (
         "nobody waits for a probe that never ends"
     )
 
@@ -62,8 +62,8 @@ def test_restarting_agent_is_not_mistaken_for_a_hung_one() -> None:
     presence.observe({N1: Liveness.DEAD, N2: Liveness.DEAD}, 0.0)
     presence.record_probe(N1, TcpProbeResult.REFUSED, now=0.1)
 
-    assert not presence.record_probe(N1, TcpProbeResult.TAKEN, now=1.1), "its port is open before gossip knows it"
-    presence.record_probe(N2, TcpProbeResult.TAKEN, now=1.1)
+    assert not presence.record_probe(N1, TcpProbeResult.ACCEPTED, now=1.1), "its port is open before gossip knows it"
+    presence.record_probe(N2, TcpProbeResult.ACCEPTED, now=1.1)
 
     assert presence.hosts_up_without_agent(1.1) == {N1}
 

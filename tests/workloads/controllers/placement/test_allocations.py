@@ -20,7 +20,7 @@ POOL = ("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5")
 
 def address_left(request: PlacementRequest, cluster: ClusterTopology) -> Iterable[NodeFilter]:
     """Yield a filter that rejects all nodes once the shared address pool is exhausted."""
-    yield NodeFilter(lambda node: None if _free(cluster) else "there is no address left", per=OS)
+    yield NodeFilter(lambda node: None if _free(cluster) else "there is no address left", topology_key=OS)
 
 
 def an_address(request: PlacementRequest, node: SchedulerNode, cluster: ClusterTopology) -> AllocatedDevices:

@@ -202,7 +202,7 @@ def test_the_leader_reconciles_again_when_the_lease_is_over() -> None:
 
     observed = ObservedState(dict(cluster.nodes))
     outcome = reconcile(
-        ReconcileInput(cluster.state, observed, cluster.now, gone=frozenset({lost.node}), leases=leases)
+        ReconcileInput(cluster.state, observed, cluster.now, failed_nodes=frozenset({lost.node}), leases=leases)
     )
 
     assert outcome.wake_at == cluster.now + 11

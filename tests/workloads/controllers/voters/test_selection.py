@@ -291,7 +291,7 @@ def test_membership_changes_keep_the_quorum_and_converge(
     consensus = ConsensusStatus(leader, voters | {leader}, learners - voters, 1000, match)
     gone_since = dict.fromkeys(everyone, NOW - gone_for_s)
     members = GossipView({leader: Liveness.ALIVE, **liveness}, gone_since, zones)
-    live = {node for node, member in members.of.items() if member is Liveness.ALIVE}
+    live = {node for node, member in members.liveness.items() if member is Liveness.ALIVE}
 
     for _ in range(40):
         found = next_membership_change(consensus, members, NOW, listed)
