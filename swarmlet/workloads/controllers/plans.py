@@ -40,7 +40,7 @@ class ReconcilePlans(Struct, frozen=True):
         service_ids = view.state.services if selected_ids is None else selected_ids
         for service_id in sorted(service_ids):
             stored = view.state.services.get(service_id)
-            if stored is None or service_id in view.aside:
+            if stored is None or service_id in view.quarantined:
                 continue  # removed, or left unchanged because reconciling it has failed
             with view.service_scope(service_id):
                 if stored.value.spec.job is None:

@@ -250,7 +250,7 @@ def autoscale_services(
         if not get_autoscale_settings(service.spec) or service.is_stopped:
             continue
         # Also skip the services that this pass leaves unchanged because reconciling them has failed.
-        if service.key in written_keys or id_ in inputs.aside:
+        if service.key in written_keys or id_ in inputs.quarantined:
             continue
         stored_history = state.autoscaling.get(id_)
         history = stored_history.value if stored_history else None

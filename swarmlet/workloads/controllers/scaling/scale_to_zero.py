@@ -92,7 +92,7 @@ def scale_idle_to_zero(inputs: ReconcileInput, written_keys: Collection[str]) ->
     recheck_times: list[float] = []
     for id_, idle_for_s in sorted(inputs.idle_s.items()):
         stored = state.services.get(id_)
-        if stored is None or id_ in state.asleep or id_ in inputs.aside or stored.key in written_keys:
+        if stored is None or id_ in state.asleep or id_ in inputs.quarantined or stored.key in written_keys:
             continue
         service = stored.value
         with wrap_errors_as_service_fault(id_):
