@@ -23,7 +23,6 @@ def main() -> None:
     """Read the start parameters from stdin, drop privileges and run the main or a worker process."""
     start = StartupState.unpack(sys.stdin.buffer.read())
 
-    # Opening the raw socket needs a capability that is dropped below. A successor inherits the socket.
     is_worker = start.helps is not None
     has_service_discovery = bool(start.setup.virtual)
     # Opening the raw socket needs a capability that is dropped below. A successor process inherits the socket.

@@ -44,9 +44,9 @@ class RelayPolicyChecker:
             self._services = {fields[0]: ServiceEntry(*fields) for fields in services}
             self._version = version
 
-    def update_local_tasks(self, clients: Mapping[str, ServiceId], is_whole: bool) -> None:
-        """Merge or, with `is_whole`, replace the mapping of local task IPs to services."""
-        self._clients = clients if is_whole else {**self._clients, **clients}
+    def update_local_tasks(self, clients: Mapping[str, ServiceId], is_complete: bool) -> None:
+        """Merge or, with `is_complete`, replace the mapping of local task IPs to services."""
+        self._clients = clients if is_complete else {**self._clients, **clients}
 
     def service_of_task_ip(self, address: str) -> str:
         """Return the service of the local task with this IP, or ""."""

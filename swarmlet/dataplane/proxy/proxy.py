@@ -99,7 +99,7 @@ class Proxy:
         """Routes by service IP."""
         self._service_ip_by_task_ip: Mapping[str, PublishedAddress] = {}
         """The service IP for each task IP."""
-        self.client_at: Callable[[str], ServiceEntry | None] = lambda _bind_address: None
+        self.client_at: Callable[[str], ServiceEntry | None] = lambda _address: None
         """Returns the service of the local task with a given IP address."""
         self._inherited = dict(inherited or {})
         self._shared_udp_ports = shared
@@ -120,9 +120,7 @@ class Proxy:
         self._closed = False
         self.listens = True
         """False if another process listens and passes clients to `serve_client`."""
-        self.offload_client: Callable[[PublishedAddress, socket.socket], bool] = lambda _published_routes, _client: (
-            False
-        )
+        self.offload_client: Callable[[PublishedAddress, socket.socket], bool] = lambda _published, _client: False
         """Offers a client to a worker process, and returns whether that process took it."""
         self.counters = ProxyCounters()
 
