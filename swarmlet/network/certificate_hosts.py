@@ -81,6 +81,7 @@ def select_certificates(state: ClusterState, hosts: Collection[str], now: float)
 
 
 def _rank(certificate: Certificate, host: str, now: float) -> tuple[bool, bool, bool, float]:
+    """Return the sort key of a certificate for a host. The certificate with the highest key is served."""
     is_valid = certificate.valid_from <= now < certificate.expires_at
     is_imported = certificate.source is CertificateSource.IMPORTED
     has_exact_name = host in certificate.names

@@ -1,7 +1,7 @@
-"""Assigns a floating IP to one of this host's interfaces, guarded by a fence.
+"""Assigns a floating IP to one of this host's interfaces, with firewall rules that block it when its lease ends.
 
 - The IP goes on the interface that has its own address in the same subnet.
-- The fence is installed before the IP is added, and removed after the IP.
+- Those rules (the fence) are installed before the IP is added, and removed after the IP.
 - Each renewal adds the IP again, because network managers remove unknown addresses (acassen/keepalived#836).
 - An address that something else assigned to this host is never changed or removed.
 """
@@ -53,17 +53,20 @@ class KernelFloatingIpBinding:
 
         Raises `CannotHoldFloatingIp` if there is none or the IP is in use.
         """
-        own = [assigned for assigned in interfaces.list_addresses(self._address.version) if not assigned.is_floating]
-        if any(assigned.address == self._address for assigned in own):
+        permanent_addresses = [
+            assigned for assigned in interfaces.list_addresses(self._address.version) if not assigned.is_floating
+        ]
+        if any(assigned.address == self._address for assigned in permanent_addresses):
             raise CannotHoldFloatingIp(
                 "another program assigned that address to this host: remove it there, or choose an unused address"
             )
-        same_subnet = [assigned for assigned in own if assigned.shares_subnet_with(self._address)]
+        same_subnet = [assigned for assigned in permanent_addresses if assigned.shares_subnet_with(self._address)]
         if not same_subnet:
             raise CannotHoldFloatingIp("no interface has an address in its subnet")
         usable = [assigned for assigned in same_subnet if interfaces.has_layer2_link(assigned.interface)]
         if not usable:
             raise CannotHoldFloatingIp(f"the interface with {same_subnet[0].address} is down, or has no layer 2")
+        # The most specific subnet wins, as in routing.
         self._interface = max(usable, key=lambda assigned: assigned.prefix_bits).interface
 
     def start_timer(self, lease_s: float) -> None:

@@ -26,12 +26,15 @@ from swarmlet.node.runtime.lease_files import boot_clock_s
 RETRY_S = 1.0
 """How long an unhealthy node pauses, which lets a healthy node take the IP."""
 TAKEOVER_S = 2 * RENEW_S
-"""How long a stopping holder lingers after its release. It may be the leader, and a new leader would wait a full lease.
+"""How long a stopping agent stays up after releasing the IP, so that another node can acquire it.
+
+This node may be the Raft leader, and a newly elected leader would have to wait a full lease before granting the IP.
 """
 STOP_WITHIN_S = 2.0
-# Counted in grants. Announcements are repeated because they get lost and routers forget them (metallb/metallb#259).
-ANNOUNCE_FIRST = 5
-ANNOUNCE_EVERY = 20
+# The IP is announced by ARP or NDP after each of the first lease grants, and then periodically, because announcements
+# get lost and routers forget them (metallb/metallb#259).
+INITIAL_ANNOUNCEMENTS = 5
+GRANTS_PER_ANNOUNCEMENT = 20
 PROBLEM_CHARS_MAX = 200
 DRAINED = "the node is drained"
 NO_INGRESS = "the node serves no ingress"
@@ -63,14 +66,15 @@ class FloatingIpController:
         """`why_unhealthy` and `publish` are called with the floating IP."""
         self._address = address
         self._binding = binding
-        self._calls = calls
+        self._lease_rpc = calls
         self._why_unhealthy = why_unhealthy
         self._publish = publish
-        self._lessee = LeaseClient(address, secrets.token_hex(8))
+        self._lease = LeaseClient(address, secrets.token_hex(8))
         self._thread = ThreadPoolExecutor(1, "vip")
         """A dedicated thread, so that a renewal never queues behind slow disk I/O."""
         self._needs_unbind = True
-        self._grants = 0
+        """Whether the IP or its firewall rules may be on this host. At first, a previous agent may have left them."""
+        self._grant_count = 0
         """The number of grants since this node acquired the IP."""
         self._status: FloatingIpStatus | None = None
         self._stop = asyncio.Event()
@@ -81,7 +85,7 @@ class FloatingIpController:
         while not self._stop.is_set():
             try:
                 await self._request_lease()
-                pause_s = self._lessee.next_request_at - boot_clock_s()
+                pause_s = self._lease.next_request_at - boot_clock_s()
             except (SwarmletError, OSError) as error:
                 await self._release(str(error))
                 pause_s = RETRY_S
@@ -90,9 +94,9 @@ class FloatingIpController:
                 raise
             await wait_for_event(self._stop, pause_s)
 
-        has_held = self._lessee.holds_lease(boot_clock_s())
+        was_holder = self._lease.holds_lease(boot_clock_s())
         await self._release("the agent is stopping")
-        if has_held:
+        if was_holder:
             await asyncio.sleep(TAKEOVER_S)
         self._thread.shutdown(wait=False)
         self._stopped.set()
@@ -109,47 +113,51 @@ class FloatingIpController:
         return [f"this node can't hold the floating IP {self._address}: {self._status.problem}"]
 
     async def _request_lease(self) -> None:
-        if not self._lessee.holds_lease(boot_clock_s()):
+        """Send one lease request to the leader, and bind the IP if it is granted. Raises if this node is unfit."""
+        if not self._lease.holds_lease(boot_clock_s()):
             await self._unbind()
         if problem := self._why_unhealthy(self._address):
             raise CannotHoldFloatingIp(problem)
         await self._in_thread(self._binding.check)
 
-        # The kernel's timer starts before the request, so an agent that freezes in between cannot extend its lease.
-        request = self._lessee.next_request(boot_clock_s())
+        # The kernel blocks the IP when its timer expires. The timer starts before the request is sent, so it expires no
+        # later than the lease even if the agent freezes in between.
+        request = self._lease.next_request(boot_clock_s())
         if request.wants_grant:
             self._needs_unbind = True
             await self._in_thread(lambda: self._binding.start_timer(LEASE_S))
-        wait_s = await self._calls.request_lease(request)
-        if wait_s is not None and self._lessee.handle_response(request, wait_s, boot_clock_s()):
+        wait_s = await self._lease_rpc.request_lease(request)
+        if wait_s is not None and self._lease.handle_response(request, wait_s, boot_clock_s()):
             await self._in_thread(self._bind)
 
-        is_held = self._lessee.holds_lease(boot_clock_s())
+        is_held = self._lease.holds_lease(boot_clock_s())
         problem = "no leader is reachable" if wait_s is None and not is_held else ""
         self._publish_status(FloatingIpStatus(is_held=is_held, problem=problem))
 
     def _bind(self) -> None:
+        """Assign the IP to this host after a grant, and announce it to the network if that is due. Blocks."""
         self._binding.bind()
-        self._grants += 1
-        is_due = self._grants <= ANNOUNCE_FIRST or self._grants % ANNOUNCE_EVERY == 0
-        if is_due and self._lessee.holds_lease(boot_clock_s()):
+        self._grant_count += 1
+        is_due = self._grant_count <= INITIAL_ANNOUNCEMENTS or self._grant_count % GRANTS_PER_ANNOUNCEMENT == 0
+        if is_due and self._lease.holds_lease(boot_clock_s()):
             try:
                 self._binding.announce()
-            except OSError as error:  # a full queue is no reason to move the address
+            except OSError as error:  # such as a full send queue, which is no reason to give up the IP
                 log.warning("floating_ip_not_announced", address=self._address, problem=str(error))
 
     async def _unbind(self) -> None:
         if self._needs_unbind:
             await self._in_thread(self._binding.unbind)
             self._needs_unbind = False
-            self._grants = 0
+            self._grant_count = 0
 
     async def _release(self, reason: str) -> None:
+        """Publish why this node does not hold the IP, unbind the IP, and then give the lease back."""
         self._publish_status(FloatingIpStatus(problem=reason[:PROBLEM_CHARS_MAX]))
-        with suppress(SwarmletError, OSError):  # the lease then expires by itself
+        with suppress(SwarmletError, OSError):  # after a failure, the lease expires by itself
             await self._unbind()
-            if self._lessee.holds_lease(boot_clock_s()):
-                await self._calls.request_lease(self._lessee.release())
+            if self._lease.holds_lease(boot_clock_s()):
+                await self._lease_rpc.request_lease(self._lease.release())
 
     async def _in_thread(self, step: Callable[[], None]) -> None:
         await asyncio.get_running_loop().run_in_executor(self._thread, step)

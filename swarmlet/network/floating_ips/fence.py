@@ -25,6 +25,7 @@ class FloatingIpFence:
         self._nftables = nftables
         name = f"swarmlet_vip_{address.packed.hex()}"
         self._tables = {f"{family} {name}": hooks for family, hooks in MATCHES[address.version].items()}
+        # Two nftables sets alternate: the rules use the active one, while the spare one holds the next lease's timer.
         self._active = "lease_a"
         self._spare = "lease_b"
 
@@ -41,6 +42,7 @@ class FloatingIpFence:
     def open(self) -> None:
         """Allow traffic for the floating IP until the most recently started timer expires."""
         commands = self._declarations()
+        # Rewrite the rules to drop the IP's packets unless the IP is in the spare set, which thereby becomes active.
         for table, hooks in self._tables.items():
             for hook, match in hooks.items():
                 commands += [
@@ -60,5 +62,6 @@ class FloatingIpFence:
         self._nftables.run("\n".join(commands))
 
     def _declarations(self) -> list[str]:
+        """Return the commands that create the tables and the spare set, in case a firewall reload has removed them."""
         spare = f"{self._spare} {{ type ipv{self._address.version}_addr; flags timeout; }}"
         return [f"add table {table}\nadd set {table} {spare}" for table in self._tables]

@@ -25,8 +25,8 @@ ETH_P_ARP = 0x806
 ARPHRD_ETHER = 1
 ARPOP_REQUEST = 1
 NEIGHBOR_ADVERT = 136
-OVERRIDE = 0x20
-TARGET_LINK_ADDRESS = 2
+NDP_OVERRIDE_FLAG = 0x20
+NDP_TARGET_LINK_ADDRESS_OPTION = 2
 NDP_HOPS = 255
 LIFETIME_S = 3
 """The kernel removes the address of a dead agent after this long, or up to a second later."""
@@ -56,6 +56,7 @@ def list_addresses(version: int) -> Iterator[InterfaceAddress]:
         if message["family"] == FAMILIES[version]:  # a kernel without IPv6 returns all other families
             address = ip_address(message.get("IFA_LOCAL") or message.get("IFA_ADDRESS"))
             bits = message["prefixlen"]
+            # A floating IP is recognized by its single-address prefix and its very short lifetime.
             is_floating = bits == address.max_prefixlen and message.get("IFA_CACHEINFO")["ifa_valid"] <= LIFETIME_S
             yield InterfaceAddress(message["index"], address, bits, is_floating)
 
@@ -68,7 +69,7 @@ def add_address(interface: int, address: Ip) -> None:
             index=interface,
             address=str(address),
             prefixlen=address.max_prefixlen,
-            preferred_lft=0,
+            preferred_lft=0,  # deprecated, so that the kernel does not use it as a source address
             valid_lft=LIFETIME_S,
             flags=IFA_F_NODAD | IFA_F_NOPREFIXROUTE,
         )
@@ -92,17 +93,23 @@ def announce_address(interface: int, address: Ip) -> None:
     name = socket.if_indextoname(interface)
     with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as link:
         link.bind((name, 0))
-        mac = link.getsockname()[4]
+        mac = link.getsockname()[4]  # the fifth field of a packet socket's address
         if isinstance(address, IPv4Address):
+            # A gratuitous ARP request is a broadcast with the IP as both sender and target, and a zero target MAC.
             head = struct.pack("!HHBBH", ARPHRD_ETHER, ETH_P_IP, len(mac), len(address.packed), ARPOP_REQUEST)
             broadcast = name, ETH_P_ARP, 0, 0, b"\xff" * len(mac)
             link.sendto(head + mac + address.packed + bytes(len(mac)) + address.packed, broadcast)
             return
+        # For IPv6, send a neighbor advertisement to all nodes on the link (ff02::1).
         with socket.socket(socket.AF_INET6, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMPV6) as icmp:
             icmp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, NDP_HOPS)
             icmp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_LOOP, 0)
-            advert = struct.pack("!B3xB3x16sBB", NEIGHBOR_ADVERT, OVERRIDE, address.packed, TARGET_LINK_ADDRESS, 1)
-            icmp.bind((str(address), 0))  # so the fence applies
+            # Fields: type, flags, target IP, and the type and length (in 8 bytes) of the option that holds the MAC.
+            advert = struct.pack(
+                "!B3xB3x16sBB", NEIGHBOR_ADVERT, NDP_OVERRIDE_FLAG, address.packed, NDP_TARGET_LINK_ADDRESS_OPTION, 1
+            )
+            # With the floating IP as its source, the firewall drops the packet if the lease has expired.
+            icmp.bind((str(address), 0))
             icmp.sendto(advert + mac, ("ff02::1", 0, 0, interface))
 
 

@@ -65,7 +65,7 @@ class LeaseGrantor:
     def __init__(self, term: int, now: float) -> None:
         """`now` is any time after the election."""
         self.term = term
-        self._earlier_end_at = now + LEASE_S + MARGIN_S
+        self._earlier_terms_expire_at = now + LEASE_S + MARGIN_S
         """When all leases from earlier terms have expired."""
         self._grants: dict[str, _Grant] = {}
 
@@ -84,10 +84,11 @@ class LeaseGrantor:
         if grant is no_grant and len(self._grants) >= GRANTS_MAX:
             return inf
 
+        # The current holder need not wait. Any other node waits until the holder's grant ends.
         free_at = -inf if is_own else grant.ends_at
         if request.verb is not LeaseOperation.RENEW:
             # A new leader does not know the grants of its predecessors, so it waits until they have expired.
-            free_at = max(free_at, self._earlier_end_at)
+            free_at = max(free_at, self._earlier_terms_expire_at)
         if arrived_at < free_at:
             return free_at - arrived_at
 
@@ -104,9 +105,11 @@ class LeaseClient:
         """`name` must be unique for each start of each agent."""
         self._address = address
         self._name = name
-        self._releases = 0
-        self._requested_at = self._ends_at = -inf
-        self._is_free = False
+        self._release_count = 0
+        self._requested_at = -inf
+        self._ends_at = -inf
+        self._is_ip_free = False
+        """Whether the leader's last response said that no other node holds the IP."""
         self.next_request_at = -inf
         """When the next request is due."""
 
@@ -118,14 +121,14 @@ class LeaseClient:
         """Build the next request (renew, acquire or query) and schedule the following one."""
         if self.holds_lease(now):
             verb = LeaseOperation.RENEW
-        elif self._is_free:
+        elif self._is_ip_free:
             verb = LeaseOperation.ACQUIRE
         else:
             verb = LeaseOperation.QUERY
 
         self._requested_at = now
         self.next_request_at = now + RENEW_S
-        self._is_free = False
+        self._is_ip_free = False
         return self._request(verb)
 
     def handle_response(self, request: LeaseRequest, wait_s: float, now: float) -> bool:
@@ -134,7 +137,7 @@ class LeaseClient:
         Return whether it grants a new lease, which counts from the time of the request.
         """
         if request.verb is LeaseOperation.RENEW:
-            # After a gap between two leases, another node may have held the IP.
+            # A renewal that arrives after the lease has ended is void: another node may have held the IP in the gap.
             is_in_time = self.holds_lease(now)
         else:
             is_in_time = now < self._requested_at + LEASE_S
@@ -142,17 +145,19 @@ class LeaseClient:
             self._ends_at = self._requested_at + LEASE_S
             return True
 
-        self._is_free = not wait_s
+        # No lease was gained. Ask again as soon as the IP becomes free, or at the regular interval if that is sooner.
+        self._is_ip_free = not wait_s
         self.next_request_at = min(self.next_request_at, now + wait_s)
         return False
 
     def release(self) -> LeaseRequest:
         """Give up the lease and return the release request. The caller must have unbound the IP first."""
         request = self._request(LeaseOperation.RELEASE)
-        self._releases += 1
+        self._release_count += 1
         self._ends_at = -inf
-        self._is_free = False
+        self._is_ip_free = False
         return request
 
     def _request(self, verb: LeaseOperation) -> LeaseRequest:
-        return LeaseRequest(verb, self._address, f"{self._name}/{self._releases}")
+        """Build a request. Each release starts a new session, so that a delayed release cannot end a later lease."""
+        return LeaseRequest(verb, self._address, f"{self._name}/{self._release_count}")

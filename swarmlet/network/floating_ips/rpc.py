@@ -18,7 +18,8 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.network.floating_ips.lease import LeaseGrantor, LeaseRequest
 
-LEASE_RPC = Rpc("vip.lease", LeaseRequest, float, TrustLevel.MEMBER, timeout_s=1.0)  # for itself
+LEASE_RPC = Rpc("vip.lease", LeaseRequest, float, TrustLevel.MEMBER, timeout_s=1.0)
+"""Any member may call it, but only for its own lease."""
 CONNECT_EVERY_S = 2.0
 
 
@@ -41,7 +42,7 @@ class FloatingIpLeaseRpc:
 
     def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
         self._consensus = consensus
-        self._lessor = LeaseGrantor(0, time.monotonic())
+        self._grantor = LeaseGrantor(0, time.monotonic())
         network.serve(LEASE_RPC, self._handle_request)
 
     async def request_lease(self, request: LeaseRequest) -> float | None:
@@ -52,16 +53,20 @@ class FloatingIpLeaseRpc:
             return None
 
     async def _handle_request(self, sender: NodeId, request: LeaseRequest) -> float:
+        """Decide on a lease request as the leader. Return the seconds that the sender must wait, or 0 for success."""
         term = self._consensus.raft.term
-        request = replace(request, session=f"{sender} {request.session}")  # a node cannot affect another's lease
+        # The sender's authenticated id becomes part of the session, so that a node cannot renew or release another's
+        # lease.
+        request = replace(request, session=f"{sender} {request.session}")
         self._require_leadership(term)
         arrived_at = time.monotonic()
-        if self._lessor.term != term:
-            self._lessor = LeaseGrantor(term, arrived_at)
+        if self._grantor.term != term:
+            self._grantor = LeaseGrantor(term, arrived_at)
+        # Confirm with a quorum that this node is still the leader, since a deposed leader must grant nothing.
         if request.wants_grant:
             await self._consensus.read_barrier(LEASE_RPC.timeout_s)
             self._require_leadership(term)  # another leader may have answered the barrier
-        return self._lessor.handle_request(request, arrived_at)
+        return self._grantor.handle_request(request, arrived_at)
 
     def _require_leadership(self, term: int) -> None:
         if not self._consensus.leads_term(term):

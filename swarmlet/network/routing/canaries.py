@@ -31,10 +31,11 @@ class CanaryReporter:
         """`poll` receives the tasks with their latency limits. The responses must be passed to `add_counts`."""
         self._poll = poll
         self._publish = publish
-        self._nodes = nodes
-        self._tasks: dict[TaskId, ServiceId] = {}
+        self._count_nodes = nodes
+        self._service_by_task: dict[TaskId, ServiceId] = {}
         self._counts: dict[ServiceId, CanaryCounts] = {}
         self._unpublished: set[ServiceId] = set()
+        """The services whose totals have changed since they were last gossiped."""
         self._budget = GossipBudget()
 
     async def run(self, state: Callable[[], ClusterState], changed: ChangeSignal) -> None:
@@ -47,36 +48,38 @@ class CanaryReporter:
                 if not self._counts:
                     await woken.wait()
 
-    def add_counts(self, counted: CountsByTask) -> None:
+    def add_counts(self, counts_by_task: CountsByTask) -> None:
         """Add per-task request counts to their services' totals."""
-        for task, counts in counted.items():
-            if (service := self._tasks.get(task)) is not None:
+        for task, counts in counts_by_task.items():
+            if (service := self._service_by_task.get(task)) is not None:
                 self._counts[service] = self._counts[service].plus(*counts)
                 self._unpublished.add(service)
 
     def poll_and_publish(self, state: ClusterState, now: float) -> None:
         """Drop finished analyses, poll for new counts, and publish changed totals within the gossip budget."""
-        runs = active_canary_analyses(state)
-        if not runs and not self._counts:
+        analyses = active_canary_analyses(state)
+        if not analyses and not self._counts:
             return
 
-        # Counts from an earlier window must not enter the next one.
+        # Reset a service's totals when its analysis has ended or has begun a new measurement window.
         for service, counts in list(self._counts.items()):
-            if service not in runs or runs[service].window != counts.window:
+            if service not in analyses or analyses[service].window != counts.window:
                 del self._counts[service]
                 self._unpublished.discard(service)
                 self._publish(service, None)
-        for service, run in runs.items():
-            self._counts.setdefault(service, CanaryCounts(window=run.window))
+        for service, analysis in analyses.items():
+            self._counts.setdefault(service, CanaryCounts(window=analysis.window))
 
+        # Ask the data plane for the counts of the tasks of each new revision.
         service_by_task: dict[TaskId, ServiceId] = {}
-        for service, run in runs.items():
-            service_by_task.update(dict.fromkeys(run.new_tasks(state), service))
-        self._tasks = service_by_task
-        self._poll({task: runs[service].limits.latency_s_max for task, service in self._tasks.items()})
+        for service, analysis in analyses.items():
+            service_by_task.update(dict.fromkeys(analysis.new_tasks(state), service))
+        self._service_by_task = service_by_task
+        self._poll({task: analyses[service].limits.latency_s_max for task, service in self._service_by_task.items()})
 
+        # Gossip reaches every node, so changed totals wait until the bandwidth budget allows them.
         if self._budget.has_capacity(now):
             for service in self._unpublished:
-                self._budget.spend(self._counts[service], self._nodes())
+                self._budget.spend(self._counts[service], self._count_nodes())
                 self._publish(service, self._counts[service])
             self._unpublished.clear()

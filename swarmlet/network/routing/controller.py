@@ -1,4 +1,4 @@
-"""The agent's controller for the node's data plane process.
+"""Configures the node's data plane, the separate process that serves DNS, load balancing and HTTP ingress.
 
 The controller connects four parts: `supervisor` keeps the process running, `node_routes` derives the routes, `feeder`
 sends them, and `reports` holds what the process sends back. The controller decides what is sent, and in which order.
@@ -28,10 +28,11 @@ from swarmlet.network.routing.encrypted_headers import HeaderDecryptor
 from swarmlet.network.routing.feeder import RoutingTableSender
 from swarmlet.network.routing.node_routes import NodeRoutes, RoutesUpdate
 from swarmlet.network.routing.relay_sources import AllowedRelaySources
-from swarmlet.network.routing.reports import DataPlaneReports, DataPlaneUnavailable, ShownPorts
+from swarmlet.network.routing.reports import DataPlaneReports, DataPlaneUnavailable, RawPortStats
 from swarmlet.network.routing.supervisor import DataPlaneSupervisor
 
 RULES_WAIT_S = 5.0
+"""How long starting tasks wait for the data plane to install the containers' firewall rules."""
 
 
 class CertificateFeed(Protocol):
@@ -43,7 +44,10 @@ class CertificateFeed(Protocol):
     def pending_updates(
         self, state: ClusterState, hosts: Collection[str], is_certain: bool
     ) -> Iterator[tuple[Any, ...]]:
-        """Yield the control messages that bring the data plane's certificates up to date."""
+        """Yield the control messages that bring the data plane's certificates for the ingress `hosts` up to date.
+
+        `is_certain` means that `state` contains everything that the cluster has committed.
+        """
 
 
 class DataPlaneController:
@@ -52,99 +56,121 @@ class DataPlaneController:
     def __init__(
         self,
         directory: Path,
-        setup: DataPlaneConfig,
-        contexts: PeerTlsContexts,
-        lineage: Callable[[], tuple[str, int, str]],
-        texts: TextSource,
+        config: DataPlaneConfig,
+        tls_contexts: PeerTlsContexts,
+        get_raft_log_identity: Callable[[], tuple[str, int, str]],
+        decryptor: TextSource,
     ) -> None:
-        """`directory` is the node's data directory. `lineage` identifies the Raft log that the state comes from."""
-        self.supervisor = DataPlaneSupervisor(directory, setup, contexts, self)
+        """Create the controller.
+
+        Args:
+            directory: The node's data directory.
+            config: The settings with which the data plane process must run.
+            tls_contexts: The node's mTLS certificates and its rules for accepting other nodes.
+            get_raft_log_identity: Identifies the Raft log. State revisions are comparable only within one log.
+            decryptor: Decrypts the encrypted values in ingress rules, such as headers and password hashes.
+        """
+        self.supervisor = DataPlaneSupervisor(directory, config, tls_contexts, self)
         self.reports = DataPlaneReports(lambda: self.supervisor.writer)
         self.certificates: CertificateFeed | None = None
         """The source of TLS certificates for the ingress."""
         self.ingress_ports: tuple[int, ...] = ()
         """The cluster's ingress ports, even if this node does not serve them."""
-        self._setup = setup
-        self._contexts = contexts
-        self._lineage = lineage
-        self._routes = NodeRoutes(setup)
-        self._egress = EgressPolicyBuilder(setup.node)
-        self._sources = AllowedRelaySources()
-        self._headers = HeaderDecryptor(texts)
-        self._feeder: RoutingTableSender | None = None
-        self._is_serving = self._is_caught_up = False
-        self._needs_pass = ChangeSignal()
+        self._config = config
+        self._tls_contexts = tls_contexts
+        self._get_raft_log_identity = get_raft_log_identity
+        self._routes = NodeRoutes(config)
+        self._egress_builder = EgressPolicyBuilder(config.node)
+        self._relay_sources = AllowedRelaySources()
+        self._header_decryptor = HeaderDecryptor(decryptor)
+        self._sender: RoutingTableSender | None = None
+        """Sends messages to the data plane process. None while no process is connected."""
+        self._is_running_tasks = False
+        """Whether the agent has finished starting and runs this node's tasks."""
+        self._is_caught_up = False
+        """Whether this node has received all committed cluster state since the agent started."""
+        self._reconcile_requested = ChangeSignal()
         self._loops = LoopSupervisor()
-        if setup.virtual:
-            self.supervisor.needed.set()  # tasks need DNS as soon as they start
+        # With a service IP range (`virtual`), tasks need the data plane's DNS as soon as they start.
+        if config.virtual:
+            self.supervisor.needed.set()
 
     async def run(
         self,
-        state: Callable[[], ClusterState],
-        observed: Callable[[], ObservedState],
-        statuses: Callable[[], Mapping[TaskId, TaskStatus]],
+        get_state: Callable[[], ClusterState],
+        get_observed: Callable[[], ObservedState],
+        get_local_statuses: Callable[[], Mapping[TaskId, TaskStatus]],
         *signals: ChangeSignal,
     ) -> None:
-        """Reconcile on every signal until cancelled. `statuses` returns those of this node's tasks."""
+        """Keep the data plane running and its tables up to date until cancelled.
 
-        async def follow_routes() -> None:
-            with subscribe_to_signals(self._needs_pass, *signals) as woken:
+        The tables are derived again whenever one of `signals` fires. The three callbacks return the current desired
+        state, the state observed by gossip, and the statuses of this node's tasks.
+        """
+
+        async def reconcile_on_change() -> None:
+            with subscribe_to_signals(self._reconcile_requested, *signals) as changed:
                 while True:
-                    woken.clear()
-                    self._reconcile(state(), observed(), dict(statuses()))
-                    await wait_for_event(woken, self._routes.next_update_s)
+                    changed.clear()
+                    self._reconcile(get_state(), get_observed(), dict(get_local_statuses()))
+                    await wait_for_event(changed, self._routes.next_update_s)
 
         async with asyncio.TaskGroup() as group:
             group.create_task(self.supervisor.run())
-            group.create_task(self._loops.run(partial(self._headers.run, self._needs_pass.notify)))
-            await self._loops.run(follow_routes)
+            # The decryptor fetches missing header values in the background, and then asks for the rules to be resent.
+            group.create_task(self._loops.run(partial(self._header_decryptor.run, self._reconcile_requested.notify)))
+            await self._loops.run(reconcile_on_change)
 
-    def reconfigure(self, setup: DataPlaneConfig) -> None:
-        """Have the process hand over to a successor with new settings. Its IP ranges cannot change."""
-        self._setup = setup
-        self.supervisor.reconfigure(setup)
-        self._needs_pass.notify()
+    def reconfigure(self, config: DataPlaneConfig) -> None:
+        """Replace the data plane process with one that uses the new settings. The IP ranges must stay the same."""
+        self._config = config
+        self.supervisor.reconfigure(config)
+        self._reconcile_requested.notify()
 
     def mark_serving(self, *, is_caught_up: bool) -> None:
         """Record that this agent is about to run tasks, so the data plane needs all of its tables.
 
-        Only with the whole committed state (`is_caught_up`) may they replace newer ones of a previous run.
+        The data plane outlives the agent, and may have newer tables than a restarted agent that is still replaying its
+        Raft log. It accepts an older table only if `is_caught_up` says that the agent has all committed state.
         """
-        self._is_serving = True
+        self._is_running_tasks = True
         self._is_caught_up = is_caught_up
-        self._needs_pass.notify()
+        self._reconcile_requested.notify()
 
     async def wait_for_firewall_rules(self) -> None:
-        """Wait until the process has installed the rules for containers, which the kernel lacks after a boot.
+        """Wait until the data plane has installed the containers' firewall rules, which are missing after a boot.
 
-        Gives up after `RULES_WAIT_S`, because tasks must also run without the process. `problems` reports that.
+        Returns after `RULES_WAIT_S` in any case, because tasks must also run while the data plane is down.
         """
         await wait_for_event(self.reports.rules_installed, RULES_WAIT_S)
 
     def count_processes(self) -> int:
         """Return the number of data plane processes that should be running."""
-        return self._setup.cores if self.supervisor.needed.is_set() else 0
+        return self._config.cores if self.supervisor.needed.is_set() else 0
 
     def request_reconcile(self) -> None:
-        """Trigger a reconcile pass."""
-        self._needs_pass.notify()
+        """Have the tables derived and sent again, although the cluster state may not have changed."""
+        self._reconcile_requested.notify()
 
     def renew_certificates(self) -> None:
         """Send the node's current mTLS certificates to the data plane."""
-        if self._feeder is not None:
-            self._feeder.send(ControlKind.CERTIFICATES, *self._contexts.relay_pem)
+        if self._sender is not None:
+            self._sender.send(ControlKind.CERTIFICATES, *self._tls_contexts.relay_pem)
 
-    def send_authorized_peers(self, gate: PeerAuthorizer) -> None:
-        """Send the peer admission rules to the data plane if they have changed."""
-        if self._feeder is not None:
-            self._feeder.send_if_changed(ControlKind.AUTHORIZED_PEERS, *gate)
+    def send_authorized_peers(self, authorizer: PeerAuthorizer) -> None:
+        """Tell the data plane which nodes may open mTLS connections to it, if that has changed."""
+        if self._sender is not None:
+            self._sender.send_if_changed(ControlKind.AUTHORIZED_PEERS, *authorizer)
 
-    def poll_canaries(self, limits_s: Mapping[TaskId, float]) -> None:
-        """Request the canaries' counts, which arrive at `reports.on_canary_counts`."""
-        if self._feeder is not None:
-            self._feeder.send(ControlKind.CANARY_COUNTS_REQUEST, limits_s)
+    def poll_canaries(self, latency_limits_s: Mapping[TaskId, float]) -> None:
+        """Ask the data plane for the request counts of the canary tasks, given with their latency limits.
 
-    async def list_ports(self) -> ShownPorts:
+        The response arrives later, through the callback `reports.on_canary_counts`.
+        """
+        if self._sender is not None:
+            self._sender.send(ControlKind.CANARY_COUNTS_REQUEST, latency_limits_s)
+
+    async def list_ports(self) -> RawPortStats:
         """Return the ports and endpoints that the process serves. Raises `DataPlaneUnavailable`."""
         if self.supervisor.writer is None:
             raise DataPlaneUnavailable(self.supervisor.start_problem or "this node is not serving traffic (yet)")
@@ -156,7 +182,8 @@ class DataPlaneController:
             return "the node has not caught up with the cluster yet"
         if self.supervisor.is_missing:
             return "the data plane is not running"
-        ingress_addresses = PublishedAddress("", self._setup.http_port), PublishedAddress("", self._setup.https_port)
+        # The node cannot serve requests if its HTTP or HTTPS port failed to open. "" is the default listen address.
+        ingress_addresses = PublishedAddress("", self._config.http_port), PublishedAddress("", self._config.https_port)
         for problem in self.reports.port_problems:
             if problem.published in ingress_addresses:
                 return str(problem)
@@ -170,83 +197,110 @@ class DataPlaneController:
         problems += map(str, self._routes.table.conflicts)
         problems += map(str, self._routes.table.faults)
         problems += map(str, self.reports.problems)
-        problems += self._headers.problems()
+        problems += self._header_decryptor.problems()
         problems += self._loops.problems()
         return problems
 
-    # Called by the supervisor
+    # Events of the connection to the data plane process, called by `DataPlaneSupervisor`
 
     def on_connected(self, writer: asyncio.StreamWriter) -> None:
         """Send the initial configuration to a newly connected data plane process."""
-        self._feeder = RoutingTableSender(writer, self._setup.node)
+        self._sender = RoutingTableSender(writer, self._config.node)
         self.renew_certificates()
-        self.send_authorized_peers(self._contexts.gate)
+        self.send_authorized_peers(self._tls_contexts.gate)
         if self.certificates is not None:
             self.certificates.reset_sent_state()
-        self._needs_pass.notify()
+        self._reconcile_requested.notify()
 
     def on_message(self, kind: str, fields: tuple[Any, ...]) -> None:
         """Record a report from the data plane, or resend the whole table after a rejected update."""
         if kind != ControlKind.UPDATE_REJECTED:
             self.reports.receive(kind, fields)
-        elif self._feeder is not None:
-            self._feeder.forget_routes()
-            if self._is_caught_up:  # otherwise catching up triggers the next pass
-                self._needs_pass.notify()
+        elif self._sender is not None:
+            # Without a record of the routes sent earlier, the next update contains the whole table.
+            self._sender.forget_routes()
+            # While the agent is behind, an immediate retry would be rejected too. Catching up triggers one later.
+            if self._is_caught_up:
+                self._reconcile_requested.notify()
 
     def on_disconnected(self) -> None:
         """Discard the state of the lost connection to the data plane."""
-        self._feeder = None
+        self._sender = None
         self.reports.ingress_metrics_at = None
 
     # Reconciliation
 
     def _reconcile(self, state: ClusterState, observed: ObservedState, statuses: Mapping[TaskId, TaskStatus]) -> None:
-        update = self._routes.update(state, observed, statuses, self._is_serving)
+        """Derive this node's routes from the cluster state, and send the changes to the data plane."""
+        update = self._routes.update(state, observed, statuses, self._is_running_tasks)
+
+        # The data plane process is started only once it has a port or an ingress rule to serve.
         if self._routes.table.routes or self._routes.table.rules:
             self.supervisor.needed.set()
+        # All routes are derived again once a minute. That is also the time to retry an upgrade of the data plane
+        # process, in case the new process failed to start.
         if update.completes_full_pass:
-            self.supervisor.replace_if_outdated()  # in case the first successor failed to start
-        if self._feeder is not None:
-            self._send_tables(self._feeder, update, state, observed)
+            self.supervisor.replace_if_outdated()
+
+        if self._sender is not None:
+            self._send_tables(self._sender, update, state, observed)
 
     def _send_tables(
-        self, feeder: RoutingTableSender, update: RoutesUpdate, state: ClusterState, observed: ObservedState
+        self, sender: RoutingTableSender, update: RoutesUpdate, state: ClusterState, observed: ObservedState
     ) -> None:
-        stamp = StateVersion(self._lineage(), state.revision)
+        """Send every changed table to the data plane: peers, network policy, DNS, routes and ingress rules."""
+        # The version lets the data plane reject tables that are older than the ones it has.
+        state_version = StateVersion(self._get_raft_log_identity(), state.revision)
         is_caught_up = self._is_caught_up
-        feeder.send_peers(observed.nodes)
-        if self._is_serving:
-            feeder.send_if_changed(ControlKind.RELAY_RESTRICTIONS, *self._sources.derive_relay_restrictions(state))
-        if self._setup.virtual:
-            self._send_task_network(feeder, stamp, state, observed)
-        if update.has_changes or update.completes_full_pass or not feeder.has_sent_routes:
-            routes = {**self._routes.table.routes, LOCAL_TASKS_KEY: self._routes.local_route}
-            feeder.send_routes(routes, stamp, is_caught_up=is_caught_up, in_full=update.completes_full_pass)
-        self._send_ingress(feeder, stamp, state)  # after the routes that its rules lead to
+
+        # Connections between nodes: the peers' addresses, and which peers may connect to which local tasks.
+        sender.send_peers(observed.nodes)
+        if self._is_running_tasks:
+            sender.send_if_changed(
+                ControlKind.RELAY_RESTRICTIONS, *self._relay_sources.derive_relay_restrictions(state)
+            )
+        # Service discovery is enabled only on a node that has a service IP range (`virtual`).
+        if self._config.virtual:
+            self._send_task_network(sender, state_version, state, observed)
+
+        # Normally only changed routes are sent. After the periodic derivation of all routes, the whole table is sent.
+        if update.has_changes or update.completes_full_pass or not sender.has_sent_routes:
+            routes = {**self._routes.table.routes, LOCAL_TASKS_KEY: self._routes.local_tasks_route}
+            sender.send_routes(routes, state_version, is_caught_up=is_caught_up, in_full=update.completes_full_pass)
+
+        # Ingress rules refer to routes, so they are sent last.
+        self._send_ingress(sender, state_version, state)
 
     def _send_task_network(
-        self, feeder: RoutingTableSender, stamp: StateVersion, state: ClusterState, observed: ObservedState
+        self, sender: RoutingTableSender, state_version: StateVersion, state: ClusterState, observed: ObservedState
     ) -> None:
-        """Send policy and services before the clients: the process refuses a client that lacks either."""
-        table = self._routes.table
-        policy = self._egress.update(state, observed, table, self.ingress_ports)
-        feeder.send_if_changed(ControlKind.EGRESS, policy, self._is_caught_up)
-        feeder.send_services(table, stamp, is_caught_up=self._is_caught_up)
-        feeder.send_if_changed(ControlKind.LOCAL_TASKS, *self._routes.clients)
-        if self._is_serving:  # before that, most nodes are still unknown
-            feeder.send_node_names(observed.nodes.values())
+        """Send what the local tasks need for DNS and outgoing connections.
 
-    def _send_ingress(self, feeder: RoutingTableSender, stamp: StateVersion, state: ClusterState) -> None:
+        The egress policy and the services go before the local tasks' addresses, because the data plane refuses a task's
+        connections while it lacks the policy or the service of that task.
+        """
         table = self._routes.table
-        certificates = []
+        policy = self._egress_builder.update(state, observed, table, self.ingress_ports)
+        sender.send_if_changed(ControlKind.EGRESS, policy, self._is_caught_up)
+        sender.send_services(table, state_version, is_caught_up=self._is_caught_up)
+        sender.send_if_changed(ControlKind.LOCAL_TASKS, *self._routes.local_task_ips)
+        # An agent that is still starting knows few nodes, so it would send an incomplete list of names.
+        if self._is_running_tasks:
+            sender.send_node_names(observed.nodes.values())
+
+    def _send_ingress(self, sender: RoutingTableSender, state_version: StateVersion, state: ClusterState) -> None:
+        """Send the changed ingress rules, and the TLS certificates for their hosts."""
+        table = self._routes.table
+        certificate_messages = []
         if self.certificates is not None and table.rules:
-            # Sign first, which takes a while: the rules open the port, and handshakes fail without certificates.
+            # Signing certificates is slow, so it is done before the rules are sent. The rules open the HTTPS port, on
+            # which handshakes fail until the certificates follow.
             hosts = {rule.host for rule in table.rules}
-            certificates = list(self.certificates.pending_updates(state, hosts, self._is_caught_up))
+            certificate_messages = list(self.certificates.pending_updates(state, hosts, self._is_caught_up))
 
-        # A node that does not serve the ingress may not have the headers.
-        rules = self._headers.decrypt(table.rules if self._setup.http_port or self._setup.https_port else ())
-        feeder.send_ingress_rules(rules, stamp, is_caught_up=self._is_caught_up)
-        for message in certificates:
-            feeder.send(*message)
+        # A node without ingress ports gets no rules, since it may not be allowed to decrypt their headers.
+        serves_ingress = self._config.http_port or self._config.https_port
+        rules = self._header_decryptor.decrypt(table.rules if serves_ingress else ())
+        sender.send_ingress_rules(rules, state_version, is_caught_up=self._is_caught_up)
+        for message in certificate_messages:
+            sender.send(*message)

@@ -1,4 +1,4 @@
-"""A node's egress policy, derived from desired and observed state. Pure.
+"""Derives a node's egress policy: which ports of the cluster's nodes its tasks may connect to. No I/O.
 
 A service's tasks may call these ports of nodes, beside published ports and those of the ingress:
 - the ports in its `allow_to_nodes`, on every node;
@@ -42,89 +42,98 @@ class EgressPolicyBuilder:
     def __init__(self, local: NodeId) -> None:
         self._local = local
         self._policy = EgressPolicy()
-        self._derived_from: tuple[object, ...] = ()
+        self._cached_inputs: tuple[object, ...] = ()
 
     def update(
         self, state: ClusterState, observed: ObservedState, table: RouteTable, ingress_ports: tuple[int, ...]
     ) -> EgressPolicy:
         """Return the current egress policy. `table` must be this node's routes for the same state."""
+        # Collect the nodes' addresses, the agents' ports, and the ports on which other programs listen.
         node_hosts = set[str]()
         agent_ports = set[int]()
-        foreign_ports: dict[tuple[str, ...], tuple[int, ...]] = {}  # by all addresses of a node
-        for id_, node in observed.nodes.items():
-            if node.liveness is not Liveness.ALIVE and id_ not in state.nodes:
+        other_program_ports: dict[tuple[str, ...], tuple[int, ...]] = {}  # keyed by all addresses of a node
+        for node_id, node in observed.nodes.items():
+            if node.liveness is not Liveness.ALIVE and node_id not in state.nodes:
                 continue
             node_hosts.update((node.address.host, node.route.host))
 
-            # If workers were trusted, one could close any address or port for the tasks of all nodes.
-            is_trusted = id_ == self._local or state.role_of(id_) is NodeRole.VOTER
+            # Nodes report their own addresses and ports, which the policy then blocks. A compromised worker could cut
+            # all tasks off from any address or port, so only voters and this node are fully trusted.
+            is_trusted = node_id == self._local or state.role_of(node_id) is NodeRole.VOTER
             ipv6_addresses = node.ports.ipv6_addresses if is_trusted else node.ports.ipv6_addresses[:1]
             if is_trusted:
                 node_hosts.update(node.facts.configured_vips if node.facts else ())
                 agent_ports.update((node.address.port,), node.ports.agent)
 
+            # The node's other programs are reachable at all of its addresses, including the floating IPs it holds.
             hosts = [node.address.host, node.route.host, *ipv6_addresses]
             if node.facts:
                 hosts += [vip for vip, status in node.facts.vips.items() if status.is_held]
-            if id_ == self._local:
+            if node_id == self._local:
                 hosts.append(OWN_NODE)
-            foreign_ports[tuple(hosts)] = node.ports.foreign
+            other_program_ports[tuple(hosts)] = node.ports.foreign
 
-        derived_from = state.revision, node_hosts, foreign_ports, agent_ports, ingress_ports, table
-        if derived_from == self._derived_from:
+        inputs = state.revision, node_hosts, other_program_ports, agent_ports, ingress_ports, table
+        if inputs == self._cached_inputs:
             return self._policy
 
         routable_hosts = set(filter(_is_routable, node_hosts))
-        self._derived_from = derived_from
-        # Further addresses are only closed: admission does not know them, so `extra_hosts` must not open them.
-        closed_hosts = set(routable_hosts)
-        for addresses in foreign_ports:
-            closed_hosts.update(host for host in addresses if ":" in host and _is_routable(host))
+        self._cached_inputs = inputs
+
+        # Additional IPv6 addresses are blocked, but are not in `routable_hosts`, which `extra_hosts` can unblock.
+        # Admission does not know these addresses, so it could not check such an entry.
+        blocked_hosts = set(routable_hosts)
+        for addresses in other_program_ports:
+            blocked_hosts.update(host for host in addresses if ":" in host and _is_routable(host))
 
         public_ports = tuple(sorted(set(_public_ports(table, ingress_ports))))
         services = _egress_by_service(state, self._local, table, routable_hosts)
-        taken_ports = _find_taken_ports(public_ports, foreign_ports, closed_hosts)
+        taken_ports = _find_taken_ports(public_ports, other_program_ports, blocked_hosts)
         self._policy = EgressPolicy(
-            tuple(sorted(closed_hosts)), tuple(sorted(agent_ports)), public_ports, services, tuple(sorted(taken_ports))
+            tuple(sorted(blocked_hosts)), tuple(sorted(agent_ports)), public_ports, services, tuple(sorted(taken_ports))
         )
         return self._policy
 
 
 def _find_taken_ports(
     public_ports: Iterable[AllowedNodePort],
-    foreign_ports: Mapping[tuple[str, ...], tuple[int, ...]],
-    closed_hosts: Collection[str],
+    other_program_ports: Mapping[tuple[str, ...], tuple[int, ...]],
+    blocked_hosts: Collection[str],
 ) -> set[AllowedNodePort]:
     """Return the public ports on which a node runs another program, at each address of that node."""
     public_numbers = {entry.port for entry in public_ports}
     taken_ports: set[AllowedNodePort] = set()
-    for hosts, ports in foreign_ports.items():
+    for hosts, ports in other_program_ports.items():
         for port in public_numbers.intersection(ports):
             for host in hosts:
-                if host in closed_hosts or host == OWN_NODE:
+                if host in blocked_hosts or host == OWN_NODE:
                     taken_ports.add(AllowedNodePort(host, port))
     return taken_ports
 
 
 def _is_routable(host: str) -> bool:
+    """Return whether the host is an IP address without an interface scope, such as the `%eth0` of a link-local one."""
     return is_ip_address(host) and "%" not in host
 
 
 def _egress_by_service(
-    state: ClusterState, local: NodeId, table: RouteTable, nodes: Collection[str]
+    state: ClusterState, local_node: NodeId, table: RouteTable, node_addresses: Collection[str]
 ) -> dict[ServiceId, ServiceEgress]:
-    host_network_ports = _host_network_ports(table, nodes)
+    """Return the egress rules of each service that has tasks on this node and needs more than the default rules."""
+    host_network_ports = _host_network_ports(table, node_addresses)
     fixed_addresses = _fixed_addresses(state, table)
     services: dict[ServiceId, ServiceEgress] = {}
-    for tasks in _group_by_pod_or_service(state, local):
+    for tasks in _group_by_pod_or_service(state, local_node):
+        # The tasks of a group get the same rules: the union of what each of them requests.
         networks: set[str] = set()
         ports: set[AllowedNodePort] = set()
         name_servers: list[str] = []
         for task in tasks:
             networks.update(state.services[task.service].value.networks)
-            ports.update(_ports_requested_by(task, state, nodes))
+            ports.update(_ports_requested_by(task, state, node_addresses))
             name_servers += task.template.options.dns
 
+        # Each of the group's networks adds the ports of its host-network tasks, and its fixed IP addresses.
         service_ips: dict[str, str] = {}
         for network in sorted(networks):
             ports.update(host_network_ports.get(network, ()))
@@ -137,8 +146,9 @@ def _egress_by_service(
 
 
 def _group_by_pod_or_service(state: ClusterState, local: NodeId) -> Iterable[list[Task]]:
+    """Group this node's tasks by pod, or by service if they are in no pod."""
     groups: dict[tuple[str, ...], list[Task]] = {}
-    # One task stands for all of its revision, since they request the same.
+    # All tasks of a service's revision have the same template, so one task represents them.
     task_by_revision = {(task.service, task.revision): task for task in state.tasks_on(local)}
     for task in task_by_revision.values():
         stored = state.services.get(task.service)
@@ -151,8 +161,10 @@ def _group_by_pod_or_service(state: ClusterState, local: NodeId) -> Iterable[lis
 
 
 def _public_ports(table: RouteTable, ingress_ports: Iterable[int]) -> Iterator[AllowedNodePort]:
+    """Yield the node ports that every task may connect to: published ports and the ingress's ports."""
     for address, port, protocol in table.routes:
         host = ANY_NODE if address in WILDCARD_ADDRESSES else address
+        # Skip the routes of service IPs (`ANY_PORT`) and of ingress backends, which are not ports of a node.
         if port != ANY_PORT and not host.startswith(BACKEND_PREFIX):
             yield AllowedNodePort(host, port, protocol)
     if table.rules:
@@ -160,35 +172,39 @@ def _public_ports(table: RouteTable, ingress_ports: Iterable[int]) -> Iterator[A
             yield AllowedNodePort(ANY_NODE, port)
 
 
-def _ports_requested_by(task: Task, state: ClusterState, nodes: Collection[str]) -> Iterator[AllowedNodePort]:
+def _ports_requested_by(task: Task, state: ClusterState, node_addresses: Collection[str]) -> Iterator[AllowedNodePort]:
+    """Yield the ports that a task may reach because of its `allow_to_nodes`, `extra_hosts` and `dns` settings."""
     for port in state.services[task.service].value.spec.allow_to_nodes:
         yield AllowedNodePort(ANY_NODE, port)
-    for line in task.template.options.extra_hosts:
-        address = line.partition(":")[2]
-        if address == HOST_GATEWAY or address in nodes:
+    for host_entry in task.template.options.extra_hosts:
+        address = host_entry.partition(":")[2]  # the entry is NAME:ADDRESS
+        if address == HOST_GATEWAY or address in node_addresses:
             yield AllowedNodePort(OWN_NODE if address == HOST_GATEWAY else address, ANY_PORT)
         elif is_metadata_address(address):
             yield AllowedNodePort(address, ANY_PORT)
     for address in task.template.options.dns:
-        if address in nodes:
+        if address in node_addresses:
             yield AllowedNodePort(address, DNS_PORT)
 
 
-def _host_network_ports(table: RouteTable, nodes: Collection[str]) -> Mapping[str, list[AllowedNodePort]]:
+def _host_network_ports(table: RouteTable, node_addresses: Collection[str]) -> Mapping[str, list[AllowedNodePort]]:
     """Return the ports of host-network tasks, by network."""
     ports: dict[str, list[AllowedNodePort]] = {}
-    for service in table.named:
+    for service in table.service_records:
         for endpoint in table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE).endpoints:
-            if endpoint.target_port != ANY_PORT and endpoint.own_address in nodes:
+            if endpoint.target_port != ANY_PORT and endpoint.own_address in node_addresses:
                 for network in service.networks:
                     ports.setdefault(network, []).append(AllowedNodePort(endpoint.own_address, endpoint.target_port))
     return ports
 
 
 def _fixed_addresses(state: ClusterState, table: RouteTable) -> Mapping[str, Mapping[str, str]]:
-    """Map fixed addresses to service IPs, by network. If two stacks claim an address, the alphabetically first wins."""
+    """Map the fixed addresses of services (Compose's `ipv4_address`) to their service IPs, by network.
+
+    If two stacks claim the same address, the alphabetically first stack gets it.
+    """
     addresses: dict[str, dict[str, str]] = {}
-    for service in table.named:
+    for service in table.service_records:
         for network, address in state.services[service.id].value.spec.fixed_addresses.items():
             addresses.setdefault(network, {}).setdefault(address, service.address)
     return addresses

@@ -1,4 +1,4 @@
-"""Replaces the encrypted texts in ingress rules by their plaintext, just before the data plane gets them.
+"""Decrypts the headers, password hashes and paths in ingress rules, just before the data plane gets the rules.
 
 A rule is never served without its headers, which a service may rely on for access control. Until a worker has fetched
 them, a rule keeps its previous headers, and the node denies the requests of a new rule. It also denies them
@@ -25,63 +25,68 @@ Headers = tuple[tuple[str, str], ...]
 class HeaderDecryptor:
     """The decrypted ingress rules of one node."""
 
-    def __init__(self, texts: TextSource) -> None:
-        self._texts = texts
-        self._stored: tuple[Rule, ...] | None = None
-        """The rules that `_served` was made from. None forces another attempt."""
-        self._served: tuple[Rule, ...] = ()
+    def __init__(self, decryptor: TextSource) -> None:
+        self._decryptor = decryptor
+        self._encrypted_rules: tuple[Rule, ...] | None = None
+        """The input from which `_decrypted_rules` was made. None makes the next `decrypt` call start afresh."""
+        self._decrypted_rules: tuple[Rule, ...] = ()
         self._plaintexts: dict[str, str | None] = {}
-        self._is_incomplete = asyncio.Event()
-        self._failure = ""
+        """The plaintext of each encrypted value, or None if this node must first fetch it from a voter."""
+        self._needs_fetch = asyncio.Event()
+        self._last_fetch_error = ""
 
     def decrypt(self, rules: tuple[Rule, ...]) -> tuple[Rule, ...]:
         """Return the rules to serve, and have `run` fetch the values that are missing."""
-        if rules is self._stored:
-            return self._served
+        if rules is self._encrypted_rules:
+            return self._decrypted_rules
 
-        values = set(chain.from_iterable(map(_list_texts, rules)))
+        # Look up each encrypted value locally, and wake the background fetch if any is unavailable.
+        values = set(chain.from_iterable(map(_list_sensitive_values, rules)))
         encrypted = filter(is_encrypted_text, values)
-        self._plaintexts = {text: self._plaintexts.get(text) or self._texts.find(text) for text in encrypted}
+        self._plaintexts = {text: self._plaintexts.get(text) or self._decryptor.find(text) for text in encrypted}
         if None in self._plaintexts.values():
-            self._is_incomplete.set()
+            self._needs_fetch.set()
 
-        previous = {(rule.host, rule.path, rule.is_exact): rule for rule in self._served}
-        served = []
+        # A rule whose new headers are not available yet falls back to those of its previous version.
+        previous_by_route = {(rule.host, rule.path, rule.is_exact): rule for rule in self._decrypted_rules}
+        decrypted_rules = []
         for rule in rules:
-            previous_rule = previous.get((rule.host, rule.path, rule.is_exact))
-            served.append(self._decrypt(rule, previous_rule))
-        self._served = tuple(served)
-        self._stored = rules
-        return self._served
+            previous_rule = previous_by_route.get((rule.host, rule.path, rule.is_exact))
+            decrypted_rules.append(self._decrypt_rule(rule, previous_rule))
+        self._decrypted_rules = tuple(decrypted_rules)
+        self._encrypted_rules = rules
+        return self._decrypted_rules
 
     async def run(self, on_fetched: Callable[[], None]) -> None:
         """Fetch missing values until cancelled."""
         while True:
-            await self._is_incomplete.wait()
-            self._is_incomplete.clear()
+            await self._needs_fetch.wait()
+            self._needs_fetch.clear()
             try:
-                await self._texts.fetch([text for text, value in self._plaintexts.items() if value is None])
+                await self._decryptor.fetch([text for text, value in self._plaintexts.items() if value is None])
             except SwarmletError as error:
-                self._failure = str(error)
+                self._last_fetch_error = str(error)
                 await asyncio.sleep(RETRY_S)
-            self._stored = None
+            self._encrypted_rules = None
             on_fetched()
 
     def problems(self) -> list[str]:
-        """Return a problem while some routes are outdated or denied."""
-        is_stuck = self._failure and None in self._plaintexts.values()
-        problems = [f"this node cannot decrypt some ingress headers: {self._failure}"] if is_stuck else []
-        for stored, served in zip(self._stored or (), self._served, strict=False):
-            if served.denial == NO_COMMON_USER and stored.users:  # admission could not compare the encrypted hashes
-                service = ServiceId(served.service or served.owner)
-                problems.append(str(MiddlewareConflict(service, served.host + served.path, served.denial)))
+        """Describe why some routes have outdated headers or deny all requests."""
+        is_stuck = self._last_fetch_error and None in self._plaintexts.values()
+        problems = [f"this node cannot decrypt some ingress headers: {self._last_fetch_error}"] if is_stuck else []
+        for original, decrypted in zip(self._encrypted_rules or (), self._decrypted_rules, strict=False):
+            # Admission could not compare the encrypted password hashes, so this conflict shows only after decryption.
+            if decrypted.denial == NO_COMMON_USER and original.users:
+                service = ServiceId(decrypted.service or decrypted.owner)
+                problems.append(str(MiddlewareConflict(service, decrypted.host + decrypted.path, decrypted.denial)))
         return problems
 
-    def _decrypt(self, rule: Rule, previous: Rule | None) -> Rule:
+    def _decrypt_rule(self, rule: Rule, previous: Rule | None) -> Rule:
+        """Return the rule in plaintext. If a header is unavailable, use the headers of `previous`, or deny requests."""
         rule = self._decrypt_access_rules(rule)
-        request, response = map(self._decrypt_headers, (rule.request_headers, rule.response_headers))
-        if request is not None and response is not None:
-            return rule._replace(request_headers=request, response_headers=response)
+        request_headers, response_headers = map(self._decrypt_headers, (rule.request_headers, rule.response_headers))
+        if request_headers is not None and response_headers is not None:
+            return rule._replace(request_headers=request_headers, response_headers=response_headers)
 
         # A service may rely on its headers for access control, so a rule is never served without them.
         if previous is not None and previous.service == rule.service and not previous.denial:
@@ -89,9 +94,10 @@ class HeaderDecryptor:
         return rule._replace(request_headers=(), response_headers=(), denial=NOT_DECRYPTED)
 
     def _decrypt_access_rules(self, rule: Rule) -> Rule:
+        """Decrypt a rule's password hashes, auth paths and rewrites. If any is missing, the rule denies requests."""
         plaintexts = {}
-        for text in _list_access_texts(rule):
-            plaintext = self._plaintexts.get(text, text)
+        for text in _list_access_control_values(rule):
+            plaintext = self._plaintexts.get(text, text)  # an unencrypted value stands for itself
             if plaintext is None:
                 return rule._replace(users=(), auth_services=(), rewrites=(), denial=NOT_DECRYPTED)
             plaintexts[text] = plaintext
@@ -115,12 +121,14 @@ class HeaderDecryptor:
         return tuple(decrypted)
 
 
-def _list_texts(rule: Rule) -> Iterator[str]:
+def _list_sensitive_values(rule: Rule) -> Iterator[str]:
+    """Yield every value of a rule that may be stored encrypted."""
     yield from (value for _, value in (*rule.request_headers, *rule.response_headers))
-    yield from _list_access_texts(rule)
+    yield from _list_access_control_values(rule)
 
 
-def _list_access_texts(rule: Rule) -> Iterator[str]:
+def _list_access_control_values(rule: Rule) -> Iterator[str]:
+    """Yield the values of a rule that decide who may reach which path, and may be stored encrypted."""
     yield from (password_hash for _, password_hash in rule.users)
     yield from (auth.target for auth in rule.auth_services)
     yield from (replacement for _, replacement in rule.rewrites)

@@ -39,8 +39,8 @@ class MiddlewareConflict(Struct, frozen=True):
 
 def ingress_ports(spec: ServiceSpec) -> list[int]:
     """Return the ports on which a service receives ingress requests, also as a canary or an auth service."""
-    own = {route.port for route, policy in spec.served_routes if policy.is_proxied}
-    return sorted(own.union(spec.template.ingress_ports))
+    route_ports = {route.port for route, policy in spec.served_routes if policy.is_proxied}
+    return sorted(route_ports.union(spec.template.ingress_ports))
 
 
 def build_ingress_rules(service: ServiceId, spec: ServiceSpec) -> tuple[Rule, ...]:
@@ -53,13 +53,15 @@ def apply_shared_middlewares(rule: Rule, shared: Mapping[str, SharedMiddleware])
     if undefined := [name for name in rule.middlewares if name not in shared]:
         return rule._replace(denial=f"the middleware {undefined[0]} is not defined")
 
-    defaults = sorted(name for name in shared if shared[name].is_default and name not in rule.middlewares)
-    names = tuple(dict.fromkeys((*defaults, *rule.middlewares)))
+    # Default middlewares run before the named ones. Each is prepended to the rule, hence the reverse order.
+    default_names = sorted(name for name in shared if shared[name].is_default and name not in rule.middlewares)
+    names = tuple(dict.fromkeys((*default_names, *rule.middlewares)))
     for name in reversed(names):
         middleware = shared[name]
-        if name in defaults:  # an auth service must be able to show its login page
-            others = tuple(auth for auth in middleware.forward_auth if auth.service != rule.service)
-            middleware = middleware.model_copy(update={"forward_auth": others})
+        # A default middleware must not put an auth service behind itself, or its login page would be unreachable.
+        if name in default_names:
+            other_auth_services = tuple(auth for auth in middleware.forward_auth if auth.service != rule.service)
+            middleware = middleware.model_copy(update={"forward_auth": other_auth_services})
         rule = _prepend_middleware(rule, middleware)
 
     if rule.is_passthrough and (rule.users or rule.auth_services or rule.regex_redirects):
@@ -77,6 +79,7 @@ def find_middleware_conflicts(
 
 
 def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy: HttpPolicy) -> Rule:
+    """Convert one HTTP route of a service into the data plane's rule, without the shared middlewares."""
     tls = policy.backend_tls or BackendTls()
     rule = Rule(
         route.host or ANY_HOST,
@@ -96,6 +99,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
         owner="" if policy.is_proxied else service,
         original_hosts=policy.original_hosts,
     )
+    # With a network policy, only the client addresses that it allows on the route's port are served.
     if spec.allow_from is not None:
         address_ranges = []
         for caller in spec.allow_from:
@@ -103,15 +107,17 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
             if caller.addresses and covers_port:
                 address_ranges.append(caller.addresses)
         allowed = intersect_ranges(address_ranges, ())
-        # Without the rule, a shorter prefix would serve its paths.
+        # If no address is allowed, the rule stays and denies. Otherwise a rule with a shorter prefix would get its
+        # paths.
         rule = rule._replace(allow_from=allowed, denial="" if allowed else NO_CLIENT_ALLOWED)
     return _prepend_middleware(rule, policy)
 
 
 def _intersect_users(users: Iterable[tuple[str, str]], others: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
-    """Return the users that both lists have with the same password hash.
+    """Return the (name, password hash) pairs that both user lists contain.
 
-    Equal hashes have different ciphertexts in two stacks. Such a user is listed with both, for `HeaderDecryptor`.
+    Encrypted hashes cannot be compared, because each stack encrypts the same hash differently. Such a user is listed
+    once with each hash, and `HeaderDecryptor` later removes the user if the decrypted hashes differ.
     """
     common = []
     for name, password_hash in users:
@@ -128,20 +134,23 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
     denial = "this route denies all requests" if middleware.is_denied else rule.denial
 
     # A client must satisfy both the rule and the middleware.
-    allowed = rule.allow_from or middleware.allow_from
+    allowed_ranges = rule.allow_from or middleware.allow_from
     users = rule.users or tuple(middleware.users.items())
     if rule.allow_from and middleware.allow_from:
-        allowed = intersect_ranges(rule.allow_from, middleware.allow_from)
-        denial = denial if allowed else NO_CLIENT_ALLOWED
+        allowed_ranges = intersect_ranges(rule.allow_from, middleware.allow_from)
+        denial = denial if allowed_ranges else NO_CLIENT_ALLOWED
     if rule.users and middleware.users:
         users = _intersect_users(rule.users, middleware.users)
         denial = denial if users else NO_COMMON_USER
+
+    # The stricter rate limit and body size limit apply.
     rates = [rate for rate in (rule.rate, middleware.rate) if rate is not None]
     strictest_rate = None
     if rates:
         strictest_rate = RateLimit(min(rate.requests_per_s for rate in rates), min(rate.burst for rate in rates))
     body_limits_bytes = [limit for limit in (rule.body_bytes_max, middleware.body_bytes_max) if limit]
 
+    # The middleware's steps go before the rule's own.
     auth_services = (
         AuthService(ServiceId(auth.service), auth.port, auth.target, auth.request_headers, auth.response_headers)
         for auth in middleware.forward_auth
@@ -151,7 +160,7 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
     return rule._replace(
         denial=denial,
         is_internal=rule.is_internal or middleware.is_internal,
-        allow_from=allowed,
+        allow_from=allowed_ranges,
         users=users,
         rate=strictest_rate,
         body_bytes_max=min(body_limits_bytes, default=0),
@@ -165,14 +174,16 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
 
 
 def _backends(service: ServiceId, route: HttpRoute, policy: HttpPolicy) -> Iterator[Backend]:
-    share = policy.canary.percent if policy.canary else 0
-    yield Backend(service, route.port, FULL_SHARE_PERCENT - share)
+    """Yield the route's service and its canary service, if any, each with its percentage of the requests."""
+    canary_percent = policy.canary.percent if policy.canary else 0
+    yield Backend(service, route.port, FULL_SHARE_PERCENT - canary_percent)
     if policy.canary is not None:
-        yield Backend(ServiceId(policy.canary.service), route.port, share)
+        yield Backend(ServiceId(policy.canary.service), route.port, canary_percent)
 
 
 def drop_missing_canary(rule: Rule, existing: Collection[ServiceId]) -> Rule:
     """Return the rule without its canary backend if that service no longer exists."""
     if all(backend.service in existing for backend in rule.backends):
         return rule
-    return rule._replace(backends=(rule.backends[0]._replace(share=FULL_SHARE_PERCENT),))
+    main_backend = rule.backends[0]
+    return rule._replace(backends=(main_backend._replace(share=FULL_SHARE_PERCENT),))

@@ -22,8 +22,8 @@ from swarmlet.network.routing.routes import RouteTable, RouteTableBuilder, build
 
 FAULT_RETRY_S = 5.0
 FULL_PASS_EVERY_S = 60.0
-# A batch of a full pass occupies the event loop for a few milliseconds.
 SERVICES_PER_BATCH = 20
+"""A full pass, which derives all services again, runs in batches that each take a few milliseconds."""
 BATCH_EVERY_S = 0.1
 
 log = structlog.get_logger()
@@ -34,6 +34,7 @@ class RoutesUpdate(NamedTuple):
 
     has_changes: bool
     completes_full_pass: bool
+    """Whether the update finished the periodic derivation of all services, changed or not."""
 
 
 class NodeRoutes:
@@ -41,21 +42,22 @@ class NodeRoutes:
 
     def __init__(self, setup: DataPlaneConfig) -> None:
         self.table = RouteTable()
-        self.local_route = build_local_route(ClusterState(), ObservedState(), setup.node)
+        self.local_tasks_route = build_local_route(ClusterState(), ObservedState(), setup.node)
         """The route that lists every task on this node."""
-        self.clients: tuple[dict[str, ServiceId], bool, str] = {}, False, ""
+        self.local_task_ips: tuple[dict[str, ServiceId], bool, str] = {}, False, ""
         """The service of each local task address, whether this mapping is complete, and the tasks' subnet."""
-        self._setup = setup
+        self._config = setup
         self._builder = RouteTableBuilder(setup.node)
         self._local_inputs: tuple[object, ...] = ()
-        self._full_pass_at = time.monotonic() + FULL_PASS_EVERY_S
-        self._remaining: list[ServiceId] = []
+        """The inputs from which the local tasks' route and addresses were last derived."""
+        self._next_full_pass_at = time.monotonic() + FULL_PASS_EVERY_S
+        self._full_pass_queue: list[ServiceId] = []
         """The services that the current full pass has not reached yet."""
 
     @property
     def next_update_s(self) -> float:
         """The time until the next update is due, even if nothing changes."""
-        if self._remaining:
+        if self._full_pass_queue:
             return BATCH_EVERY_S
         return FAULT_RETRY_S if self.table.faults else FULL_PASS_EVERY_S
 
@@ -63,33 +65,38 @@ class NodeRoutes:
         self, state: ClusterState, observed: ObservedState, statuses: Mapping[TaskId, TaskStatus], is_serving: bool
     ) -> RoutesUpdate:
         """Recompute the node's routing table. `statuses` are those of this node's tasks."""
+        # As a safety net against missed changes, a periodic full pass derives all services again, a batch per update.
         now = time.monotonic()
-        if now >= self._full_pass_at:
-            self._full_pass_at = now + FULL_PASS_EVERY_S
-            self._remaining = list(state.services)
-        batch = self._remaining[:SERVICES_PER_BATCH]
-        self._remaining = self._remaining[SERVICES_PER_BATCH:]
+        if now >= self._next_full_pass_at:
+            self._next_full_pass_at = now + FULL_PASS_EVERY_S
+            self._full_pass_queue = list(state.services)
+        batch = self._full_pass_queue[:SERVICES_PER_BATCH]
+        self._full_pass_queue = self._full_pass_queue[SERVICES_PER_BATCH:]
 
-        before, self.table = self.table, self._builder.update(state, observed, batch)
-        for fault in set(self.table.faults) - set(before.faults):
+        # Derive the changed services and the batch, and log each new failure once.
+        previous_table, self.table = self.table, self._builder.update(state, observed, batch)
+        for fault in set(self.table.faults) - set(previous_table.faults):
             log.error("routes_not_derived", service=fault.service, problem=fault.reason)
 
-        local_before = self.local_route
-        self._update_local(state, observed, statuses, is_serving)
-        has_changes = self.table is not before
-        if not has_changes and self.local_route is not local_before:
-            has_changes = self.local_route != local_before
-        return RoutesUpdate(has_changes, completes_full_pass=bool(batch) and not self._remaining)
+        previous_local_route = self.local_tasks_route
+        self._update_local_tasks(state, observed, statuses, is_serving)
+        # An unchanged table is the same object, so identity avoids most comparisons of content.
+        has_changes = self.table is not previous_table
+        if not has_changes and self.local_tasks_route is not previous_local_route:
+            has_changes = self.local_tasks_route != previous_local_route
+        return RoutesUpdate(has_changes, completes_full_pass=bool(batch) and not self._full_pass_queue)
 
-    def _update_local(
+    def _update_local_tasks(
         self, state: ClusterState, observed: ObservedState, statuses: Mapping[TaskId, TaskStatus], is_serving: bool
     ) -> None:
-        node = self._setup.node
+        """Derive the route to this node's tasks and the map of their IP addresses, unless the inputs are unchanged."""
+        node = self._config.node
         inputs = state.revision, observed.nodes.get(node), statuses, is_serving
         if inputs == self._local_inputs:
             return
-        self.local_route = build_local_route(state, observed, node)
+        self.local_tasks_route = build_local_route(state, observed, node)
         self._local_inputs = inputs
-        if self._setup.virtual:
-            clients, is_complete = map_local_task_ips(state, statuses, node)
-            self.clients = clients, is_complete and is_serving, get_node_subnet(state, node, self._setup.containers)
+        if self._config.virtual:  # the node has a service IP range, so it does service discovery
+            service_by_ip, is_complete = map_local_task_ips(state, statuses, node)
+            subnet = get_node_subnet(state, node, self._config.containers)
+            self.local_task_ips = service_by_ip, is_complete and is_serving, subnet

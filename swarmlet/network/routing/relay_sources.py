@@ -1,4 +1,4 @@
-"""Derives the nodes from which a service with a network policy (`allow_from`) accepts relayed connections. Pure.
+"""Derives which nodes may relay (proxy) connections to the tasks of a service with a network policy. No I/O.
 
 - Only committed state and the sender's certificate count. A compromised node can claim any caller in a header, or none.
 - Voters are allowed, and so are workers that run a task of an allowed caller. A node that forwards a relay checks its
@@ -21,22 +21,22 @@ class AllowedRelaySources:
 
     def __init__(self) -> None:
         self._revision = -1
-        self._guarded: tuple[RelayRestriction, ...] = ()
+        self._restrictions: tuple[RelayRestriction, ...] = ()
 
     def derive_relay_restrictions(self, state: ClusterState) -> tuple[RelayRestriction, ...]:
         """Return the tasks, open ports and allowed nodes of each service with a network policy."""
         if state.revision != self._revision:
             has_workers = any(identity.value.role is NodeRole.NODE for identity in state.identities.values())
             restrictions = []
-            if has_workers:  # voters are always allowed
+            if has_workers:  # only workers are restricted, so a cluster of voters needs no rules
                 caller_nodes = _CallerNodes(state)
                 for stored in state.services.values():
-                    restriction = _guarded_tasks(state, stored.value, caller_nodes)
+                    restriction = _build_restriction(state, stored.value, caller_nodes)
                     if restriction is not None:
                         restrictions.append(restriction)
-            self._guarded = tuple(restrictions)
+            self._restrictions = tuple(restrictions)
             self._revision = state.revision
-        return self._guarded
+        return self._restrictions
 
 
 class _CallerNodes:
@@ -44,8 +44,8 @@ class _CallerNodes:
 
     def __init__(self, state: ClusterState) -> None:
         self._state = state
-        self._of_networks: dict[str, set[NodeId]] = {}
-        self._of_services: dict[ServiceId, set[NodeId]] = {}
+        self._nodes_by_network: dict[str, set[NodeId]] = {}
+        self._nodes_by_service: dict[ServiceId, set[NodeId]] = {}
 
     @cached_property
     def voters(self) -> set[NodeId]:
@@ -54,22 +54,22 @@ class _CallerNodes:
 
     def of_service(self, id_: ServiceId) -> set[NodeId]:
         """Return the nodes that run a task of the service."""
-        if id_ not in self._of_services:
+        if id_ not in self._nodes_by_service:
             tasks = self._state.all_tasks_of(id_) if id_ in self._state.services else ()
-            self._of_services[id_] = {stored.value.node for stored in tasks}
-        return self._of_services[id_]
+            self._nodes_by_service[id_] = {stored.value.node for stored in tasks}
+        return self._nodes_by_service[id_]
 
     def of_network(self, name: str) -> set[NodeId]:
         """Return the nodes that run a task in the network."""
-        if name not in self._of_networks:
+        if name not in self._nodes_by_network:
             nodes: set[NodeId] = set()
-            for service in self._members.get(name, ()):
+            for service in self._services_by_network.get(name, ()):
                 nodes |= self.of_service(service)
-            self._of_networks[name] = nodes
-        return self._of_networks[name]
+            self._nodes_by_network[name] = nodes
+        return self._nodes_by_network[name]
 
     @cached_property
-    def _members(self) -> dict[str, list[ServiceId]]:
+    def _services_by_network(self) -> dict[str, list[ServiceId]]:
         members: dict[str, list[ServiceId]] = {}
         for id_, stored in self._state.services.items():
             for name in stored.value.networks:
@@ -77,13 +77,17 @@ class _CallerNodes:
         return members
 
 
-def _guarded_tasks(state: ClusterState, service: Service, caller_nodes: _CallerNodes) -> RelayRestriction | None:
+def _build_restriction(state: ClusterState, service: Service, caller_nodes: _CallerNodes) -> RelayRestriction | None:
+    """Return which nodes may connect to a service's tasks on which ports, or None if all nodes may use all ports."""
     callers = service.spec.allow_from
+    # A rule that allows client addresses on every port cannot be enforced here, since any node could claim such a
+    # client.
     if callers is None or any(caller.addresses and not caller.ports for caller in callers):
         return None
     tasks = [stored.value for stored in state.all_tasks_of(service.id)]
 
-    # A client's address cannot be verified, and every node serves published ports and the ingress.
+    # These ports are open to every node: those allowed for client addresses, which a node could forge, and published
+    # and ingress ports, for which every node forwards traffic.
     open_ports: set[int] = set()
     for caller in callers:
         if caller.addresses:
@@ -92,6 +96,7 @@ def _guarded_tasks(state: ClusterState, service: Service, caller_nodes: _CallerN
         open_ports.update(template.ingress_ports)
         open_ports.update(port.target for port in template.ports)
 
+    # The other ports are open to voters, and to the nodes that run a task of an allowed caller.
     nodes = set(caller_nodes.voters)
     for caller in callers:
         if caller.network:

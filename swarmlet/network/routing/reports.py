@@ -20,8 +20,8 @@ from swarmlet.model.ids import ServiceId
 from swarmlet.network.routing.recent_requests import RecentRequests
 
 PORTS_REQUEST_TIMEOUT_S = 2.0
-ShownPorts = tuple[tuple[Any, ...], ...]
-"""The content of a `ControlKind.PORT_STATS` message."""
+RawPortStats = tuple[tuple[Any, ...], ...]
+"""The ports, endpoints and counters in a `ControlKind.PORT_STATS` message, not yet decoded."""
 
 
 class DataPlaneUnavailable(SwarmletError):
@@ -44,16 +44,18 @@ class DataPlaneReports:
         self.rules_installed = asyncio.Event()
         """Set once the kernel has the firewall rules for this node's containers."""
         self.notes = TaskNetworkLogClient(writer)
+        """Queries the data plane's log of the tasks' network calls, for diagnosis."""
         self.on_use: Callable[[ServiceId], None] = lambda _service: None
         """Called every second while a service that can scale to zero is in use."""
         self.on_rules_repaired: Callable[[], None] = lambda: None
+        """Called when the data plane has restored firewall rules that had been removed."""
         self.on_canary_counts: Callable[[CountsByTask], None] = lambda _counts: None
-        self._port_requests: list[asyncio.Future[ShownPorts]] = []
+        self._port_requests: list[asyncio.Future[RawPortStats]] = []
 
-    async def request_ports(self, writer: asyncio.StreamWriter) -> ShownPorts:
+    async def request_ports(self, writer: asyncio.StreamWriter) -> RawPortStats:
         """Ask the process for its ports and endpoints. Raises `DataPlaneUnavailable`."""
         write_message(writer, ControlKind.PORT_STATS_REQUEST)
-        response: asyncio.Future[ShownPorts] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[RawPortStats] = asyncio.get_running_loop().create_future()
         self._port_requests.append(response)
         try:
             async with asyncio.timeout(PORTS_REQUEST_TIMEOUT_S):
@@ -86,11 +88,13 @@ class DataPlaneReports:
                 self._on_log(*fields)
 
     def _on_log(self, level: str, event: str, fields: dict[str, str]) -> None:
+        """Write an event of the data plane to the agent's log."""
         log_forwarded_event(level, event, fields)
         if event == RULES_RESTORED_EVENT:
             self.on_rules_repaired()
 
-    def _on_ports(self, ports: ShownPorts) -> None:
+    def _on_ports(self, ports: RawPortStats) -> None:
+        """Answer all waiting `request_ports` calls with the received statistics."""
         requests, self._port_requests = self._port_requests, []
         for request in requests:
             if not request.done():

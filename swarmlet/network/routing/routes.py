@@ -61,9 +61,9 @@ from swarmlet.network.routing.ingress_routes import (
     ingress_ports,
 )
 
-DEFAULT_SETTINGS = Balancing()
-FAR_FACTOR = 1.5
-"""Tasks at up to this multiple of the nearest one's distance are as good, since distances are approximate."""
+DEFAULT_BALANCING = Balancing()
+NEAR_DISTANCE_RATIO_MAX = 1.5
+"""A task counts as near up to this multiple of the nearest task's round-trip time, which is only an estimate."""
 
 
 class PortConflict(Struct, frozen=True):
@@ -102,8 +102,8 @@ class RouteTable(Struct, frozen=True):
     """One node's routes, service discovery records and ingress rules."""
 
     routes: Mapping[PublishedAddress, Route] = field(default_factory=dict)
-    named: tuple[ServiceEntry, ...] = ()
-    """All services that have a service IP, sorted."""
+    service_records: tuple[ServiceEntry, ...] = ()
+    """The service discovery record of each service that has a service IP, sorted by service id."""
     rules: tuple[Rule, ...] = ()
     """The ingress rules, at most one per host and path."""
     conflicts: tuple[PortConflict | RuleConflict | MiddlewareConflict, ...] = ()
@@ -120,11 +120,12 @@ class RouteTableBuilder:
 
     def __init__(self, local: NodeId) -> None:
         self._local = local
-        self._dirty = ChangeTracker()
+        self._change_tracker = ChangeTracker()
         self._node_states: dict[NodeId, tuple[bool, bool, Mapping[str, str]]] = {}
         """Whether each node is alive, whether it has been declared down, and its labels."""
         self._distances_ms: Mapping[NodeId, int] = {}
-        self._claims: dict[ServiceId, _Claims] = {}
+        """The round-trip times from this node to the others, as of the previous update."""
+        self._routing_by_service: dict[ServiceId, _ServiceRouting] = {}
         self._faults: dict[ServiceId, RouteDerivationFailure] = {}
         self._table = RouteTable()
 
@@ -133,113 +134,124 @@ class RouteTableBuilder:
 
         The services in `again` are derived even if they are unchanged.
         """
-        dirty = self._dirty.pop_changes(state, observed)
-        faults = dict(self._faults)
-        deleted_services = self._claims.keys() - state.services.keys()
+        # Find the services whose routes may have changed. Those that failed last time are retried.
+        changes = self._change_tracker.pop_changes(state, observed)
+        previous_faults = dict(self._faults)
+        deleted_services = self._routing_by_service.keys() - state.services.keys()
         outdated_services = {
-            *dirty.services,
+            *changes.services,
             *again,
-            *faults,
+            *previous_faults,
             *deleted_services,
-            *self._services_affected_by(dirty.nodes, state, observed),
+            *self._services_affected_by(changes.nodes, state, observed),
             *self._services_at_new_distances(state, observed),
         }
 
+        # Derive those services again, and rebuild the table only if a result differs.
         has_changed = False
         for service in outdated_services:
-            before = self._claims.get(service)
-            self._derive(service, state, observed)
-            has_changed |= self._claims.get(service) != before
-        if has_changed or self._faults != faults:
-            self._table = self._merge_claims(state)
+            previous_routing = self._routing_by_service.get(service)
+            self._derive_service(service, state, observed)
+            has_changed |= self._routing_by_service.get(service) != previous_routing
+        if has_changed or self._faults != previous_faults:
+            self._table = self._merge_into_table(state)
         return self._table
 
     def _services_affected_by(
         self, nodes: Iterable[NodeId], state: ClusterState, observed: ObservedState
     ) -> Iterator[ServiceId]:
         """Yield the services affected by nodes whose liveness or labels changed."""
-        for id_ in nodes:
-            is_alive = observed.liveness(id_) is Liveness.ALIVE
-            before = self._node_states.get(id_)
-            current = (is_alive, state.is_down(id_), _labels(id_, state, observed))
-            if current == before:
+        for node_id in nodes:
+            is_alive = observed.liveness(node_id) is Liveness.ALIVE
+            previous = self._node_states.get(node_id)
+            current = (is_alive, state.is_down(node_id), _get_node_labels(node_id, state, observed))
+            if current == previous:
                 continue
-            self._node_states[id_] = current
-            yield from (task.service for task in state.tasks_on(id_))
-            if id_ == self._local:
-                # This node's zone may have changed.
+            self._node_states[node_id] = current
+            yield from (task.service for task in state.tasks_on(node_id))
+            if node_id == self._local:
+                # This node's zone label may have changed, which affects every service that prefers its own zone.
                 for service, stored in state.services.items():
                     if stored.value.spec.balancing.prefer is Locality.ZONE:
                         yield service
 
     def _services_at_new_distances(self, state: ClusterState, observed: ObservedState) -> set[ServiceId]:
         """Return the services with tasks on nodes whose distance from this node changed."""
-        own = observed.nodes.get(self._local)
-        before, self._distances_ms = self._distances_ms, own.distances_ms if own else {}
-        changed = before.items() ^ self._distances_ms.items()
+        local_node = observed.nodes.get(self._local)
+        previous_distances_ms, self._distances_ms = self._distances_ms, local_node.distances_ms if local_node else {}
+        changed_entries = previous_distances_ms.items() ^ self._distances_ms.items()
         services: set[ServiceId] = set()
-        for node, _ in changed:
+        for node, _ in changed_entries:
             services.update(task.service for task in state.tasks_on(node))
         return services
 
-    def _derive(self, service: ServiceId, state: ClusterState, observed: ObservedState) -> None:
+    def _derive_service(self, service: ServiceId, state: ClusterState, observed: ObservedState) -> None:
+        """Derive and store one service's routing. After an error, keep its previous routing and record the fault."""
         self._faults.pop(service, None)
         if service not in state.services:
-            self._claims.pop(service, None)
+            self._routing_by_service.pop(service, None)
             return
         try:
             routes = _build_service_routes(service, state, observed, self._local)
             spec = state.services[service].value.spec
             rules = build_ingress_rules(service, spec)
-            self._claims[service] = _Claims(
+            self._routing_by_service[service] = _ServiceRouting(
                 state.services[service].created, routes, _build_service_record(service, state), rules, spec.middlewares
             )
-        except Exception as error:  # noqa: BLE001 - whatever it is, it is this service's alone
+        except Exception as error:  # noqa: BLE001 - one service's error must not affect the others
             self._faults[service] = RouteDerivationFailure(service, f"{type(error).__name__}: {error}")
 
-    def _merge_claims(self, state: ClusterState) -> RouteTable:
+    def _merge_into_table(self, state: ClusterState) -> RouteTable:
+        """Combine the routes and rules of all services into one table, and record their conflicts."""
         routes: dict[PublishedAddress, Route] = {}
         rules: dict[tuple[str, str, bool], tuple[ServiceId, Rule]] = {}
         conflicts: list[PortConflict | RuleConflict | MiddlewareConflict] = []
-        shared: dict[str, SharedMiddleware] = {}
+        shared_middlewares: dict[str, SharedMiddleware] = {}
 
-        # The first claim wins, so the oldest service keeps a contested port, middleware name or ingress path.
-        oldest_first = sorted(self._claims.items(), key=lambda item: (item[1].created, item[0]))
-        for service, claims in oldest_first:
-            for published, route in claims.routes.items():
+        # Services are merged from oldest to newest, so the oldest keeps a contested port, middleware name or path.
+        oldest_first = sorted(self._routing_by_service.items(), key=lambda item: (item[1].created, item[0]))
+        for service, routing in oldest_first:
+            for published, route in routing.routes.items():
                 if published in routes:
                     conflicts.append(PortConflict(published, winner=routes[published].service, refused=service))
                 elif published.port != ANY_PORT and _is_cluster_ip(published.host_address, state):
                     conflicts.append(PortConflict(published, winner="the cluster's own network", refused=service))
                 else:
                     routes[published] = route
-            for name, middleware in claims.middlewares.items():
-                shared.setdefault(name, middleware)
-            for rule in claims.rules:
+            for name, middleware in routing.middlewares.items():
+                shared_middlewares.setdefault(name, middleware)
+            for rule in routing.rules:
                 owner, _ = rules.setdefault((rule.host, rule.path, rule.is_exact), (service, rule))
                 if owner != service:
                     conflicts.append(RuleConflict(rule.host + rule.path, winner=owner, refused=service))
 
-        named = tuple(claims.named for _, claims in sorted(self._claims.items()) if claims.named is not None)
+        by_service_id = sorted(self._routing_by_service.items())
+        records = tuple(routing.service_record for _, routing in by_service_id if routing.service_record is not None)
         faults = tuple(fault for _, fault in sorted(self._faults.items()))
-        conflicts += find_middleware_conflicts(rules.values(), shared)
-        served = tuple(
-            apply_shared_middlewares(drop_missing_canary(rule, self._claims), shared) for _, rule in rules.values()
+        conflicts += find_middleware_conflicts(rules.values(), shared_middlewares)
+        served_rules = tuple(
+            apply_shared_middlewares(drop_missing_canary(rule, self._routing_by_service), shared_middlewares)
+            for _, rule in rules.values()
         )
-        return RouteTable(routes, named, served, tuple(conflicts), faults)
+        return RouteTable(routes, records, served_rules, tuple(conflicts), faults)
 
 
-class _Claims(NamedTuple):
+class _ServiceRouting(NamedTuple):
+    """The routes, DNS record, ingress rules and middlewares of one service, before conflicts are resolved."""
+
     created: int
     """When the service was created. The oldest service wins a conflict."""
     routes: Mapping[PublishedAddress, Route]
-    named: ServiceEntry | None
+    service_record: ServiceEntry | None
     rules: tuple[Rule, ...]
     middlewares: Mapping[str, SharedMiddleware]
 
 
 def _is_cluster_ip(host: str, state: ClusterState) -> bool:
-    """Return whether the address is a service IP or task IP. A subnet's gateway belongs to its node."""
+    """Return whether the address is a service IP or task IP.
+
+    Each node's tasks have a /24 subnet. Its first address, the gateway, belongs to the node and not to a task.
+    """
     network, _, last_octet = host.rpartition(".")
     if host in state.tables[ADDRESSES].objects:
         return True
@@ -250,6 +262,7 @@ def _is_cluster_ip(host: str, state: ClusterState) -> bool:
 def _build_service_routes(
     service: ServiceId, state: ClusterState, observed: ObservedState, local: NodeId
 ) -> dict[PublishedAddress, Route]:
+    """Build the routes to one service: for its published ports, its service IPs and its ingress backend ports."""
     spec = state.services[service].value.spec
     service_ips = state.tables[ADDRESSES].by["service"].get(service, {})
     backend_ports = ingress_ports(spec)
@@ -257,33 +270,38 @@ def _build_service_routes(
     if not (service_ips or backend_ports or spec.template.ports or any(task.template.ports for task in tasks)):
         return {}
 
+    # Select the tasks that may receive connections.
     running = []
     for task in tasks:
-        if task.desired is not DesiredTaskState.RUN or not _has_traffic(state, task):
+        if task.desired is not DesiredTaskState.RUN or not _is_in_serving_revision(state, task):
             continue
-        # A node that has just returned serves again before its new status is committed.
+        # A node that is back according to gossip serves at once, although the committed state still lists it as down.
         if not state.is_down(task.node) or observed.liveness(task.node) is Liveness.ALIVE:
             running.append(task)
     running.sort(key=lambda task: task.id)
 
-    callers = _build_allowed_callers(spec)
+    allowed_callers = _build_allowed_callers(spec)
     locality = _choose_locality(spec, running)
-    can_wake = spec.idle_s > 0 and not state.services[service].value.is_stopped
+    scales_to_zero = spec.idle_s > 0 and not state.services[service].value.is_stopped
 
+    # Each published port gets its own route.
     routes = {}
-    for published, (plain, targets) in _build_published_routes(service, spec, running, observed, local).items():
-        route = _apply_balancing(plain, spec.balancing, locality, state, observed, local)
+    published_routes = _build_published_routes(service, spec, running, observed, local)
+    for published, (unbalanced_route, container_ports) in published_routes.items():
+        route = _apply_balancing(unbalanced_route, spec.balancing, locality, state, observed, local)
         route = _apply_limits(route, spec.connections)
-        routes[published] = route._replace(callers=callers_for_ports(callers, *targets), scales_to_zero=can_wake)
+        routes[published] = route._replace(
+            callers=callers_for_ports(allowed_callers, *container_ports), scales_to_zero=scales_to_zero
+        )
 
     # Service IPs and the ingress share their endpoints, but the ingress has its own limits and needs ready tasks.
     if service_ips or backend_ports:
         route = _build_service_ip_route(service, running, state, observed, local)
         route = _apply_balancing(route, spec.balancing, locality, state, observed, local)
-        route = route._replace(scales_to_zero=can_wake)
+        route = route._replace(scales_to_zero=scales_to_zero)
         service_ip_route = _apply_limits(route, spec.connections)
         for address in service_ips:
-            routes[PublishedAddress(address, ANY_PORT)] = service_ip_route._replace(callers=callers)
+            routes[PublishedAddress(address, ANY_PORT)] = service_ip_route._replace(callers=allowed_callers)
 
         ready_endpoints = tuple(endpoint for endpoint in route.endpoints if not endpoint.is_unready)
         ingress_route = route._replace(endpoints=ready_endpoints)
@@ -304,11 +322,15 @@ def _build_allowed_callers(spec: ServiceSpec) -> tuple[AllowedCaller, ...] | Non
 
 
 def _choose_locality(spec: ServiceSpec, running: list[Task]) -> Locality:
-    """Return the declared preference, or else `NEAR` unless that would distort shares that the user has chosen."""
+    """Return which tasks to prefer: as the service declares, and by default the nearest ones.
+
+    Preferring near tasks would distort the traffic shares of a canary rollout or of custom balancing settings. In those
+    cases the default is to prefer no task.
+    """
     if spec.balancing.prefer is not None:
         return spec.balancing.prefer
     has_canaries = spec.rollout.canary is not None and len({task.revision for task in running}) > 1
-    return Locality.NEAR if spec.balancing == DEFAULT_SETTINGS and not has_canaries else Locality.ANY
+    return Locality.NEAR if spec.balancing == DEFAULT_BALANCING and not has_canaries else Locality.ANY
 
 
 def _mark_far_endpoints(
@@ -318,17 +340,19 @@ def _mark_far_endpoints(
     distances_ms = {endpoint.node: observed.distance_ms(local, endpoint.node) for endpoint in route.endpoints}
     if locality in (Locality.NEAR, Locality.ANY) and not any(distances_ms.values()):
         return route
-    serving = (endpoint for endpoint in route.endpoints if not (endpoint.is_unconfirmed or endpoint.is_unready))
-    nearest_ms = min((distances_ms[endpoint.node] for endpoint in serving), default=0)
+    healthy_endpoints = (
+        endpoint for endpoint in route.endpoints if not (endpoint.is_unconfirmed or endpoint.is_unready)
+    )
+    nearest_ms = min((distances_ms[endpoint.node] for endpoint in healthy_endpoints), default=0)
 
     def is_far(node: NodeId) -> bool:
         match locality:
             case Locality.NODE:
                 return node != local
             case Locality.ZONE:
-                return _zone(node, state, observed) != _zone(local, state, observed)
+                return _get_zone(node, state, observed) != _get_zone(local, state, observed)
             case Locality.NEAR:
-                return distances_ms[node] >= FAR_FACTOR * nearest_ms + DISTANT_MS
+                return distances_ms[node] >= NEAR_DISTANCE_RATIO_MAX * nearest_ms + DISTANT_MS
             case Locality.ANY:
                 return False
 
@@ -342,17 +366,20 @@ def _mark_far_endpoints(
 def _apply_balancing(
     route: Route, balancing: Balancing, locality: Locality, state: ClusterState, observed: ObservedState, local: NodeId
 ) -> Route:
+    """Apply a service's load balancing settings to a route: locality, node weights and balancing method."""
     route = _mark_far_endpoints(route, locality, state, observed, local)
+    # With a weight label, each endpoint's weight is the value of that label on its node.
     if label := balancing.weight_label:
         weights = {}
         for endpoint in route.endpoints:
-            node_labels = _labels(endpoint.node, state, observed)
-            weights[endpoint.node] = _weight(node_labels.get(label, ""))
+            node_labels = _get_node_labels(endpoint.node, state, observed)
+            weights[endpoint.node] = _parse_weight(node_labels.get(label, ""))
         weighted = tuple(endpoint._replace(weight=weights[endpoint.node]) for endpoint in route.endpoints)
         route = route._replace(endpoints=weighted)
     is_round_robin = balancing.method is BalancingMethod.ROUND_ROBIN
-    choice = BalancingOptions(balancing.sticky, balancing.slow_start_s, is_round_robin, label != "")
-    return route._replace(choice=choice)
+    is_weighted = label != ""
+    options = BalancingOptions(balancing.sticky, balancing.slow_start_s, is_round_robin, is_weighted)
+    return route._replace(choice=options)
 
 
 def _apply_limits(route: Route, limits: ConnectionLimits) -> Route:
@@ -361,17 +388,18 @@ def _apply_limits(route: Route, limits: ConnectionLimits) -> Route:
     return route._replace(choice=choice)
 
 
-def _weight(label: str) -> float:
+def _parse_weight(label: str) -> float:
     """Parse a weight label. Anything but a positive number counts as 1, since labels are arbitrary text."""
     return (float(label) or 1.0) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", label) else 1.0
 
 
-def _zone(node: NodeId, state: ClusterState, observed: ObservedState) -> str:
+def _get_zone(node: NodeId, state: ClusterState, observed: ObservedState) -> str:
     """Return the node's zone. A node without a zone label forms its own zone."""
-    return _labels(node, state, observed).get(ZONE_LABEL) or node
+    return _get_node_labels(node, state, observed).get(ZONE_LABEL) or node
 
 
-def _labels(node: NodeId, state: ClusterState, observed: ObservedState) -> Mapping[str, str]:
+def _get_node_labels(node: NodeId, state: ClusterState, observed: ObservedState) -> Mapping[str, str]:
+    """Return a node's labels. Those set through the API override those that the node declares itself."""
     observed_node = observed.nodes.get(node)
     stored = state.nodes.get(node)
     labels: dict[str, str] = {}
@@ -383,12 +411,13 @@ def _labels(node: NodeId, state: ClusterState, observed: ObservedState) -> Mappi
     return labels
 
 
-def _has_traffic(state: ClusterState, task: Task) -> bool:
+def _is_in_serving_revision(state: ClusterState, task: Task) -> bool:
+    """Return False if a blue-green rollout currently sends all traffic to a revision other than the task's."""
     rollout = state.rollouts.get(task.service)
     return rollout is None or rollout.value.serving in (NO_REVISION, task.revision)
 
 
-def _map_targets(template: TaskTemplate) -> dict[PublishedAddress, int]:
+def _map_published_to_container_ports(template: TaskTemplate) -> dict[PublishedAddress, int]:
     return {
         PublishedAddress(port.host_address, port.published, port.protocol): port.target
         for port in template.published_ports
@@ -400,28 +429,40 @@ def _build_published_routes(
     service: ServiceId, spec: ServiceSpec, running: list[Task], observed: ObservedState, local: NodeId
 ) -> dict[PublishedAddress, tuple[Route, set[int]]]:
     """Return the route of each published port, with the container ports that it leads to in any revision."""
-    targets = defaultdict(set, {published: {target} for published, target in _map_targets(spec.template).items()})
+    container_ports = defaultdict(
+        set, {published: {target} for published, target in _map_published_to_container_ports(spec.template).items()}
+    )
     endpoints: dict[PublishedAddress, list[RoutedEndpoint]] = defaultdict(list)
+    # Tasks whose node has not reported on them yet. The data plane keeps using them if they served before.
     unreported: dict[PublishedAddress, list[TaskId]] = defaultdict(list)
     for task in running:
         status = observed.status(task.node, task.id)
+        # Reversed, so that the first endpoint for a port wins.
         endpoint_by_port = {endpoint.target_port: endpoint for endpoint in reversed(status.endpoints)} if status else {}
-        is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
+        is_node_unreachable = observed.liveness(task.node) is not Liveness.ALIVE
         has_reported = _has_reported(status)
-        proxy_ports = task.template.proxy_protocol
-        for published, target in _map_targets(task.template).items():
-            targets[published].add(target)
+        proxy_protocol_ports = task.template.proxy_protocol
+        for published, target in _map_published_to_container_ports(task.template).items():
+            container_ports[published].add(target)
             if not has_reported:
                 unreported[published].append(task.id)
             if endpoint := endpoint_by_port.get(target):
                 local_address = Address(endpoint.host, endpoint.port) if task.node == local else None
                 routed = RoutedEndpoint(
-                    task.node, task.id, target, local_address, is_doubtful, proxy_protocol_ports=proxy_ports
+                    task.node,
+                    task.id,
+                    target,
+                    local_address,
+                    is_node_unreachable,
+                    proxy_protocol_ports=proxy_protocol_ports,
                 )
                 endpoints[published].append(routed)
     return {
-        published: (Route(service, tuple(endpoints[published]), tuple(unreported[published])), targets[published])
-        for published in sorted(targets)
+        published: (
+            Route(service, tuple(endpoints[published]), tuple(unreported[published])),
+            container_ports[published],
+        )
+        for published in sorted(container_ports)
     }
 
 
@@ -431,22 +472,24 @@ def _build_service_ip_route(
     """Build the route of a service IP: to all ports of each task, or the declared ports of a host-network task."""
     endpoints: list[RoutedEndpoint] = []
     unreported: list[TaskId] = []
-    # a client that wakes a service waits until it is ready
-    is_reachable_early = not state.services[service].value.spec.idle_s
+    # Tasks are reachable while they start, so that the members of a clustered application can find each other. A
+    # service that scales to zero (`idle_s`) is the exception: the client that wakes it must wait for a ready task.
+    allows_unready_tasks = not state.services[service].value.spec.idle_s
     for task in running:
         status = observed.status(task.node, task.id)
         if not _has_reported(status):
             unreported.append(task.id)  # the data plane keeps the task if it served before
         if status is None:
             continue
-        is_reachable = status.ready or (is_reachable_early and _is_reachable_while_starting(task, status))
+        is_reachable = status.ready or (allows_unready_tasks and _is_reachable_while_starting(task, status))
         if not is_reachable:
             continue
 
+        # A task with its own IP address is reachable on every port, and any other task only on its declared ports.
         targets = {endpoint.target_port: Address(endpoint.host, endpoint.port) for endpoint in status.endpoints}
         if status.address:
             targets = {ANY_PORT: Address(status.address, ANY_PORT)}
-        is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
+        is_node_unreachable = observed.liveness(task.node) is not Liveness.ALIVE
         task_ip = _task_ip(task, status, state, observed)
         hostname = _own_host_name(task, observed.nodes[task.node].name) if task_ip else ""
 
@@ -456,7 +499,7 @@ def _build_service_ip_route(
                 task.id,
                 port,
                 local_address=target if task.node == local else None,
-                is_unconfirmed=is_doubtful,
+                is_unconfirmed=is_node_unreachable,
                 own_address=task_ip,
                 slot=task.slot if task_ip else 0,
                 is_unready=not status.ready,
@@ -471,8 +514,11 @@ def _build_service_ip_route(
 def _own_host_name(task: Task, node_name: str) -> str:
     """Return the host name that resolves to this task alone, or "" if all tasks of its service share one."""
     hostname = task.template.options.hostname
-    if not hostname:  # only the task's node knows whether its image has volumes, so every replica gets the record
+    # A replica's default host name depends on whether its image has volumes, which only the task's node knows. Every
+    # replica therefore gets a DNS record for that name.
+    if not hostname:
         return replica_host_name(task.service.partition(".")[2], task.slot, node_name)
+    # A configured host name is unique to the task only if it has a placeholder, such as {{.Task.Slot}}.
     variables = build_task_variables(task.id, task.service, task.slot, task.node, node_name)
     return expand_placeholders(hostname, variables).lower() if "{{" in hostname else ""
 
@@ -480,7 +526,8 @@ def _own_host_name(task: Task, node_name: str) -> str:
 def _is_reachable_while_starting(task: Task, status: TaskStatus) -> bool:
     """Return whether a starting task may be reached before it is healthy.
 
-    A task that needs a lease is excluded because it may lack it, and an unhealthy task because it must stop.
+    A task that may run only with a lease from the leader is excluded, because it may not have the lease yet. So is a
+    task that has already failed a check.
     """
     is_starting = status.phase is Phase.RUNNING and status.health is Health.UNKNOWN
     return is_starting and status.address != "" and not status.unready and not task.template.needs_lease
@@ -493,6 +540,7 @@ def _task_ip(task: Task, status: TaskStatus, state: ClusterState, observed: Obse
         return ""
     if task.template.options.network is NetworkMode.HOST:
         return observed.nodes[task.node].address.host
+    # `subnet` is the address of the node's /24 network, such as 10.210.7.0, so this tests for the prefix "10.210.7.".
     return status.address if status.address.startswith(subnet.removesuffix("0")) else ""
 
 
@@ -501,18 +549,18 @@ def _build_service_record(service: ServiceId, state: ClusterState) -> ServiceEnt
     address = state.service_ip_of(service)
     if address is None:
         return None
-    stored = state.services[service].value
-    links = {alias: service_id(stored.stack, name) for alias, name in stored.spec.links.items()}
-    has_tasks = bool(state.tables[SUBNETS].objects)  # tasks have cluster-wide addresses
-    ports = tuple(sorted({port.target for port in stored.spec.template.ports})) if has_tasks else ()
-    spec = stored.spec
+    definition = state.services[service].value
+    links = {alias: service_id(definition.stack, name) for alias, name in definition.spec.links.items()}
+    tasks_have_cluster_ips = bool(state.tables[SUBNETS].objects)
+    ports = tuple(sorted({port.target for port in definition.spec.template.ports})) if tasks_have_cluster_ips else ()
+    spec = definition.spec
     is_single = (
-        spec.mode is ServiceMode.REPLICATED and spec.autoscale is None and state.desired_replicas_of(stored) == 1
+        spec.mode is ServiceMode.REPLICATED and spec.autoscale is None and state.desired_replicas_of(definition) == 1
     )
     return ServiceEntry(
         service,
         address,
-        stored.networks,
+        definition.networks,
         links,
         ports,
         spec.isolated,
@@ -532,17 +580,20 @@ def map_local_task_ips(
     It is incomplete until a newly started agent has found all running tasks. `statuses` must be the agent's own, since
     gossip omits fields above the cluster's feature level.
     """
-    seen = {id_: status for id_, status in statuses.items() if not status.is_unobserved}
-    clients = {status.address: status.service for status in seen.values() if status.address}
-    return clients, all(task.id in seen for task in state.tasks_on(local))
+    observed_statuses = {id_: status for id_, status in statuses.items() if not status.is_unobserved}
+    service_by_ip = {status.address: status.service for status in observed_statuses.values() if status.address}
+    return service_by_ip, all(task.id in observed_statuses for task in state.tasks_on(local))
 
 
 def _has_reported(status: TaskStatus | None) -> bool:
-    """Return whether the task's node knows if it is serving. A newly started agent has not probed it yet."""
+    """Return whether the task's node has reported a definite state: ready, unhealthy or ended.
+
+    This is False while the task starts, and after an agent restart until the agent has probed the task again.
+    """
     if status is None:
         return False
     if status.exit_code is not None and status.phase is not Phase.RUNNING and not status.is_unobserved:
-        return True  # it is being restarted, and its address is gone
+        return True  # the task has exited, and has no address until it is restarted
     return status.health is not Health.UNKNOWN or status.phase not in (Phase.PENDING, Phase.STARTING, Phase.RUNNING)
 
 

@@ -25,7 +25,7 @@ class _WakeRequest(Struct, frozen=True):
     service: ServiceId
 
 
-# It grants nothing that a client of the service lacks.
+# Any member may call it, since any client could wake the service just by connecting to it.
 WAKE_RPC = Rpc("service.wake", _WakeRequest, EMPTY, TrustLevel.MEMBER, timeout_s=5.0)
 
 
@@ -35,10 +35,11 @@ class ServiceWaker:
     def __init__(self, consensus: Consensus, publish: Callable[[ServiceUseCounts], None]) -> None:
         self._consensus = consensus
         self._publish = publish
-        self._counts: dict[ServiceId, int] = {}
+        self._use_counts: dict[ServiceId, int] = {}
+        """For each service, a counter that rises while it is in use. The leader sees it through gossip."""
         self._publish_timer: asyncio.TimerHandle | None = None
         self._published_at = 0.0
-        self._waking: set[ServiceId] = set()
+        self._services_being_woken: set[ServiceId] = set()
         self._scope = TaskScope("sleeping services")
 
     async def close(self) -> None:
@@ -52,33 +53,38 @@ class ServiceWaker:
         state = self._consensus.replica.state
         if service not in state.services:
             return
-        self._counts[service] = self._counts.get(service, 0) + 1
+        self._use_counts[service] = self._use_counts.get(service, 0) + 1
 
         # All services share one report, so the service with the shortest idle timeout sets its time.
         loop = asyncio.get_running_loop()
-        every_s = min(REPORT_INTERVAL_S, state.services[service].value.spec.idle_s / REPORTS_PER_IDLE_TIMEOUT)
-        publish_at = max(loop.time(), self._published_at + every_s)
+        report_interval_s = min(REPORT_INTERVAL_S, state.services[service].value.spec.idle_s / REPORTS_PER_IDLE_TIMEOUT)
+        # Move the pending report forward if this service needs it sooner.
+        publish_at = max(loop.time(), self._published_at + report_interval_s)
         if self._publish_timer is None or publish_at < self._publish_timer.when():
             if self._publish_timer is not None:
                 self._publish_timer.cancel()
             self._publish_timer = loop.call_at(publish_at, self._publish_counts)
 
-        if service in state.asleep and service not in self._waking:
-            self._waking.add(service)
-            self._scope.spawn(self._wake(service)).add_done_callback(lambda _: self._waking.discard(service))
+        # A service that is scaled to zero gets one wake request at a time.
+        if service in state.asleep and service not in self._services_being_woken:
+            self._services_being_woken.add(service)
+            self._scope.spawn(self._wake(service)).add_done_callback(
+                lambda _: self._services_being_woken.discard(service)
+            )
 
     async def handle_wake_request(self, _sender: NodeId, request: _WakeRequest) -> None:
-        """Wake a service for a node, which cannot write the state itself if it is a worker."""
+        """Scale a sleeping service up from zero, on behalf of a node that cannot write the cluster state itself."""
         transaction = build_scale_from_zero(self._consensus.replica.state, request.service)
         if transaction is not None:
             await self._consensus.submit(transaction)
 
     def _publish_counts(self) -> None:
+        """Gossip the use counters of the services that still exist."""
         services = self._consensus.replica.state.services
-        self._counts = {id_: count for id_, count in self._counts.items() if id_ in services}
+        self._use_counts = {id_: count for id_, count in self._use_counts.items() if id_ in services}
         self._publish_timer = None
         self._published_at = asyncio.get_running_loop().time()
-        self._publish(ServiceUseCounts(counts=dict(self._counts)))
+        self._publish(ServiceUseCounts(counts=dict(self._use_counts)))
 
     async def _wake(self, service: ServiceId) -> None:
         """Ask the leader to wake a service. After a failure, the waiting client triggers a retry within a second."""

@@ -43,9 +43,11 @@ RECONNECT_DELAY_S = 0.1
 START_RETRY_S = 1.0
 STARTUP_GRACE_S = 5.0
 SILENT_CHECKS_MAX = 6
-CREDENTIALS = struct.Struct("3i")
-NO_ANSWER = "published ports: the data plane is not responding and receives no updates"
-GONE_HINT = f"reconnecting or restarting it now; after a crash, see {OUTPUT_FILE_NAME}{PREVIOUS_OUTPUT_SUFFIX}"
+"""The process is killed after this many heartbeat intervals without a message."""
+PEER_CREDENTIALS = struct.Struct("3i")
+"""Linux's `struct ucred`: process id, user id and group id."""
+NOT_RESPONDING_PROBLEM = "published ports: the data plane is not responding and receives no updates"
+DISCONNECTED_HINT = f"reconnecting or restarting it now; after a crash, see {OUTPUT_FILE_NAME}{PREVIOUS_OUTPUT_SUFFIX}"
 
 log = structlog.get_logger()
 
@@ -70,18 +72,20 @@ class DataPlaneSupervisor:
         self, directory: Path, setup: DataPlaneConfig, contexts: PeerTlsContexts, listener: ConnectionListener
     ) -> None:
         self.needed = asyncio.Event()
-        """No process is started until this is set."""
+        """Set once the node has traffic to serve. No data plane process is started before that."""
         self.writer: asyncio.StreamWriter | None = None
         """The connection to a process that understands this agent's messages."""
         self.pid = 0
         self.start_problem = ""
         self._directory = directory
-        self._setup = setup
-        self._contexts = contexts
+        self._config = setup
+        self._tls_contexts = contexts
         self._listener = listener
-        self._outdated: asyncio.StreamWriter | None = None
-        """The connection to a process that needs a successor. It may be the same as `writer`."""
-        self._has_new_message = self._expects_heartbeats = False
+        self._outdated_writer: asyncio.StreamWriter | None = None
+        """The connection to a process that must be replaced, for its release or settings. It may also be `writer`."""
+        self._has_new_message = False
+        """Whether the process has sent anything since the last check for a hang."""
+        self._expects_heartbeats = False
         self._disconnected_at = time.monotonic()
 
     @property
@@ -91,12 +95,12 @@ class DataPlaneSupervisor:
 
     def is_current(self) -> bool:
         """Return whether no process is needed, or the process has this agent's release and configuration."""
-        return not self.is_missing and self._outdated is None
+        return not self.is_missing and self._outdated_writer is None
 
     def problem(self) -> str:
         """Return why no process is running, or an empty string."""
         is_overdue = self.is_missing and time.monotonic() - self._disconnected_at > STARTUP_GRACE_S
-        return self.start_problem or (NO_ANSWER if is_overdue else "")
+        return self.start_problem or (NOT_RESPONDING_PROBLEM if is_overdue else "")
 
     async def run(self) -> None:
         """Supervise the process until cancelled. Cancellation leaves the process running."""
@@ -105,33 +109,35 @@ class DataPlaneSupervisor:
             group.create_task(self._kill_when_hung())
 
     def reconfigure(self, setup: DataPlaneConfig) -> None:
-        """Replace the process if the configuration has changed. One that is not connected is checked when it is."""
-        if setup != self._setup:
-            self._setup = setup
-            self._outdated = self._outdated or self.writer
+        """Replace the process if the configuration has changed. A disconnected process is checked on reconnection."""
+        if setup != self._config:
+            self._config = setup
+            self._outdated_writer = self._outdated_writer or self.writer
             self.replace_if_outdated()
 
     def replace_if_outdated(self) -> None:
         """Ask the process to hand over to a successor if its release or configuration is outdated."""
-        if self._outdated is None:
+        if self._outdated_writer is None:
             return
-        log.info("data_plane_handover_requested", version=self._setup.version)
+        log.info("data_plane_handover_requested", version=self._config.version)
         if prepare_handover(self.pid):
             write_message(
-                self._outdated,
+                self._outdated_writer,
                 ControlKind.START_SUCCESSOR,
-                self._setup,
+                self._config,
                 build_command_line(self._directory),
                 build_environment(),
             )
 
     async def _stay_connected(self) -> None:
+        """Connect to the data plane process and dispatch its messages. Reconnect whenever the connection ends."""
         while True:
             reader, writer = await self._connect()
             self.start_problem = ""
             connected_at = time.monotonic()
             self.pid = _peer_pid(writer)
             self._expects_heartbeats = True
+
             try:
                 async for kind, fields in read_messages(reader):
                     self._has_new_message = True
@@ -143,20 +149,24 @@ class DataPlaneSupervisor:
                 log.exception("data_plane_message_invalid")
                 await asyncio.sleep(START_RETRY_S)
             finally:
-                self.writer = self._outdated = None
+                self.writer = None
+                self._outdated_writer = None
                 self._expects_heartbeats = False
                 self._disconnected_at = time.monotonic()
                 self._listener.on_disconnected()
                 writer.close()
-            log.warning("data_plane_disconnected", hint=GONE_HINT)
+            log.warning("data_plane_disconnected", hint=DISCONNECTED_HINT)
             if time.monotonic() < connected_at + START_RETRY_S:
-                await asyncio.sleep(RECONNECT_DELAY_S)  # avoids a hot loop if it closes every connection
+                await asyncio.sleep(RECONNECT_DELAY_S)  # avoids a busy loop if the process closes every connection
 
-    def _on_setup(self, writer: asyncio.StreamWriter, setup: tuple[Any, ...]) -> None:
-        self._outdated = writer if setup != self._setup else None
+    def _on_setup(self, writer: asyncio.StreamWriter, process_config: tuple[Any, ...]) -> None:
+        """Handle the message in which the process reports its configuration, and replace an outdated process."""
+        self._outdated_writer = writer if process_config != self._config else None
         self.replace_if_outdated()
-        process_format = setup[0].partition("/")[2]
-        own_format = self._setup.version.partition("/")[2]
+
+        # The first field is the version, RELEASE/FORMAT. Only a process with the same format gets tables.
+        process_format = process_config[0].partition("/")[2]
+        own_format = self._config.version.partition("/")[2]
         if process_format == own_format:
             self.writer = writer
             self._listener.on_connected(writer)
@@ -177,6 +187,7 @@ class DataPlaneSupervisor:
                     os.kill(self.pid, signal.SIGKILL)
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect to the data plane's Unix socket. If nothing listens there, start the process once it is needed."""
         child: subprocess.Popen[bytes] | None = None
         while True:
             try:
@@ -188,27 +199,30 @@ class DataPlaneSupervisor:
                     child = await self._start(child)
                 await asyncio.sleep(CONNECT_RETRY_S)
             except OSError as error:
-                # The agent itself lacks a resource, so starting a second process would be wrong.
-                self._fail(f"can't be reached: {error}")
+                # The agent lacks a resource, such as file descriptors. The process may be running, so none is started.
+                self._report_start_problem(f"can't be reached: {error}")
                 await asyncio.sleep(START_RETRY_S)
 
-    async def _start(self, before: subprocess.Popen[bytes] | None) -> subprocess.Popen[bytes] | None:
-        """Start a process. `before` is the previous attempt, which exited during startup."""
-        output = self._directory / OUTPUT_FILE_NAME
-        if before is not None:
-            self._fail(f"exited at startup with status {before.returncode}: see {output}{PREVIOUS_OUTPUT_SUFFIX}")
+    async def _start(self, failed_process: subprocess.Popen[bytes] | None) -> subprocess.Popen[bytes] | None:
+        """Launch a process, or return None on failure. `failed_process` is an earlier one that exited at startup."""
+        output_path = self._directory / OUTPUT_FILE_NAME
+        if failed_process is not None:
+            self._report_start_problem(
+                f"exited at startup with status {failed_process.returncode}: see {output_path}{PREVIOUS_OUTPUT_SUFFIX}"
+            )
             await asyncio.sleep(START_RETRY_S)
-        start = StartupState(self._setup, self._contexts.relay_pem, gate=self._contexts.gate)
+        startup_state = StartupState(self._config, self._tls_contexts.relay_pem, gate=self._tls_contexts.gate)
         try:
             return await asyncio.to_thread(
-                launch_process, build_command_line(self._directory), build_environment(), start, output
+                launch_process, build_command_line(self._directory), build_environment(), startup_state, output_path
             )
         except OSError as error:
-            self._fail(f"can't be started: {error}")
+            self._report_start_problem(f"can't be started: {error}")
             await asyncio.sleep(START_RETRY_S)
             return None
 
-    def _fail(self, problem: str) -> None:
+    def _report_start_problem(self, problem: str) -> None:
+        """Record why the process is unavailable, and log the reason if it is new."""
         problem = f"published ports: the data plane {problem}"
         if problem != self.start_problem:
             log.error("data_plane_unavailable", problem=problem)
@@ -217,5 +231,7 @@ class DataPlaneSupervisor:
 
 def _peer_pid(writer: asyncio.StreamWriter) -> int:
     """Return the id of the process at the other end of a Unix socket (unix(7))."""
-    credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size)
-    return int(CREDENTIALS.unpack(credentials)[0])
+    credentials = writer.get_extra_info("socket").getsockopt(
+        socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size
+    )
+    return int(PEER_CREDENTIALS.unpack(credentials)[0])

@@ -343,7 +343,7 @@ def test_host_name_template_is_expanded_for_each_endpoint() -> None:
     table = RouteTable.from_state(state, observed, ALICE)
 
     assert table.routes[PublishedAddress("10.211.0.5", ANY_PORT)].endpoints[0].hostname == "rep-1"
-    assert table.named[0].hostname == "rep-{{.task.slot}}"
+    assert table.service_records[0].hostname == "rep-{{.task.slot}}"
 
 
 def test_unready_task_is_a_last_resort_for_service_ip_traffic() -> None:
@@ -399,7 +399,7 @@ def test_services_get_the_default_stack_network_unless_they_declare_others() -> 
         Subnet(subnet="10.210.7.0", node=ALICE),
     ]
 
-    db, web = RouteTable.from_state(a_state(plain, joined, *addresses), observed_nodes({}), ALICE).named
+    db, web = RouteTable.from_state(a_state(plain, joined, *addresses), observed_nodes({}), ALICE).service_records
 
     assert web[:8] == (plain.id, "10.211.0.5", {f"{plain.stack}_default": ()}, {}, (8080,), False, False, True)
     assert db.networks == {"edge": ("postgres",)}
