@@ -18,7 +18,7 @@ class AddressRefused(ConnectionFailed):
     def __init__(self, endpoint: str, kind: str) -> None:
         remedy = f'use another address, or add "{endpoint}" to {ALLOW_SETTING} in each node\'s configuration file'
         self.predicate = f"leads to {kind}, {endpoint} ({remedy})"
-        """The message without its subject."""
+        """The message without its leading "it", so that a caller can name the server as the subject."""
         super().__init__(f"it {self.predicate}")
 
 

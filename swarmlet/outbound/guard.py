@@ -27,13 +27,13 @@ from swarmlet.outbound.sockets import BUFFER_BYTES, Streams, open_tunnel
 CONNECTIONS_MAX = 64
 HANDSHAKE_TIMEOUT_S = 10.0
 USER = "swarmlet"
-VERSION = 5
+SOCKS_VERSION = 5
 PASSWORD_METHOD = 2
 PASSWORD_VERSION = 1
-CONNECT = 1
-IPV4 = 1
-NAME = 3
-IPV6 = 4
+CONNECT_COMMAND = 1
+ADDRESS_TYPE_IPV4 = 1
+ADDRESS_TYPE_NAME = 3
+ADDRESS_TYPE_IPV6 = 4
 SUCCEEDED = 0
 FAILED = 1
 _HOST = re.compile(r"[\w.:-]+", re.ASCII)
@@ -52,7 +52,7 @@ class Guard:
 
     @property
     def failure(self) -> ConnectionFailed | None:
-        """Why the last failed connection was not made, unless the program has reached that server since."""
+        """The error of the last failed connection, or None if the program has reached that server since."""
         return self._last_failure[1] if self._last_failure else None
 
     def format_url(self, scheme: str) -> str:
@@ -80,7 +80,8 @@ class Guard:
         serving.add_done_callback(lambda _: writer.close())
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(OSError, EOFError, ValueError):  # the client has left, or is not the program
+        """Handle one SOCKS connection: authenticate the client, connect to the requested server, and relay the data."""
+        with suppress(OSError, EOFError, ValueError):  # the client has disconnected or failed the handshake
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 await self._authenticate(reader, writer)
                 server = await _read_request(reader)
@@ -94,17 +95,20 @@ class Guard:
                 await _relay((reader, writer), (server_reader, server_writer))
 
     async def _authenticate(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Negotiate password authentication and check the password. Raises `ValueError` if either fails."""
         (version,) = await reader.readexactly(1)
-        if version != VERSION or PASSWORD_METHOD not in await _read_counted(reader):
+        if version != SOCKS_VERSION or PASSWORD_METHOD not in await _read_length_prefixed(reader):
             raise ValueError("the client offers no password")
-        _send(writer, bytes([VERSION, PASSWORD_METHOD]))
-        await reader.readexactly(1)  # the version
-        await _read_counted(reader)  # the user
-        if not hmac.compare_digest(await _read_counted(reader), self._password.encode()):
+        _send(writer, bytes([SOCKS_VERSION, PASSWORD_METHOD]))
+
+        await reader.readexactly(1)  # skips the version of the password exchange
+        await _read_length_prefixed(reader)  # skips the user name
+        if not hmac.compare_digest(await _read_length_prefixed(reader), self._password.encode()):
             raise ValueError("the password is wrong")
         _send(writer, bytes([PASSWORD_VERSION, SUCCEEDED]))
 
     async def _connect(self, server: Address) -> Streams:
+        """Connect to a server under the outbound rules, and remember a failure for the `failure` property."""
         url = URL.build(scheme=self._scheme, host=server.host, port=server.port)
         try:
             streams = await open_tunnel(self._rules, url)
@@ -121,8 +125,8 @@ async def open_guard(rules: OutboundRules, scheme: str) -> AsyncIterator[Guard]:
     """Run a guard for the duration of the block.
 
     Args:
-        scheme: `https` if the program uses only TLS, otherwise `http`. It selects the host's own proxy.
-            Mail passes `smtp`, and so uses neither.
+        scheme: `https` if the program uses only TLS, otherwise `http`. It selects whether connections
+            go through the host's HTTPS_PROXY or HTTP_PROXY. With `smtp`, for mail, they use no proxy.
     """
     guard = Guard(rules, scheme)
     try:
@@ -132,29 +136,30 @@ async def open_guard(rules: OutboundRules, scheme: str) -> AsyncIterator[Guard]:
         await guard.close()
 
 
-async def _read_counted(reader: asyncio.StreamReader) -> bytes:
+async def _read_length_prefixed(reader: asyncio.StreamReader) -> bytes:
     (size_bytes,) = await reader.readexactly(1)
     return await reader.readexactly(size_bytes)
 
 
 async def _read_request(reader: asyncio.StreamReader) -> Address:
-    _, command, _, address_type = await reader.readexactly(4)
-    if command != CONNECT or address_type not in (IPV4, NAME, IPV6):
+    """Read a SOCKS CONNECT request, and return the address of the server that it asks for."""
+    _version, command, _reserved, address_type = await reader.readexactly(4)
+    if command != CONNECT_COMMAND or address_type not in (ADDRESS_TYPE_IPV4, ADDRESS_TYPE_NAME, ADDRESS_TYPE_IPV6):
         raise ValueError("the request is not supported")
-    if address_type == NAME:
-        host = (await _read_counted(reader)).decode().strip("[]")
+    if address_type == ADDRESS_TYPE_NAME:
+        host = (await _read_length_prefixed(reader)).decode().strip("[]")
     else:
-        host = str(ip_address(await reader.readexactly(4 if address_type == IPV4 else 16)))
+        host = str(ip_address(await reader.readexactly(4 if address_type == ADDRESS_TYPE_IPV4 else 16)))
     port = int.from_bytes(await reader.readexactly(2))
-    # The name may become part of a request to the host's proxy.
+    # The name may be copied into an HTTP request to the host's proxy, so it must not be able to inject headers.
     if not _HOST.fullmatch(host):
         raise ValueError("the name is malformed")
     return Address(host, port)
 
 
 def _format_reply(status: int) -> bytes:
-    """Return the reply to a request. No client uses the bound address in it."""
-    return bytes([VERSION, status, 0, IPV4]) + bytes(6)
+    """Return a SOCKS reply. Its last six bytes, the bound IPv4 address and port, are zero since no client uses them."""
+    return bytes([SOCKS_VERSION, status, 0, ADDRESS_TYPE_IPV4]) + bytes(6)
 
 
 def _send(writer: asyncio.StreamWriter, content: bytes) -> None:
@@ -170,7 +175,7 @@ async def _relay(client: Streams, server: Streams) -> None:
 
     async def upload() -> None:
         await _copy(client_reader, server_writer)
-        # No HTTP client waits for a response after it has closed its side.
+        # HTTP clients do not half-close, so the end of the upload means that the client has left.
         server_writer.transport.abort()
 
     async with asyncio.TaskGroup() as group:

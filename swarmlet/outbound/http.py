@@ -46,8 +46,10 @@ class HttpClient:
 
     def __init__(self, rules: OutboundRules, stall_s: float) -> None:
         self._rules = rules
-        self._checked = _open_session(self._create_checked_socket, stall_s)
-        self._unchecked = _open_session(None, stall_s)
+        self._checked_session = _open_session(self._create_checked_socket, stall_s)
+        """Checks each IP address against the outbound rules when it creates the socket."""
+        self._unchecked_session = _open_session(None, stall_s)
+        """For connections to a proxy or a trusted host, whose addresses an admin has chosen."""
         self._last_refusal: AddressRefused | None = None
 
     async def request(
@@ -65,12 +67,13 @@ class HttpClient:
         is_trusted = url.host_port_subcomponent in self._rules.trusted_hosts
         if proxy and not is_trusted:
             await check_before_proxy(self._rules, url)
-        session = self._unchecked if proxy or is_trusted else self._checked
+        session = self._unchecked_session if proxy or is_trusted else self._checked_session
         try:
             return await session.request(
                 method, url, headers=headers, data=content, ssl=tls, proxy=proxy, allow_redirects=False
             )
         except aiohttp.ClientConnectorError as error:
+            # aiohttp preserves only the errno of `_create_checked_socket`'s error, so raise the saved original.
             if error.errno == _REFUSED_ERRNO and self._last_refusal is not None:
                 raise self._last_refusal from None
             raise
@@ -82,16 +85,17 @@ class HttpClient:
             if response.status not in REDIRECT_STATUSES:
                 return response
             response.release()
-            # A signature may cover the query exactly as it is written.
+            # The location is not re-encoded, because a signed URL is valid only with its query exactly as written.
             url = url.join(URL(response.headers.get("Location", "").replace(" ", "%20"), encoded=True))
         raise ConnectionFailed(f"it redirects more than {REDIRECTS_MAX} times")
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._checked.close()
-        await self._unchecked.close()
+        await self._checked_session.close()
+        await self._unchecked_session.close()
 
     def _create_checked_socket(self, address_info: aiohttp.AddrInfoType) -> socket.socket:
+        """Create a socket for aiohttp, unless the outbound rules refuse the IP address that it will connect to."""
         family, kind, protocol, _, address = address_info
         try:
             self._rules.check_address(str(address[0]), int(address[1]))
@@ -123,12 +127,14 @@ async def fetch(
     timeout_s: float = RESPONSE_TIMEOUT_S,
     bytes_max: int = RESPONSE_BYTES_MAX,
 ) -> Response:
-    """Send a GET, or a POST of content, and return the whole response. A redirect could leak, and is not followed.
+    """Send a GET, or a POST of content, and return the whole response.
+
+    Redirects are not followed, because they could send the headers or the body to another server.
 
     Args:
         ca: CA certificates in PEM. Empty uses the system's.
         or_plain: Also accept a URL without TLS.
-        timeout_s: For the whole exchange.
+        timeout_s: The time limit for the request and its complete response.
 
     Raises:
         RequestFailed: If no complete response has arrived within the limits.
@@ -158,7 +164,7 @@ async def read_body(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
 
 @contextmanager
 def translate_errors(url: str) -> Iterator[None]:
-    """Turn the errors of a request into a `RequestFailed`. Those of aiohttp may quote the response."""
+    """Turn the errors of a request into a `RequestFailed`. aiohttp's own messages could reveal the response."""
     try:
         yield
     except (ConnectionFailed, aiohttp.ClientError, OSError, ValueError) as error:
@@ -173,6 +179,7 @@ def create_tls_client_context(ca: str) -> ssl.SSLContext:
 
 
 def _describe_failure(error: Exception) -> str:
+    """Return why a request failed, without quoting anything that the server sent. "It" means the server."""
     match error:
         case ConnectionFailed():
             return str(error)
@@ -198,6 +205,7 @@ def _describe_failure(error: Exception) -> str:
 
 
 def _open_session(socket_factory: aiohttp.SocketFactoryType | None, stall_s: float) -> aiohttp.ClientSession:
+    """Create an aiohttp session without cookies, whose reads fail after `stall_s` without data."""
     return aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(socket_factory=socket_factory),
         cookie_jar=aiohttp.DummyCookieJar(),

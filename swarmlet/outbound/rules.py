@@ -38,7 +38,7 @@ class OutboundRules(Struct, frozen=True, kw_only=True):
     trusted_hosts: frozenset[str] = frozenset()
     """Each `HOST[:PORT]` to which HTTP requests may go whatever its address is. See `trust_hosts`."""
     checks_addresses: bool = True
-    """False only in the CLI, which can reach nothing that its user cannot."""
+    """False only in the CLI, which runs with its user's own network access and so needs no restrictions."""
 
     @classmethod
     def for_cli(cls, environment: Mapping[str, str]) -> Self:
@@ -51,7 +51,7 @@ class OutboundRules(Struct, frozen=True, kw_only=True):
         return replace(self, proxies={name: variables[name] for name in PROXY_VARIABLES if name in variables})
 
     def trust_hosts(self, hosts: Iterable[str]) -> Self:
-        """Return rules that also allow each `HOST[:PORT]`. Only the host's or the cluster's admin may name one."""
+        """Return rules that also allow each `HOST[:PORT]`. The hosts must come from an admin, never from a user."""
         return replace(self, trusted_hosts=self.trusted_hosts.union(hosts))
 
     def trust_configured_url(self, url: str) -> Self:
@@ -63,24 +63,24 @@ class OutboundRules(Struct, frozen=True, kw_only=True):
     def check_address(self, host: str, port: int) -> None:
         """Raise `AddressRefused` unless an IP address may be called, and `ValueError` if `host` is a name."""
         address = _parse_destination(host)
-        is_allowed = Address(str(address), port) in self.allowed or Address(str(address), ANY_PORT) in self.allowed
-        kind = self._classify(address)
-        if kind and self.checks_addresses and not is_allowed:
-            raise AddressRefused(str(Address(str(address), port)), kind)
+        is_exception = Address(str(address), port) in self.allowed or Address(str(address), ANY_PORT) in self.allowed
+        forbidden_kind = self._describe_if_forbidden(address)
+        if forbidden_kind and self.checks_addresses and not is_exception:
+            raise AddressRefused(str(Address(str(address), port)), forbidden_kind)
 
     def find_proxy(self, url: URL) -> str | None:
         """Return the URL of the proxy for an HTTP or HTTPS server, if it has one. Raises `ConnectionFailed`."""
         variable = f"{url.scheme.upper()}_PROXY"
         proxy = self.proxies.get(variable)
         exceptions = (*NEVER_PROXIED, *self.proxies.get("NO_PROXY", "").lower().split(","))
-        if not proxy or any(_matches(url, entry.strip()) for entry in exceptions):
+        if not proxy or any(_matches_no_proxy_entry(url, entry.strip()) for entry in exceptions):
             return None
         if proxy.startswith("socks"):
             raise ConnectionFailed(f"{variable} names a SOCKS proxy, which is not supported: use an HTTP proxy")
         return proxy if "://" in proxy else f"http://{proxy}"
 
-    def _classify(self, address: IPv4Address | IPv6Address) -> str:
-        """Return what makes an address special, or an empty string."""
+    def _describe_if_forbidden(self, address: IPv4Address | IPv6Address) -> str:
+        """Return the kind of forbidden address that this is, for an error message, or "" if it may be called."""
         if address.is_loopback or address.is_unspecified or address.is_link_local or is_metadata_address(str(address)):
             return "a loopback or metadata address"
         if any(address in ip_network(network) for network in self.task_networks):
@@ -94,17 +94,18 @@ def normalize_proxy_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def _parse_destination(host: str) -> IPv4Address | IPv6Address:
-    """Parse an IP address. If it is an IPv6 address that stands for an IPv4 address, return that one."""
+    """Parse an IP address. For an IPv4-mapped or NAT64 address, return the IPv4 address in its last four bytes."""
     address = ip_address(host.partition("%")[0])
     if isinstance(address, IPv6Address) and (address.ipv4_mapped or address in _NAT64):
         return ip_address(address.packed[-4:])
     return address
 
 
-def _matches(url: URL, entry: str) -> bool:
+def _matches_no_proxy_entry(url: URL, entry: str) -> bool:
     """Return whether an entry of NO_PROXY, which is a network or a domain with an optional port, covers a URL."""
     with suppress(ValueError):
         return ip_address(url.host or "") in ip_network(entry, strict=False)
+    # The entry is a domain. With a leading dot it matches only subdomains, and otherwise also the domain itself.
     suffix = entry.removeprefix("*").removesuffix(f":{url.port}")
     if suffix.startswith("."):
         return (url.host or "").endswith(suffix)

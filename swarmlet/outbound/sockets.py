@@ -22,7 +22,7 @@ CONNECT_TIMEOUT_S = 10.0
 """The timeout for connecting. It excludes DNS, which needs 5 s to give up on one dead server."""
 RESOLVE_TIMEOUT_S = 30.0
 ATTEMPT_TIMEOUT_S = 3.0
-"""How long one address may delay the name's next one."""
+"""The connect timeout for each of a name's addresses but the last, so that a dead one causes little delay."""
 ADDRESSES_MAX = 8
 BUFFER_BYTES = 256 * 1024
 
@@ -30,7 +30,7 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 async def resolve_allowed(rules: OutboundRules, host: str, port: int) -> list[str]:
-    """Return those of a host's IP addresses that may be called. There is at least one."""
+    """Resolve a host and return the IP addresses that the rules allow. Raises `AddressRefused` if none is allowed."""
     allowed = list[str]()
     refusals = list[AddressRefused]()
     for address in await _resolve(host, port):
@@ -54,23 +54,24 @@ async def choose_address(rules: OutboundRules, host: str, port: int) -> str:
     addresses = await resolve_allowed(rules, host, port)
     if len(addresses) == 1:
         return addresses[0]
-    # The program can no longer fall back to the next address, for example from IPv6 to IPv4.
+    # Given one IP address, the program cannot fall back to another, such as from IPv6 to IPv4. So a test connection
+    # finds an address that works.
     with await _connect_to_any(addresses, port) as probe, _translate_errors():
         return str(probe.getpeername()[0])
 
 
 async def check_before_proxy(rules: OutboundRules, url: URL) -> None:
-    """Check a server for which a proxy will connect.
+    """Raise `AddressRefused` if a URL that will be requested through a proxy leads to a forbidden address.
 
-    With TLS only a literal address is checked: the host may have no DNS for outside names, and a server on the proxy's
-    loopback has no certificate for the name.
+    For HTTPS, names are not resolved and only a literal IP address is checked. This host may have no DNS for outside
+    names, and a name that leads to the proxy's loopback fails anyway, since no server there has its certificate.
     """
     host = url.raw_host or ""
     port = url.port or 0
     try:
         addresses = await _resolve(host, port, socket.AI_NUMERICHOST if url.scheme == "https" else 0)
     except ConnectionFailed:
-        return  # only the proxy knows the name
+        return  # the name is left for the proxy to resolve
     for address in addresses:
         rules.check_address(address, port)
 
@@ -96,6 +97,7 @@ def describe_os_error(error: OSError) -> str:
 
 
 async def _resolve(host: str, port: int, flags: int = 0) -> list[str]:
+    """Return the distinct IP addresses of a host, in the resolver's order of preference."""
     try:
         async with asyncio.timeout(RESOLVE_TIMEOUT_S):
             answers = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
@@ -105,6 +107,7 @@ async def _resolve(host: str, port: int, flags: int = 0) -> list[str]:
 
 
 async def _connect_to_any(addresses: list[str], port: int) -> socket.socket:
+    """Try the addresses in order, and return the first connection that succeeds."""
     *preferred, last = addresses
     for address in preferred:
         with suppress(ConnectionFailed):
@@ -113,6 +116,7 @@ async def _connect_to_any(addresses: list[str], port: int) -> socket.socket:
 
 
 async def _connect_to(address: str, port: int, timeout_s: float) -> socket.socket:
+    """Connect a non-blocking socket to one IP address. The socket is closed on failure or cancellation."""
     family = socket.AF_INET if ip_address(address).version == 4 else socket.AF_INET6
     with _translate_errors(), ExitStack() as on_failure:
         connection = on_failure.enter_context(socket.socket(family, socket.SOCK_STREAM))
@@ -152,6 +156,7 @@ async def _open_through_proxy(proxy: URL, server: Address) -> Streams:
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
+    """Convert socket and address errors into `ConnectionFailed`, with a message that names no address."""
     try:
         yield
     except OSError as error:

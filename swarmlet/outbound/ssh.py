@@ -10,7 +10,7 @@ SSH_PORT = 22
 
 
 class SshServer(NamedTuple):
-    """Where ssh must connect, and whose key it must find there."""
+    """The checked IP address that ssh must connect to, and the name under which it looks up the host key."""
 
     address: Address
     host_key_alias: str
