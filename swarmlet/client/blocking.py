@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
 CHUNK_BYTES = 256 * 1024
 SLOW_RESPONSE_S_MAX = 600.0
-"""How long an agent that is alive may work on a request. Its own limits are shorter, so this only ends a hang."""
+"""The longest wait for a response from an agent that still passes health checks.
+
+The agent's own timeouts are shorter, so this limit only ends a request that hangs.
+"""
 _DEADLINE: ContextVar[float] = ContextVar("deadline", default=math.inf)
 
 
@@ -87,7 +90,8 @@ class ApiClient(BaseApiClient):
             request = request._replace(silence_s=None)
         if JSON_LINES in endpoint.produces:
             with self.open_lines(request, JSON_LINES) as (address, lines):
-                yield from (parse_reply(endpoint, line, address) for line in lines if line)  # else a keep-alive
+                # Empty lines are keep-alives.
+                yield from (parse_reply(endpoint, line, address) for line in lines if line)
         else:
             with self.open(request) as (address, response):
                 yield from (parse_reply(endpoint, chunk, address) for chunk in read_chunks(request, address, response))
@@ -109,7 +113,7 @@ class ApiClient(BaseApiClient):
     def upgrade(self, request: ApiRequest) -> Iterator[tuple[str, socket.socket]]:
         """Perform an HTTP upgrade; yield the node's address and the upgraded socket."""
         with self.open(request) as (address, response):
-            if response.status != HTTPStatus.SWITCHING_PROTOCOLS or not isinstance(response, _PatientResponse):
+            if response.status != HTTPStatus.SWITCHING_PROTOCOLS or not isinstance(response, _SlowTolerantResponse):
                 raise NotAnAgentError("it did not open a session", address)
             yield address, response.connected
 
@@ -120,13 +124,13 @@ class ApiClient(BaseApiClient):
         Raises `ApiError`, `NoAgentError` or `OutcomeUnknown`.
         """
         request = self._prepare_request(request)
-        attempts = FailoverAttempts(request, self._ruled_out, self._failed_at)
-        for address in attempts.order(self.addresses):
+        attempts = FailoverAttempts(request, self._discovery_failures, self._failed_at)
+        for address in attempts.sort_by_last_failure(self.addresses):
             is_connected = False
             with ExitStack() as opened:
                 try:
                     connection = opened.enter_context(closing(self._connection(address)))
-                    # ssh may prompt on the terminal.
+                    # ssh may prompt on the terminal, so no waiting message is shown while it connects.
                     with nullcontext() if address.ssh else self.while_waiting(f"connecting to {address.text}"):
                         connection.connect()
                     is_connected = True
@@ -134,16 +138,19 @@ class ApiClient(BaseApiClient):
                     if request.silence_s is None:
                         enable_tcp_keepalive(connection.sock)
 
+                    # Send the request. While the response is delayed, the response class checks that the agent is
+                    # alive.
                     with self.while_waiting(f"{address.text} has not responded yet"):
                         connection.request(request.method, request.target, request.content, request.headers)
                         connection.response_class = partial(  # type: ignore[assignment]
-                            _PatientResponse, request, partial(self._is_alive, address)
+                            _SlowTolerantResponse, request, partial(self._is_alive, address)
                         )
                         response = opened.enter_context(connection.getresponse())
                 except (OSError, http.client.HTTPException) as error:
                     attempts.record_no_response(address, error, is_connected)
                     continue
 
+                # Yield a success. For an error status, `attempts` raises unless another node may succeed.
                 if response.status < HTTPStatus.MULTIPLE_CHOICES:
                     yield address.text, response
                     return
@@ -174,7 +181,7 @@ class ApiClient(BaseApiClient):
         return http.client.HTTPSConnection(address.host, address.port, timeout=TIMEOUT_S, context=context)
 
 
-class _PatientResponse(http.client.HTTPResponse):
+class _SlowTolerantResponse(http.client.HTTPResponse):
     """A response that may take longer to begin than the request's `silence_s`, as long as the agent is alive."""
 
     def __init__(
@@ -188,17 +195,22 @@ class _PatientResponse(http.client.HTTPResponse):
         self._is_alive = is_alive
 
     def begin(self) -> None:
-        """Wait for the response, and read its headers."""
+        """Wait for the first byte of the response, and read its headers.
+
+        After each third of the read timeout (`silence_s`) without data, a health check goes to the agent on another
+        connection. If it passes, the wait goes on. The check may take the other two thirds, so a hung agent is still
+        detected within one read timeout.
+        """
         silence_s = self._request.silence_s
-        heard_at = time.monotonic()
-        deadline = min(_DEADLINE.get(), heard_at + SLOW_RESPONSE_S_MAX)
-        # The probe runs within `silence_s`, so that it does not delay the failover from an agent that hangs.
+        last_alive_at = time.monotonic()
+        deadline = min(_DEADLINE.get(), last_alive_at + SLOW_RESPONSE_S_MAX)
         while not self._has_data(silence_s and silence_s / 3):
-            assert silence_s is not None
+            assert silence_s is not None  # without a timeout, `_has_data` waits until there is data
             if time.monotonic() < deadline and self._is_alive(silence_s * 2 / 3):
-                heard_at = time.monotonic()
+                last_alive_at = time.monotonic()
                 continue
-            give_up_at = min(heard_at + silence_s, _DEADLINE.get())
+            # The health check failed, or the deadline has passed. Wait out the rest of the read timeout, then give up.
+            give_up_at = min(last_alive_at + silence_s, _DEADLINE.get())
             if self._has_data(max(give_up_at - time.monotonic(), 0.01)):
                 break
             raise TimeoutError("timed out")
@@ -206,7 +218,8 @@ class _PatientResponse(http.client.HTTPResponse):
         super().begin()
 
     def _has_data(self, timeout_s: float | None) -> bool:
-        self.fp.close()  # a file cannot be read again after a timeout
+        """Wait up to `timeout_s` for the response to begin, without consuming any of it."""
+        self.fp.close()  # a socket's file object is unusable after a timeout, so each wait gets a new one
         self.fp = io.BufferedReader(self.connected.makefile("rb", buffering=0), self._buffer_bytes)
         self.connected.settimeout(timeout_s)
         try:
@@ -241,6 +254,7 @@ def read_chunks(request: ApiRequest, address: str, response: http.client.HTTPRes
     try:
         while part := response.read1(CHUNK_BYTES):
             yield part
+        # `length` counts the announced bytes that have not been received.
         if response.length:
             raise ConnectionError(f"{response.length} bytes are missing")
     except (OSError, http.client.HTTPException) as error:

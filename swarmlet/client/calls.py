@@ -74,13 +74,14 @@ def build_request(
 
 def parse_reply(endpoint: Endpoint[Any, Any, ReplyT], content: bytes, address: str) -> ReplyT:
     """Parse a response, or one line of a stream, as the endpoint's reply type. Raises `NotAnAgentError`."""
-    kind: Any = endpoint.reply
+    reply_type: Any = endpoint.reply
     reply: Any = content
-    if get_origin(kind) is list:
-        listing: Any = Listing.__class_getitem__(get_args(kind)[0])
+    if get_origin(reply_type) is list:
+        # A `list[Model]` is sent as a `Listing[Model]`, which wraps the items.
+        listing: Any = Listing.__class_getitem__(get_args(reply_type)[0])
         reply = parse_response(listing, content, address).items
-    elif kind is not bytes:
-        reply = parse_response(kind, content, address)
+    elif reply_type is not bytes:
+        reply = parse_response(reply_type, content, address)
     return reply  # type: ignore[no-any-return]
 
 
@@ -109,12 +110,14 @@ def split_lines(chunks: Iterable[bytes], address: str) -> Iterator[bytes]:
 def _encode_body(
     endpoint: Endpoint[Any, Any, Any], body: BaseModel | bytes | None
 ) -> tuple[bytes | None, dict[str, str]]:
+    """Return a request body as bytes, with its Content-Type header."""
     if body is None:
         return None, {}
     if isinstance(body, bytes):
         return body, {"Content-Type": endpoint.consumes[0]}
     try:
-        # The request for a session is passed on to the task's node, which may be too old to know a new field.
+        # A session request is passed on to the task's node. Defaults are omitted from it, because that node may run an
+        # older release that rejects a new field.
         return body.model_dump_json(exclude_defaults=endpoint.is_session).encode(), {"Content-Type": JSON}
     except ValueError as error:
         raise ActionFailed("NotText", "the request is not valid text: names and values must be UTF-8") from error

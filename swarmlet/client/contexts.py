@@ -43,6 +43,7 @@ class SavedLogin(ApiModel):
     def from_tokens(cls, client: OidcClient, id_token: str, refresh_token: str) -> "SavedLogin":
         """Create a login from fresh tokens. The lifetime counts from now, which tolerates clock skew."""
         try:
+            # A JWT's second part is its claims, in base64 without padding. The server verifies them, not the client.
             claims = json.loads(base64.urlsafe_b64decode(id_token.split(".")[1] + "=="))
             lifetime_s = float(claims["exp"] - claims["iat"])
         except (ValueError, LookupError, TypeError) as error:
@@ -128,6 +129,7 @@ def get_bearer_token(name: str, context: SavedContext) -> str | None:
     if context.login is None:
         return context.token
     if context.login.refresh_token and context.login.is_past_lifetime_fraction(REFRESH_AT_FRACTION):
+        # Read the file again under its lock: another command may already have used the single-use refresh token.
         with edit_contexts() as saved:
             latest = saved.get_context(name)
             if latest.login is None or latest.addresses != context.addresses:
@@ -141,6 +143,7 @@ def get_bearer_token(name: str, context: SavedContext) -> str | None:
 
 
 def _refresh_login(login: SavedLogin) -> SavedLogin:
+    """Exchange the refresh token for new tokens. If that fails, keep the old login for as long as it is valid."""
     import asyncio
 
     from swarmlet.api.oidc.device_flow import refresh
@@ -161,15 +164,16 @@ def contexts_path() -> Path:
     return Path(home, "swarmlet", "contexts.json")
 
 
-def select_context(named: str | None) -> str | None:
+def select_context(requested_name: str | None) -> str | None:
     """Return the name of the context to use, or None. Raises `ActionFailed` if environment variables conflict."""
-    if named is not None:
-        return named
+    if requested_name is not None:
+        return requested_name
     name = os.environ.get(CONTEXT_VARIABLE) or None
     if name is None and not os.environ.get("SWARMLET_ADDR") and os.access(contexts_path(), os.F_OK):
         current = read_contexts().current
         name = None if current == LOCAL else current
 
+    # A context has its own addresses and credential, so combining it with these variables is ambiguous.
     for variable in ("SWARMLET_ADDR", "SWARMLET_TOKEN", "SWARMLET_CERT_FILE"):
         if name is not None and os.environ.get(variable):
             message = f"both {variable} and the context {name!r} are set: unset one, or pass --context"

@@ -44,7 +44,10 @@ class ApiError(SwarmletError):
 
 
 class OutcomeUnknown(SwarmletError):
-    """A request that is unsafe to retry may or may not have been applied."""
+    """A request that is unsafe to retry may or may not have been applied.
+
+    `shown_by` is the CLI command with which the user can find out.
+    """
 
     def __init__(self, address: str, why: str, shown_by: str) -> None:
         super().__init__(

@@ -63,7 +63,7 @@ class ApiAddress(NamedTuple):
             host = match[1]
             port = int(match[2] or API_PORT)
             with suppress(UnicodeError):
-                host.encode("idna")
+                host.encode("idna")  # raises for an invalid host name
                 if 0 < port <= PORT_MAX:
                     return cls(text, host.strip("[]"), port)
         raise NoAgentError([f"{text}: expected HOST:PORT, https://HOST:PORT, ssh://[USER@]HOST[:PORT] or unix:///PATH"])
@@ -86,13 +86,13 @@ class BaseApiClient:
             raise ActionFailed("BadToken", f"{TOKEN_VARIABLE} is not a valid token: {remedy}")
         self._token: Callable[[], str | None] = lambda: token
         self._tls = ClientTls(TlsFiles.from_environment() if tls is None else tls, token)
-        self._ruled_out: tuple[str, ...] = ()
-        """Locations already searched for an agent in vain, for error messages."""
+        self._discovery_failures: tuple[str, ...] = ()
+        """Why no local agent's socket was found. It is included in the error if the TCP port fails too."""
         self._is_linearizable = False
         self._failed_at: dict[str, float] = {}
         """The monotonic time at which each address last gave no response. Copies of the client share it."""
         self.while_waiting: Callable[[str], AbstractContextManager[object]] = nullcontext
-        """Entered by the client, with a description, while it waits for a node."""
+        """Creates a context manager that surrounds each wait for a node. The CLI shows its description as progress."""
 
     @classmethod
     def from_environment(cls, context: str | None = None) -> Self:
@@ -102,11 +102,11 @@ class BaseApiClient:
         if name is not None:
             return cls.from_context(name, read_contexts().get_context(name))
         parts = os.environ.get(ADDRESS_VARIABLE, "").split(",")
-        given = tuple(part.strip() for part in parts if part.strip())
-        addresses = given or local_agent_addresses()
+        configured_addresses = tuple(part.strip() for part in parts if part.strip())
+        addresses = configured_addresses or local_agent_addresses()
         client = cls(addresses, os.environ.get(TOKEN_VARIABLE))
-        if not given and not addresses[0].startswith("unix:"):
-            client._ruled_out = (_no_socket(),)
+        if not configured_addresses and not addresses[0].startswith("unix:"):
+            client._discovery_failures = (_describe_missing_socket(),)
         return client
 
     @classmethod
@@ -147,16 +147,17 @@ class BaseApiClient:
 class FailoverAttempts:
     """Failover state of one request. Each method returns to try the next node, or raises to give up."""
 
-    def __init__(self, request: ApiRequest, ruled_out: Sequence[str], failed_at: dict[str, float]) -> None:
+    def __init__(self, request: ApiRequest, discovery_failures: Sequence[str], failed_at: dict[str, float]) -> None:
         self._failed_at = failed_at
-        self._shown_by = request.shown_by
-        self._failures = list(ruled_out)
-        self._unavailable: ApiError | None = None
+        self._outcome_command = request.shown_by
+        """The CLI command that shows whether the request was applied. None if the request is safe to repeat."""
+        self._failures = list(discovery_failures)
+        self._last_api_error: ApiError | None = None
         self._was_distrusted = False
         self._was_slow = False
-        self._advice = _advise_without_address() if ruled_out else ""
+        self._advice = _advise_without_address() if discovery_failures else ""
 
-    def order(self, addresses: Sequence[ApiAddress]) -> list[ApiAddress]:
+    def sort_by_last_failure(self, addresses: Sequence[ApiAddress]) -> list[ApiAddress]:
         """Put the addresses that have failed last, so that a lost host delays only one request."""
         return sorted(addresses, key=lambda address: self._failed_at.get(address.text, 0.0))
 
@@ -164,11 +165,12 @@ class FailoverAttempts:
         """Record that a node did not respond. Raises `OutcomeUnknown` if a retry is unsafe."""
         self._failed_at[address.text] = time.monotonic()
         advice = error.advice if isinstance(error, SshFailed) else _port_advice(address)
-        if was_connected and self._shown_by is not None:
+        # Once connected, the node may have received and applied the request, so it must not be sent again.
+        if was_connected and self._outcome_command is not None:
             cause = _describe_error(error)
             if advice:
                 cause += f" ({advice})"
-            raise OutcomeUnknown(address.text, cause, self._shown_by) from error
+            raise OutcomeUnknown(address.text, cause, self._outcome_command) from error
         self._failures.append(f"{address.text}: {_describe_error(error)}")
         self._advice = self._advice or advice
         self._was_distrusted |= isinstance(error, (ssl.SSLCertVerificationError, CaPinMismatch))
@@ -176,17 +178,17 @@ class FailoverAttempts:
 
     def record_error_response(self, address: str, status: int, reason: str, body: bytes) -> None:
         """Record an error response, and raise unless another node may succeed."""
-        problem = _problem(address, status, reason, body.decode(errors="replace"))
+        problem = _parse_problem(address, status, reason, body.decode(errors="replace"))
         if status not in FAILOVER_STATUSES:
             raise ApiError(problem)
-        if self._shown_by is not None and status == HTTPStatus.SERVICE_UNAVAILABLE and not problem.safe_to_retry:
-            raise OutcomeUnknown(address, problem.detail, self._shown_by)
-        # Another node may know the leader, or be a voter.
-        self._unavailable = ApiError(problem)
+        if self._outcome_command is not None and status == HTTPStatus.SERVICE_UNAVAILABLE and not problem.safe_to_retry:
+            raise OutcomeUnknown(address, problem.detail, self._outcome_command)
+        # Remember the error and try the next node, which may know the leader or be a voter.
+        self._last_api_error = ApiError(problem)
 
     def final_error(self) -> SwarmletError:
         """Return the error to raise after every address has failed."""
-        return self._unavailable or NoAgentError(
+        return self._last_api_error or NoAgentError(
             self._failures, was_distrusted=self._was_distrusted, was_slow=self._was_slow, advice=self._advice
         )
 
@@ -203,6 +205,7 @@ def enable_tcp_keepalive(connection: socket.socket) -> None:
     if connection.family is not socket.AF_UNIX:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         idle = getattr(socket, "TCP_KEEPIDLE", None) or vars(socket)["TCP_KEEPALIVE"]  # its name on macOS
+        # The first probe follows 15 s of silence, and the connection fails after 3 probes that are 5 s apart.
         for option, value in ((idle, 15), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3)):
             connection.setsockopt(socket.IPPROTO_TCP, option, value)
 
@@ -210,8 +213,8 @@ def enable_tcp_keepalive(connection: socket.socket) -> None:
 def local_agent_addresses() -> tuple[str, ...]:
     """Return the local agent's address: its Unix socket if accessible, else its TCP port.
 
-    Never both: the port would demand a token and hide the socket's more useful error. Raises `ActionFailed` if the user
-    has several agents.
+    It never returns both, because the port's demand for a token would hide the socket's more useful error. Raises
+    `ActionFailed` if the user has several agents.
     """
     if os.access(SYSTEM_SOCKET, os.W_OK):
         return (f"unix://{SYSTEM_SOCKET}",)
@@ -226,16 +229,18 @@ def _port_advice(address: ApiAddress) -> str:
     """Return a hint if the address uses the default peer port instead of the API port."""
     if address.port != PEER_PORT:
         return ""
-    meant = f"{address.text.rpartition(':')[0]}:{API_PORT}"
-    return f"{PEER_PORT} is the default peer port, not the API port: use {meant}, or the port in its api.listen"
+    api_address = f"{address.text.rpartition(':')[0]}:{API_PORT}"
+    return f"{PEER_PORT} is the default peer port, not the API port: use {api_address}, or the port in its api.listen"
 
 
-def _no_socket() -> str:
+def _describe_missing_socket() -> str:
+    """Return why the system agent's Unix socket cannot be used."""
     is_hidden = os.geteuid() != 0 and _has_had_agent()
     return f"unix://{SYSTEM_SOCKET}: {'not accessible to this user' if is_hidden else 'no such socket'}"
 
 
 def _advise_without_address() -> str:
+    """Return the next step for a user who has configured no address and has no reachable local agent."""
     if _has_had_agent():
         custom = f"{ADDRESS_VARIABLE}=unix://DATA_DIR/{Path(SYSTEM_SOCKET).name}"
         return f"is the agent running? It takes a few seconds to start; for a custom data_dir, set {custom}"
@@ -243,10 +248,11 @@ def _advise_without_address() -> str:
 
 
 def _has_had_agent() -> bool:
+    """Return whether an agent's data or configuration directory exists on this host."""
     return Path(SYSTEM_SOCKET).parent.exists() or CONFIG_DIRECTORY.exists()
 
 
-def _problem(address: str, status: int, reason: str, text: str) -> Problem:
+def _parse_problem(address: str, status: int, reason: str, text: str) -> Problem:
     """Parse a problem document, or synthesize one from any other error body."""
     try:
         return Problem.model_validate_json(text)

@@ -1,4 +1,4 @@
-"""The client's end of one session. One thread may read while others write.
+"""The client's end of an interactive session with a task, such as `exec`. One thread may read while others write.
 
 The socket is non-blocking and every call on it holds a lock, because OpenSSL does not allow concurrent use of a
 connection.
@@ -43,7 +43,9 @@ class OpenSession:
         self._address = address
         self._exit_stack = opened
         self._socket_lock = threading.Lock()
+        """Held during each call on the socket."""
         self._send_lock = threading.Lock()
+        """Held while one frame is sent, so that the frames of two threads do not interleave."""
         self._failure: BaseException | None = None
         self.exit_code: int | None = None
         connected.setblocking(False)
@@ -59,8 +61,11 @@ class OpenSession:
     def write(self, data: bytes) -> bool:
         """Send input to the session. Returns False once the connection is lost; `read` then raises the cause."""
         view = memoryview(data)
-        step = PAYLOAD_BYTES_MAX
-        return all(self._send(FrameType.INPUT.frame(view[at : at + step])) for at in range(0, len(view), step))
+        frame_bytes = PAYLOAD_BYTES_MAX
+        return all(
+            self._send(FrameType.INPUT.frame(view[offset : offset + frame_bytes]))
+            for offset in range(0, len(view), frame_bytes)
+        )
 
     def write_eof(self) -> None:
         """Close the session's input. Output continues."""
@@ -107,6 +112,7 @@ class OpenSession:
             self._exit_stack.close()
 
     def _send_input(self, stdin: Iterable[bytes]) -> None:
+        """Send all input and then EOF. Runs in its own thread, and leaves any exception for the reader to raise."""
         try:
             if all(map(self.write, stdin)):
                 self.write_eof()
@@ -115,14 +121,16 @@ class OpenSession:
             self.abort()
 
     def _send(self, frame: bytes) -> bool:
-        rest = memoryview(add_length_prefix(frame))
+        """Send one frame completely. Return False if the connection is lost."""
+        unsent = memoryview(add_length_prefix(frame))
         with self._send_lock, suppress(OSError):
-            while rest:
-                sent_bytes = self._when_ready(self._socket.send, rest, select.POLLOUT, None)
-                rest = rest[sent_bytes:]
-        return not rest
+            while unsent:
+                sent_bytes = self._when_ready(self._socket.send, unsent, select.POLLOUT, timeout_ms=None)
+                unsent = unsent[sent_bytes:]
+        return not unsent
 
     def _receive(self) -> SessionFrame:
+        """Read the next frame. Raises `SessionFailed` if the connection is lost or the frame reports a failure."""
         try:
             size_bytes = parse_frame_length(self._read_exactly(LENGTH.size))
             frame = SessionFrame.parse(self._read_exactly(size_bytes))
@@ -136,25 +144,30 @@ class OpenSession:
         return frame
 
     def _read_exactly(self, size_bytes: int) -> bytes:
-        whole = rest = memoryview(bytearray(size_bytes))
-        while rest:
-            count = self._when_ready(self._socket.recv_into, rest, select.POLLIN, READ_TIMEOUT_S * 1000)
-            if not count:
+        buffer = memoryview(bytearray(size_bytes))
+        unfilled = buffer
+        while unfilled:
+            received_bytes = self._when_ready(self._socket.recv_into, unfilled, select.POLLIN, READ_TIMEOUT_S * 1000)
+            if not received_bytes:
                 raise ConnectionResetError
-            rest = rest[count:]
-        return bytes(whole)
+            unfilled = unfilled[received_bytes:]
+        return bytes(buffer)
 
     def _when_ready(
-        self, move: Callable[[memoryview], int], view: memoryview, event: int, timeout_ms: float | None
+        self, transfer: Callable[[memoryview], int], view: memoryview, event: int, timeout_ms: float | None
     ) -> int:
+        """Call `transfer`, the socket's send or receive method, once it would not block. Return the byte count.
+
+        The wait for the poll `event` happens outside the lock, so that another thread can use the socket meanwhile.
+        """
         while True:
             with self._socket_lock:
                 try:
-                    return move(view)
+                    return transfer(view)
                 except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
-                    waiting = select.poll()
-                    waiting.register(self._socket, event)
-            if not waiting.poll(timeout_ms):
+                    poller = select.poll()
+                    poller.register(self._socket, event)
+            if not poller.poll(timeout_ms):
                 raise TimeoutError
 
 

@@ -24,7 +24,10 @@ from swarmlet.api.relay import GREETING, INSTALLED_PROGRAM, RELAY_ARGUMENT
 SSH_ADDRESS = re.compile(
     r"ssh://(?:(\w[\w.@-]*)@)?(?:(\w[\w.-]*)|\[([0-9a-fA-F:][0-9a-fA-F:.]*(?:%\w+)?)\])(?::([0-9]{1,5}))?/?", re.ASCII
 )
-"""No part can start with a dash or contain shell syntax, since ssh may put it into a `ProxyCommand`."""
+"""Captures user, host, IPv6 host and port.
+
+No part can start with a dash or contain shell syntax, since ssh may put it into a `ProxyCommand`.
+"""
 CONTROL_PERSIST_S = 60
 GREETING_TIMEOUT_S = 60.0
 """Long enough to confirm a host key or to type a passphrase."""
@@ -34,7 +37,10 @@ SSH_OPTIONS = (
     *("RequestTTY=no", "RemoteCommand=none", "ClearAllForwardings=yes", "ForwardAgent=no", "ForwardX11=no"),
 )
 CONTROL_DIRECTORY_CHARS_MAX = 37
-"""A socket's path has at most 103 characters on macOS. The file's name takes 49, and ssh appends 17."""
+"""The longest directory for ssh's control sockets, whose whole path may have 103 characters on macOS.
+
+The socket's name takes 49 of them, and ssh appends a temporary suffix of 17.
+"""
 MESSAGE_LINES_MAX = 3
 MESSAGE_CHARS_MAX = 500
 SSH_FAILED = 255
@@ -75,31 +81,35 @@ class SshDestination(NamedTuple):
 
     def build_command(self, remote_command: str) -> list[str]:
         """Return the command line that runs a shell command there, over the shared connection. Raises `SshFailed`."""
-        # %C alone is equal for two aliases of one private address behind different jump hosts.
-        name = hashlib.sha256(self.host.encode()).hexdigest()[:8]
-        options = (*SSH_OPTIONS, f"ControlPath={_create_control_directory()}/{name}%C")
+        # ssh's %C is a hash of the resolved host, port and user. Two aliases with the same private address behind
+        # different jump hosts would share a connection, so the socket's name also has a hash of the alias.
+        alias_hash = hashlib.sha256(self.host.encode()).hexdigest()[:8]
+        options = (*SSH_OPTIONS, f"ControlPath={_create_control_directory()}/{alias_hash}%C")
         return ["ssh", *(f"-o{option}" for option in options), *self.build_arguments(), remote_command]
 
     def connect(self) -> socket.socket:
         """Return a socket that is connected to the API of the destination's agent. Blocks. Raises `OSError`."""
         command = self.build_command(f"swarmlet {RELAY_ARGUMENT}")
-        # A file, unlike a pipe, needs no reader and is not held open by ssh's background process.
-        with tempfile.TemporaryFile() as errors, ExitStack() as on_failure:
-            ours, theirs = socket.socketpair()
-            on_failure.enter_context(ours)
-            with theirs:
-                process = _start_ssh(command, theirs.fileno(), errors.fileno())
+        # ssh's stderr goes to a file. A pipe would need a reader, and ssh's background process would keep it open.
+        with tempfile.TemporaryFile() as stderr_file, ExitStack() as on_failure:
+            client_end, ssh_end = socket.socketpair()
+            on_failure.enter_context(client_end)
+            with ssh_end:
+                process = _start_ssh(command, ssh_end.fileno(), stderr_file.fileno())
             on_failure.callback(process.terminate)
             threading.Thread(target=process.wait, name="ssh reaper", daemon=True).start()
-            if _await_greeting(ours):
+            if _await_greeting(client_end):
                 on_failure.pop_all()
-                return ours
+                return client_end
+
+            # The relay did not start. Give ssh a moment to exit, and explain the failure from its status and stderr.
             with suppress(subprocess.TimeoutExpired):
-                process.wait(1)
-            errors.seek(0)
-            raise self._describe_failure(process.returncode, errors.read(64 * 1024).decode(errors="replace"))
+                process.wait(timeout=1)
+            stderr_file.seek(0)
+            raise self._describe_failure(process.returncode, stderr_file.read(64 * 1024).decode(errors="replace"))
 
     def _describe_failure(self, status: int | None, output: str) -> SshFailed:
+        """Build an error with advice from ssh's exit status (None if it still runs) and its last lines of output."""
         lines = [line.strip() for line in output.splitlines() if line.strip()][-MESSAGE_LINES_MAX:]
         fallback = "the host did not respond in time" if status is None else f"ssh exited with status {status}"
         message = " ".join(lines)[-MESSAGE_CHARS_MAX:] or fallback
@@ -115,18 +125,20 @@ class SshDestination(NamedTuple):
 
 
 def _start_ssh(command: list[str], connection: int, errors: int) -> subprocess.Popen[bytes]:
-    # ssh needs the terminal for its prompts, but must survive Ctrl-C: commands handle it by sending further requests.
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    """Start ssh with the descriptor `connection` as its stdin and stdout, and `errors` as its stderr."""
+    # ssh shares the terminal for its prompts, so Ctrl-C would kill it. It inherits a blocked SIGINT instead, because
+    # commands still need the connection to send requests after Ctrl-C.
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         return subprocess.Popen(command, stdin=connection, stdout=connection, stderr=errors)
     except FileNotFoundError:
         raise SshFailed("the program ssh was not found", "install the OpenSSH client") from None
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 def _await_greeting(connection: socket.socket) -> bool:
-    """Read up to the end of the relay's greeting, skipping any output of the login shell."""
+    """Read until the remote relay's greeting line, skipping any output of the login shell. Return whether it came."""
     deadline = time.monotonic() + GREETING_TIMEOUT_S
     received = b""
     with suppress(TimeoutError):
@@ -147,6 +159,7 @@ def _create_control_directory() -> Path:
         directory = Path("/tmp", name)  # nosec B108 # its owner and mode are checked
     directory.mkdir(mode=0o700, exist_ok=True)
     status = directory.lstat()
+    # Another user could have created the path first, and could then use the logged-in connections.
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
         raise SshFailed(f"{directory} is not a private directory of yours", "remove it, or set XDG_RUNTIME_DIR")
     return directory

@@ -44,16 +44,16 @@ class TlsFiles(NamedTuple):
         try:
             context = ssl.create_default_context(cafile=self.ca, cadata=root)
         except OSError as error:
-            why = "it contains no complete PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
-            raise ActionFailed("BadTlsFiles", f"{self.ca}: {why}: use the output of 'swarmlet auth roots'") from error
+            cause = "it contains no complete PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
+            raise ActionFailed("BadTlsFiles", f"{self.ca}: {cause}: use the output of 'swarmlet auth roots'") from error
         try:
             if self.certificate is not None:
                 context.load_cert_chain(self.certificate, self.key)
         except OSError as error:
-            named = ", ".join(str(path) for path in (self.certificate, self.key) if path)
-            why = "not a PEM certificate with a matching key" if isinstance(error, ssl.SSLError) else error.strerror
+            file_names = ", ".join(str(path) for path in (self.certificate, self.key) if path)
+            cause = "not a PEM certificate with a matching key" if isinstance(error, ssl.SSLError) else error.strerror
             remedy = "use the output of 'swarmlet auth certificate', and the key of its signing request"
-            raise ActionFailed("BadTlsFiles", f"{named}: {why}: {remedy}") from error
+            raise ActionFailed("BadTlsFiles", f"{file_names}: {cause}: {remedy}") from error
         # A node chooses its certificate's common name itself, so that name proves nothing.
         context.hostname_checks_common_name = False
         return context
@@ -64,13 +64,14 @@ class ClientTls:
 
     def __init__(self, files: TlsFiles, token: str | None) -> None:
         self._files = files
-        self._issued = ISSUED_TOKEN.fullmatch(token or "")
+        self._token_match = ISSUED_TOKEN.fullmatch(token or "")
+        """The parts of a token that the cluster issued, or None. The group `pin` is the digest of the CA root."""
         self._context: ssl.SSLContext | None = None
 
     @property
     def uses_system_roots(self) -> bool:
         """True if the server is verified with the system's roots, as a browser would verify it."""
-        return self._files.ca is None and not (self._issued and self._issued["pin"])
+        return self._files.ca is None and not (self._token_match and self._token_match["pin"])
 
     def should_use_tls(self, address: str, host: str) -> bool:
         """Return True if the address should be reached over TLS.
@@ -80,7 +81,7 @@ class ClientTls:
         if "://" in address:
             return address.startswith("https://")
         is_local = re.fullmatch(r"localhost|::1|127(\.[0-9]+){3}", host) is not None
-        return any(self._files) or (self._issued is not None and not is_local)
+        return any(self._files) or (self._token_match is not None and not is_local)
 
     def context(self, host: str, port: int, timeout_s: float) -> ssl.SSLContext:
         """Return the TLS context, first fetching the pinned root if needed (blocking).
@@ -88,8 +89,8 @@ class ClientTls:
         Raises `ActionFailed` for unusable files, and `OSError` or `HTTPException` if the fetch fails.
         """
         if self._context is None:
-            pin = self._issued["pin"] if self._issued and self._files.ca is None else None
-            root = _pinned_root(host, port, pin, timeout_s) if pin else None
+            pin = self._token_match["pin"] if self._token_match and self._files.ca is None else None
+            root = _fetch_pinned_root(host, port, pin, timeout_s) if pin else None
             self._context = self._files.create_context(root)
         return self._context
 
@@ -106,10 +107,11 @@ def describe_tls_error(error: ssl.SSLError) -> str:
     return str(error)
 
 
-def _pinned_root(host: str, port: int, pin: str, timeout_s: float) -> bytes:
+def _fetch_pinned_root(host: str, port: int, pin: str, timeout_s: float) -> bytes:
     """Fetch the CA root that matches the pin. It is returned as DER, so exactly the hashed bytes are trusted."""
     from swarmlet.api.schema import ROOTS_PATH, ApiRootsView
 
+    # The server cannot be verified yet. That is safe: no credential is sent, and the pin authenticates the result.
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     unverified.check_hostname = False
     unverified.verify_mode = ssl.CERT_NONE
