@@ -35,6 +35,7 @@ from swarmlet.workloads.controllers.view.volumes import VolumeRelations
 
 POOL_NOTES_MAX = 5
 SLICE_S = 0.005
+"""How long building views may occupy the event loop before other tasks get a turn."""
 T = TypeVar("T")
 ViewT = TypeVar("ViewT")
 
@@ -61,7 +62,8 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
         pause_at = time.monotonic() + SLICE_S
         for source in list(objects):
             if time.monotonic() >= pause_at:
-                if snapshot is self:  # the live state changes during a pause
+                # The live state can change while other tasks run, so continue on a copy from the first pause on.
+                if snapshot is self:
                     snapshot = replace(self, state=self.state.copy())
                 await asyncio.sleep(0)
                 pause_at = time.monotonic() + SLICE_S
@@ -100,6 +102,7 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
         """Return a service's problem as reported by the current leader. The message is empty if there is none."""
         node = self.observed.nodes.get(self.leader) if self.leader else None
         problem = node.problems.get(service) if node else None
+        # If tasks fit on no node, add what the node autoscaler is doing about it.
         if problem and problem.unplaceable and self.state.node_pools:
             notes = []
             for machine in self.find_coming_machines(service):
@@ -119,8 +122,8 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
     def find_coming_machines(self, service: ServiceId) -> list[Machine]:
         """Return the machines that were bought for a service's pending tasks and have not joined yet."""
         machines = (stored.value for stored in self.state.machines.values())
-        coming = (MachineState.REQUESTED, MachineState.CREATED)
-        return [machine for machine in machines if machine.state in coming and service in machine.bought_for]
+        pending_states = (MachineState.REQUESTED, MachineState.CREATED)
+        return [machine for machine in machines if machine.state in pending_states and service in machine.bought_for]
 
     def is_ready(self, task: Task) -> bool:
         """Return True if the task is ready and its node is alive."""
@@ -149,7 +152,7 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
         return [node.value for node in self.state.nodes.values() if node.value.status is NodeStatus.UP]
 
     def eligible_nodes(self, service: Service, has_task: Container[NodeId] = ()) -> list[NodeId]:
-        """Return the nodes that should run a task of a global service or job. `has_task` lists those that do."""
+        """Return the nodes that should run a task of a global service or job. `has_task` are the nodes that run one."""
         allows_service = self.eligibility.allows_service
         spec = service.spec
         return [node.id for node in self.nodes_up() if allows_service(node, spec, has_task=node.id in has_task)]
@@ -187,10 +190,10 @@ class AgentContext(Struct, frozen=True):
         return service
 
     def get(self, kind: Callable[..., T]) -> T:
-        """Return the provided object of a class. `type[T]` would exclude protocols.
+        """Return the object that was registered with `provide` under the class `kind`.
 
-        Raises:
-            LookupError: If there is none, because its feature is missing or comes later in the list.
+        `kind` is annotated as a callable because mypy does not accept a protocol class as `type[T]`. Raises
+        `LookupError` if the providing feature is missing, or is built later than the caller.
         """
         if kind not in self.services:
             raise LookupError(f"no earlier feature provides {kind.__name__}")
@@ -229,6 +232,7 @@ class AgentContext(Struct, frozen=True):
     def raft_roles(self) -> dict[NodeId, RaftRole]:
         """Return the Raft role of each member."""
         membership = self.consensus.raft.membership
+        # During a membership change, the outgoing voters still vote.
         voters = membership.voters | membership.outgoing
         roles = dict.fromkeys(membership.learners, RaftRole.LEARNER) | dict.fromkeys(voters, RaftRole.VOTER)
         if (leader := self.consensus.leader_id) is not None:

@@ -24,30 +24,30 @@ from swarmlet.cluster.transport.tls_transport import HANDSHAKE_BYTES, TlsTranspo
 HANDSHAKE_TIMEOUT_S = 10.0
 SHUTDOWN_TIMEOUT_S = 30.0
 CONNECTION_BYTES = 12 << 10
-"""The objects of a connection and of one small request."""
-COPIES = 2
+"""The estimated memory of the Python objects for a connection and one small request."""
+COPIES_PER_RECEIVED_BYTE = 2
 """aiohttp keeps each header as bytes and as text."""
 WRITE_BUFFER_BYTES = 16 << 10
-"""The high-water mark at which a response is charged."""
+"""The size of unsent response data at which writing pauses and the data is charged to the memory budget."""
 WRITE_AHEAD_BYTES = 80 << 10
-"""What aiohttp may still write after it was told to pause."""
+"""The amount of response data that aiohttp may still write after it was told to pause."""
 LINE_BYTES = 256
-"""The objects of one header or chunk, however short it is."""
+"""The estimated memory of the Python objects for one header or body chunk, however short it is."""
 LINES_MAX = 8_192
-"""aiohttp pauses before it holds more headers and chunks, so further lines are those of a body."""
-PROMPT_BYTES_MAX = 16 << 10
-"""While memory is tight, a read that costs more waits for its turn."""
+"""The most lines that are charged. aiohttp never holds more headers and chunks, so any further lines are body data."""
+IMMEDIATE_DELIVERY_BYTES_MAX = 16 << 10
+"""While memory is short, received data with a higher estimated cost is queued instead of parsed at once."""
 
 
 class AnonymousClients:
     """The unauthenticated connections of one API port."""
 
-    def __init__(self, memory: MemoryBudget, owners: ConnectionLimiter, scope: TaskScope) -> None:
+    def __init__(self, memory: MemoryBudget, limiter: ConnectionLimiter, scope: TaskScope) -> None:
         self.memory = memory
-        self.owners = owners
+        self.limiter = limiter
         self.scope = scope
-        self.turn = asyncio.Lock()
-        """Held for one iteration of the event loop by a connection that passes a large read to the server."""
+        self.delivery_lock = asyncio.Lock()
+        """Lets only one connection per event loop iteration pass its deferred data to the HTTP server."""
 
     async def serve(self, accepted: socket.socket, server: asyncio.Protocol, tls: ssl.SSLContext | None = None) -> None:
         """Connect an accepted socket to the HTTP server's protocol. Raises `OSError`."""
@@ -60,7 +60,10 @@ class AnonymousClients:
 
 
 class _MeteredConnection(asyncio.Protocol):
-    """An adapter between a transport and aiohttp, which charges the connection's account (`MemoryHolder`)."""
+    """An adapter between a transport and aiohttp that charges the connection's estimated memory to the budget.
+
+    When the budget is exceeded, the budget calls `shed` to close connections. This implements `MemoryHolder`.
+    """
 
     def __init__(self, clients: AnonymousClients, accepted: socket.socket, server: asyncio.Protocol) -> None:
         self._clients = clients
@@ -70,10 +73,13 @@ class _MeteredConnection(asyncio.Protocol):
         self._tls: TlsTransport | None = None
         self._transport: asyncio.Transport | None = None
         self._reader: SizedReader | None = None
-        self._received_bytes = self._lines = 0
-        self._waiting_data = b""
+        self._received_bytes = 0
+        self._received_lines = 0
+        self._deferred_data = b""
+        """Received data that is held back from the HTTP server because memory is short."""
 
     async def attach(self, context: ssl.SSLContext | None) -> None:
+        """Wrap the accepted socket in a transport that reports to this adapter, with TLS if `context` is given."""
         if context is None:
             self.account.charge(CONNECTION_BYTES)
             await asyncio.get_running_loop().connect_accepted_socket(lambda: self, self._accepted)
@@ -85,8 +91,8 @@ class _MeteredConnection(asyncio.Protocol):
         await self._tls.accept(self._accepted, HANDSHAKE_TIMEOUT_S)
 
     @property
-    def _is_anonymous(self) -> bool:
-        return self._clients.owners.is_unauthenticated(self._accepted.fileno())
+    def _is_unauthenticated(self) -> bool:
+        return self._clients.limiter.is_unauthenticated(self._accepted.fileno())
 
     # Events of the transport
 
@@ -97,18 +103,24 @@ class _MeteredConnection(asyncio.Protocol):
         self._server.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._waiting_data:
-            self._waiting_data += data
+        """Pass received data to the HTTP server, or defer it if it is costly, unauthenticated and memory is short."""
+        if self._deferred_data:
+            # Earlier data is still deferred, and this data must not overtake it.
+            self._deferred_data += data
             self.account.charge(len(data))
-        elif not self._is_anonymous:
+        elif not self._is_unauthenticated:
+            # An authenticated client is exempt from the budget, so its reads are no longer kept small.
             if self._reader is not None:
                 self._reader.gauge = None
             self._server.data_received(data)
-        elif self._clients.memory.is_tight and _estimate_bytes(len(data), data.count(b"\n")) > PROMPT_BYTES_MAX:
+        elif (
+            self._clients.memory.is_tight
+            and _estimate_bytes(len(data), data.count(b"\n")) > IMMEDIATE_DELIVERY_BYTES_MAX
+        ):
             assert self._transport is not None
-            self._waiting_data = data
+            self._deferred_data = data
             self._transport.pause_reading()
-            self._clients.scope.spawn(self._deliver_in_turn(self._transport))
+            self._clients.scope.spawn(self._deliver_deferred(self._transport))
             self.account.charge(len(data))
         else:
             self._deliver(data)
@@ -118,7 +130,7 @@ class _MeteredConnection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._server.pause_writing()
-        if self._transport is not None and self._is_anonymous:
+        if self._transport is not None and self._is_unauthenticated:
             self.account.charge(self._transport.get_write_buffer_size() + WRITE_AHEAD_BYTES)
 
     def resume_writing(self) -> None:
@@ -126,37 +138,45 @@ class _MeteredConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.account.close()
-        self._transport = self._tls = self._reader = None
-        self._waiting_data = b""
-        # A delivery that still waits for its turn keeps this adapter alive, and must not keep the parsed requests.
+        self._transport = None
+        self._tls = None
+        self._reader = None
+        self._deferred_data = b""
+        # A queued `_deliver_deferred` keeps this adapter alive. Drop the server's protocol, so that its parsed requests
+        # can be freed.
         server, self._server = self._server, asyncio.Protocol()
         server.connection_lost(exc)
 
-    async def _deliver_in_turn(self, transport: asyncio.Transport) -> None:
-        """Deliver the waiting data in an iteration of its own.
+    async def _deliver_deferred(self, transport: asyncio.Transport) -> None:
+        """Pass the deferred data to the HTTP server, in an event loop iteration that no other connection uses for that.
 
-        aiohttp frees a shed connection only in later iterations, and a thousand reads could come before that.
+        aiohttp frees the memory of a closed connection only in later iterations. If all connections delivered in the
+        same iteration, memory would grow far beyond the budget first.
         """
-        async with self._clients.turn:
-            data, self._waiting_data = self._waiting_data, b""
+        async with self._clients.delivery_lock:
+            data, self._deferred_data = self._deferred_data, b""
             if data and not transport.is_closing():
                 transport.resume_reading()  # first, because the server may pause again
                 self._deliver(data)
                 await asyncio.sleep(0)
 
     def _deliver(self, data: bytes) -> None:
+        """Pass an unauthenticated client's data to the HTTP server, and charge its estimated memory to the budget."""
         lines = data.count(b"\n")
         self._received_bytes += len(data)
-        self._lines += lines
+        self._received_lines += lines
         self._server.data_received(data)
         self.account.charge(_estimate_bytes(len(data), lines))
 
     # Calls from the memory budget
 
     def measure_memory(self) -> int:
-        if not self._is_anonymous:
+        """Estimate the bytes that this connection holds. An authenticated connection counts as 0."""
+        if not self._is_unauthenticated:
             return 0
-        size_bytes = CONNECTION_BYTES + len(self._waiting_data) + _estimate_bytes(self._received_bytes, self._lines)
+        size_bytes = (
+            CONNECTION_BYTES + len(self._deferred_data) + _estimate_bytes(self._received_bytes, self._received_lines)
+        )
         if self._tls is not None:
             size_bytes += self._tls.measure_memory()
         unsent_bytes = 0 if self._transport is None else self._transport.get_write_buffer_size()
@@ -168,7 +188,8 @@ class _MeteredConnection(asyncio.Protocol):
         return measure_silence_s(self._accepted)
 
     def shed(self) -> None:
-        self._waiting_data = b""
+        """Close the connection to free its memory."""
+        self._deferred_data = b""
         if self._transport is not None:
             self._transport.abort()
             return
@@ -177,4 +198,5 @@ class _MeteredConnection(asyncio.Protocol):
 
 
 def _estimate_bytes(received_bytes: int, lines: int) -> int:
-    return COPIES * received_bytes + LINE_BYTES * min(lines, LINES_MAX)
+    """Estimate the memory that aiohttp needs for received data with this size and number of lines."""
+    return COPIES_PER_RECEIVED_BYTE * received_bytes + LINE_BYTES * min(lines, LINES_MAX)

@@ -38,7 +38,7 @@ class Requirement(Struct, frozen=True):
 
     @property
     def permission(self) -> Permission | None:
-        """The permission that characterizes the route, or None if it needs no credential."""
+        """The route's first and main permission, or None if the route needs no credential."""
         return next(iter(self.access.permissions), None)
 
 
@@ -63,7 +63,11 @@ def principal_of(request: web.Request) -> Principal:
 
 
 def withhold_unsanitized_clones(agent: AgentContext, principal: Principal) -> Principal:
-    """Return a principal whose grants for a clone alone take effect only when its sanitizer has succeeded."""
+    """Return the principal with its access to unsanitized clones suspended.
+
+    A clone is a copy of a stack with its data, from which a sanitizer job removes sensitive records. Until that job has
+    succeeded, a role that was granted only for the clone has no effect.
+    """
 
     def find_withheld(stack: str) -> WithheldStack | None:
         state = agent.consensus.replica.state
@@ -91,9 +95,11 @@ async def authorize(agent: AgentContext, principal: Principal, access: Access, p
             check_permission(principal, permission)
         elif not principal.has_permission_in_any_scope(permission):
             raise _forbidden_error(principal, permission, "any stack")
+    # A caller with cluster-wide permissions needs no check of the stack that owns the object.
     if access.scope is not Scope.STACK or all(map(principal.has_permission, access.permissions)):
         return
 
+    # An unknown object may just have been created through another node.
     if _find_owner(path, agent.consensus.replica.state) is None:
         await catch_up_with_leader(agent)
     if _find_owner(path, agent.consensus.replica.state) is None:
@@ -105,7 +111,7 @@ def check_path_owner(principal: Principal, access: Access, path: Mapping[str, st
     """Raise `HTTPForbidden` if the path's object exists in a stack where the principal lacks the access."""
     if access.scope is not Scope.STACK or (stack := _find_owner(path, state)) is None:
         return
-    # These names and ids need not reveal their stack, so neither does the error.
+    # The id of a volume, operation, task or run may not show its stack, so the error must not reveal the stack either.
     kind = next((kind for kind in ("volume", "operation", "task", "run") if kind in path), None)
     where = f"the stack of {kind} {path[kind]!r}" if kind else f"the stack {stack!r}"
     for permission in access.permissions:

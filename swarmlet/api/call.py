@@ -43,7 +43,7 @@ T = TypeVar("T")
 
 
 class DryRunEnded(Exception):
-    """Carries a dry run's plan out of its handler, which thereby skips everything that follows a write."""
+    """Carries a dry run's plan out of its handler, so that the handler's code after the commit does not run."""
 
     def __init__(self, plan: PlanView) -> None:
         super().__init__(plan.summary)
@@ -95,13 +95,13 @@ class Call(Generic[BodyT_co, QueryT_co]):
             await self.agent.consensus.read_barrier()
         else:
             await self.agent.consensus.catch_up_after_restart()
-        self._observe(self.state)
+        self._recheck_access(self.state)
         return self.agent.take_snapshot()
 
     async def catch_up(self) -> None:
         """Try to catch up with the leader, since an object may just have been created through another node."""
         await catch_up_with_leader(self.agent)
-        self._observe(self.state)
+        self._recheck_access(self.state)
 
     async def compute_in_thread(self, compute: Callable[[ClusterSnapshot], T]) -> tuple[ClusterSnapshot, T]:
         """Run a function on a copy of the cluster snapshot in a thread, and return the snapshot and the result.
@@ -130,7 +130,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         """Commit the transaction that `build` derives from the state. A dry run ends here, with its plan."""
 
         def build_authorized(state: ClusterState) -> Transaction | Awaitable[Transaction]:
-            self._observe(state)
+            self._recheck_access(state)
             return build(state)
 
         if self.is_dry_run:
@@ -144,7 +144,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         return await self.commit(lambda _state: self.run_in_thread(build))
 
     async def run_in_thread(self, compute: Callable[[ClusterSnapshot], T]) -> T:
-        """Return the result of `compute_in_thread` alone."""
+        """Run a function on a copy of the cluster snapshot in a thread, and return its result."""
         return (await self.compute_in_thread(compute))[1]
 
     async def end_with_plan(
@@ -156,9 +156,18 @@ class Call(Generic[BodyT_co, QueryT_co]):
         *,
         reveals: bool = False,
     ) -> NoReturn:
-        """End a dry run with the simulated effects of a transaction. `parsed` is the stack, if this is a deploy."""
+        """End a dry run by raising `DryRunEnded` with the simulated effects of a transaction.
+
+        Args:
+            transaction: The change that would have been committed.
+            parsed: The parsed Compose files, if the change is a deploy.
+            warnings: Messages to add to the plan.
+            sent_paths: The relative paths that the deploy sends, to list in the plan.
+            reveals: Show changed values even if they may come from the stack's stored variables.
+        """
         if self.endpoint.dry_run is not DryRun.PLAN:
             raise EndpointMisuse(f"the dry run of {self.endpoint.route} tried to commit")
+        # Fail like a real commit would if the transaction exceeds the store's limits.
         check_transaction(await asyncio.to_thread(deduplicate_templates, transaction, self.state.copy()))
         plan_change = self.request.app[PLANNER]
         vault = self.agent.vault
@@ -184,7 +193,11 @@ class Call(Generic[BodyT_co, QueryT_co]):
         )
         raise DryRunEnded(plan)
 
-    def _observe(self, state: ClusterState) -> None:
+    def _recheck_access(self, state: ClusterState) -> None:
+        """Record the revision that the request has seen, and check the caller's permission against that state.
+
+        The object in the request's path may have moved to another stack since the request was authorized.
+        """
         self.revision = state.revision
         if self.endpoint.access.permissions:
             check_path_owner(self.principal, self.endpoint.access, self.path, state)

@@ -46,22 +46,22 @@ class ApiListener:
         self,
         listener: socket.socket,
         server: Callable[[], asyncio.Protocol],
-        account: DescriptorQuota,
+        quota: DescriptorQuota,
         memory: MemoryBudget,
-        gate: Authenticator | None = None,
+        authenticator: Authenticator | None = None,
     ) -> None:
-        """Wrap a listener. `gate` is None for the Unix socket, which file permissions protect."""
+        """Wrap a listener. `authenticator` is None for the Unix socket, which file permissions protect."""
         self._listener = listener
         self._server = server
-        self._account = account
+        self._quota = quota
         self._scope = TaskScope("api")
         self._acceptor: Acceptor | None = None
-        self._gate = gate
-        self._owners = gate.connections if gate is not None else ConnectionLimiter()
-        self._owners.limit = account.limit
-        self._anonymous = AnonymousClients(memory, self._owners, self._scope)
+        self._authenticator = authenticator
+        self._limiter = authenticator.connections if authenticator is not None else ConnectionLimiter()
+        self._limiter.limit = quota.limit
+        self._anonymous = AnonymousClients(memory, self._limiter, self._scope)
         self._deadlines: dict[int, asyncio.TimerHandle] = {}
-        """Authentication deadlines by file descriptor, which bounds their number."""
+        """The timers that close unauthenticated connections. Keyed by file descriptor, so their number is bounded."""
         self._rejections = TaskScope("api farewells")
 
     def open(self) -> None:
@@ -79,53 +79,58 @@ class ApiListener:
         await self._rejections.close()
 
     def _on_accepted(self, accepted: socket.socket, source: object) -> None:
+        """Admit a new connection within the limit, start its authentication deadline, and serve it in a task."""
         loop = asyncio.get_running_loop()
         address = source[0].removeprefix(IPV4_MAPPED) if isinstance(source, tuple) else ""
-        if not self._owners.admit(accepted, address):
-            self._account.record_refusal(loop.time())
+        if not self._limiter.admit(accepted, address):
+            self._quota.record_refusal(loop.time())
             self._reject(accepted)
             return
+        # The descriptor number may have belonged to an earlier connection, whose timer is still pending.
         if (stale_deadline := self._deadlines.get(accepted.fileno())) is not None:
             stale_deadline.cancel()
         self._deadlines[accepted.fileno()] = loop.call_later(
-            REQUEST_TIMEOUT_S, self._owners.close_if_unauthenticated, accepted
+            REQUEST_TIMEOUT_S, self._limiter.close_if_unauthenticated, accepted
         )
         serving = self._scope.spawn(self._serve(accepted, address))
-        serving.add_done_callback(lambda task: self._ended(accepted, task))
+        serving.add_done_callback(lambda task: self._close_if_failed(accepted, task))
 
     async def _serve(self, accepted: socket.socket, address: str) -> None:
+        """Hand a connection to the HTTP server, as a Unix socket client or, by its first byte, as TLS or plain HTTP."""
         try:
-            first = await peek_first_bytes(accepted, REQUEST_TIMEOUT_S)
-            if self._gate is None:
-                self._owners.assign_principal(accepted.fileno(), "", is_limited=False)
+            first_bytes = await peek_first_bytes(accepted, REQUEST_TIMEOUT_S)
+            if self._authenticator is None:
+                self._limiter.assign_principal(accepted.fileno(), "", is_limited=False)
                 await asyncio.get_running_loop().connect_accepted_socket(self._server, accepted)
-            elif first.startswith(TLS_HANDSHAKE):
-                await self._serve_tls(accepted, address, self._gate)
+            elif first_bytes.startswith(TLS_HANDSHAKE):
+                await self._serve_tls(accepted, address, self._authenticator)
             else:
                 await self._anonymous.serve(accepted, self._server())
         except OSError:
             accepted.close()  # disconnected, silent or failed handshake
 
-    async def _serve_tls(self, accepted: socket.socket, address: str, gate: Authenticator) -> None:
-        if not gate.allows_handshake(address):
+    async def _serve_tls(self, accepted: socket.socket, address: str, authenticator: Authenticator) -> None:
+        """Perform the TLS handshake, and count it against the rate limit of the client's address."""
+        if not authenticator.allows_handshake(address):
             reject_connection(accepted)
             return
-        if (context := await gate.tls.context()) is None:
+        if (context := await authenticator.tls.context()) is None:
             await _respond_and_drain(accepted, NO_TLS)
             accepted.close()
             return
         try:
             await self._anonymous.serve(accepted, self._server(), context)
         except OSError as error:
-            gate.count_handshake(address, error)
+            authenticator.count_handshake(address, error)
             raise
-        gate.count_handshake(address)
+        authenticator.count_handshake(address)
 
-    def _ended(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
+    def _close_if_failed(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
         if task.cancelled() or task.exception() is not None:
             accepted.close()
 
     def _reject(self, accepted: socket.socket) -> None:
+        """Respond with 503 and close the connection, or just reset it if too many are being rejected already."""
         if len(self._rejections) >= REJECTIONS_MAX:
             reject_connection(accepted)
         else:
@@ -176,7 +181,7 @@ async def _respond_and_drain(accepted: socket.socket, response: bytes) -> None:
         return
 
 
-def _too_busy() -> bytes:
+def _build_too_busy_response() -> bytes:
     detail = "this peer has reached its limit of API connections: try again shortly, or use another peer"
     body = Problem(title="Too busy", status=503, detail=detail, safe_to_retry=True).model_dump_json(exclude_none=True)
     head = (
@@ -189,5 +194,5 @@ def _too_busy() -> bytes:
     return "\r\n".join((*head, "", body)).encode()
 
 
-TOO_BUSY = _too_busy()
+TOO_BUSY = _build_too_busy_response()
 NO_TLS = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"

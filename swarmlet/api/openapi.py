@@ -28,6 +28,7 @@ SECURITY = {"token": {"type": "http", "scheme": "bearer"}, "certificate": {"type
 def openapi_document(routes: Iterable[Route]) -> bytes:
     """Return the OpenAPI document as JSON. This takes about a second of CPU time, so call it in a thread."""
     routes = sorted(routes, key=lambda route: (route.endpoint.path, route.endpoint.method))
+    # Generate the schemas of all request and response models together, so that they share their definitions.
     models: list[type[BaseModel]] = [Problem, PlanView]
     for route in routes:
         reply = get_reply_model(route.endpoint) if {JSON, JSON_LINES} & {*route.endpoint.produces} else None
@@ -42,7 +43,7 @@ def openapi_document(routes: Iterable[Route]) -> bytes:
         endpoint = route.endpoint
         paths_of_route = (endpoint.path, endpoint.dry_run_path) if endpoint.dry_run else (endpoint.path,)
         for path in paths_of_route:
-            operation = _heading(route) | _operation(route, path, references)
+            operation = _describe_route(route) | _build_operation(route, path, references)
             paths.setdefault(path, {})[endpoint.method.lower()] = operation
 
     document = {
@@ -55,7 +56,8 @@ def openapi_document(routes: Iterable[Route]) -> bytes:
     return json.dumps(document, allow_nan=False).encode()
 
 
-def _heading(route: Route) -> Json:
+def _describe_route(route: Route) -> Json:
+    """Return an operation's summary, description, tag and permission, from its handler and its endpoint."""
     access = route.endpoint.access
     heading: Json = {
         "summary": route.source.__name__.replace("_", " ").strip().capitalize(),
@@ -67,7 +69,8 @@ def _heading(route: Route) -> Json:
     return heading | {"x-permission": access.permissions[0], "x-scope": access.scope}
 
 
-def _operation(route: Route, path: str, references: References) -> Json:
+def _build_operation(route: Route, path: str, references: References) -> Json:
+    """Return the parameters, request body and responses of a route at `path`, which may be its dry-run path."""
     endpoint = route.endpoint
     is_dry_run = path != endpoint.path
     parameters: list[Json] = [
@@ -85,7 +88,9 @@ def _operation(route: Route, path: str, references: References) -> Json:
         success: Json = {"101": {"description": f"A session, for a request with 'Upgrade: {UPGRADE}'"}}
     else:
         reply = PlanView if is_dry_run and endpoint.dry_run is DryRun.PLAN else get_reply_model(endpoint)
-        success = {"200": {"description": "Success", "content": _content(endpoint.produces, reply, references)}}
+        success = {
+            "200": {"description": "Success", "content": _describe_content(endpoint.produces, reply, references)}
+        }
 
     problem = {"description": "A problem (RFC 9457)", "content": {PROBLEM_TYPE: {"schema": references[Problem]}}}
     operation: Json = {
@@ -95,16 +100,20 @@ def _operation(route: Route, path: str, references: References) -> Json:
     }
     if body := endpoint.body:
         is_required = any(field.is_required() for field in body.model_fields.values())
-        content = _content((JSON, *endpoint.consumes), body, references)
+        content = _describe_content((JSON, *endpoint.consumes), body, references)
         operation["requestBody"] = {"required": is_required, "content": content}
     elif endpoint.consumes:
-        operation["requestBody"] = {"required": False, "content": _content(endpoint.consumes, None, references)}
+        operation["requestBody"] = {
+            "required": False,
+            "content": _describe_content(endpoint.consumes, None, references),
+        }
     return operation
 
 
 def _query_parameters(model: type[Query]) -> Iterator[tuple[str, Json]]:
     """Yield the name and schema of each parameter. A query string has no null: the parameter is omitted instead."""
     for name, field in model.model_json_schema()["properties"].items():
+        # An optional field's schema is `anyOf: [TYPE, null]`. Keep only TYPE.
         schema = field | field.get("anyOf", [{}])[0]
         parameter = {}
         for key, value in schema.items():
@@ -113,7 +122,8 @@ def _query_parameters(model: type[Query]) -> Iterator[tuple[str, Json]]:
         yield name, parameter
 
 
-def _content(media_types: Iterable[str], model: type[BaseModel] | None, references: References) -> Json:
+def _describe_content(media_types: Iterable[str], model: type[BaseModel] | None, references: References) -> Json:
+    """Return an OpenAPI `content` object: the schema for each media type, where there is one."""
     content: Json = {media_type: {} for media_type in media_types}
     if JSON in content and model is not None:
         content[JSON] = {"schema": references[model]}

@@ -27,7 +27,7 @@ PEER_ID = re.compile(r"\bpeer ([0-9a-f]{16})\b")
 log = structlog.get_logger()
 
 RETRY_AFTER_S = 1
-KEPT_HEADERS = (REVISION_HEADER, "Allow", "WWW-Authenticate")
+PRESERVED_HEADERS = (REVISION_HEADER, "Allow", "WWW-Authenticate")
 REFUSAL_STATUSES = {
     RefusalKind.INVALID: (422, "Refused"),
     RefusalKind.CONFLICT: (409, "Conflict"),
@@ -77,7 +77,7 @@ def problem_response(problem: Problem, original_headers: Mapping[str, str] | Non
     """Build an HTTP error response (RFC 9457). `original_headers` are those of the response that it replaces."""
     headers = {}
     if original_headers:
-        headers = {name: original_headers[name] for name in KEPT_HEADERS if name in original_headers}
+        headers = {name: original_headers[name] for name in PRESERVED_HEADERS if name in original_headers}
     if problem.status in (429, 503):
         headers["Retry-After"] = str(RETRY_AFTER_S)
     return web.Response(
@@ -116,11 +116,11 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
         case ErrorWithStatus():
             problem = Problem(title=error.title, status=error.status, detail=str(error))
         case SwarmletError():
-            status, title = next((code, title) for kind, code, title in ERROR_STATUSES if _is_a(error, kind))
-            safe_to_retry = _nothing_done(error) or None
+            status, title = next((code, title) for kind, code, title in ERROR_STATUSES if _is_error_type(error, kind))
+            safe_to_retry = _certainly_had_no_effect(error) or None
             detail = _name_peers(str(error), request)
             problem = Problem(title=title, status=status, detail=detail, safe_to_retry=safe_to_retry)
-            if _is_a(error, NoContainerYet):
+            if _is_error_type(error, NoContainerYet):
                 problem.type = ProblemType.NO_LOG_YET
         case _:
             # An internal bug. The client gets only the exception type; the details go to the log.
@@ -131,12 +131,13 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
 
 
 def _name_peers(message: str, request: web.Request) -> str:
-    """Replace the IDs by which the transport knows peers with the names by which users do."""
+    """Replace each "peer ID" in an error message of the transport with "node NAME", which users recognize."""
     find_name = request.app.get(NODE_NAME, str)
     return PEER_ID.sub(lambda peer: f"node {find_name(NodeId(peer[1]))}", message)
 
 
 def _problem_from_refusals(refused: AdmissionError) -> Problem:
+    """Build the problem for a change that admission refused. The first refusal gives its status and location."""
     views = [
         RefusalView.from_sources(
             refusal,
@@ -159,11 +160,12 @@ def _problem_from_refusals(refused: AdmissionError) -> Problem:
     )
 
 
-def _nothing_done(error: SwarmletError) -> bool:
-    return _is_a(error, TooManyWrites) or (isinstance(error, NoLeader) and not error.asked)
+def _certainly_had_no_effect(error: SwarmletError) -> bool:
+    """Return whether a failed write was never executed: the leader was too busy, or it was not sent to any leader."""
+    return _is_error_type(error, TooManyWrites) or (isinstance(error, NoLeader) and not error.asked)
 
 
-def _is_a(error: SwarmletError, kind: type[SwarmletError]) -> bool:
+def _is_error_type(error: SwarmletError, kind: type[SwarmletError]) -> bool:
     """Check an error's type, including errors relayed from the leader or a task's node."""
     if isinstance(error, RemoteError) and error.code in REMOTE_ERROR_TYPES:
         return kind is REMOTE_ERROR_TYPES[error.code]

@@ -58,7 +58,7 @@ UnixTime = Annotated[NonNegativeFloat, query_validator(parse_unix_time)]
 Consistency = Literal["local", "linearizable"]
 
 
-def _consistency(text: str, name: str) -> str:
+def _parse_consistency(text: str, name: str) -> str:
     if text not in get_args(Consistency):
         raise InvalidQuery(f"{name}: '{text}' is unknown; expected local or linearizable")
     return text
@@ -78,7 +78,7 @@ class Query(BaseModel):
 class ReadQuery(Query):
     """The query parameter that selects a read's consistency."""
 
-    consistency: Annotated[Consistency | None, query_validator(_consistency)] = None
+    consistency: Annotated[Consistency | None, query_validator(_parse_consistency)] = None
 
 
 class StackQuery(Query):

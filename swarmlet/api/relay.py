@@ -40,12 +40,14 @@ def run_relay() -> None:
     except OSError as error:
         sys.exit(f"only root can use the agent's socket, and sudo cannot be run: {error.strerror}")
     try:
+        # The socket's abstract address tells the agent the ssh user's name. The random part makes the address unique.
         agent.bind(CALLER_PREFIX + os.urandom(8).hex().encode() + b"/" + os.fsencode(user)[:32])
         agent.connect(path)
     except OSError as error:
         sys.exit(f"no agent is listening on {path}: {error.strerror or error}")
 
     threading.Thread(target=_upload, args=(agent,), daemon=True).start()
+    # Copy the agent's responses to standard output (descriptor 1), after the greeting that the client waits for.
     with suppress(OSError), open(1, "wb", closefd=False) as output:
         chunk = GREETING
         while chunk:
@@ -55,6 +57,7 @@ def run_relay() -> None:
 
 
 def _upload(agent: socket.socket) -> None:
+    """Copy standard input (descriptor 0) to the agent, and shut the socket down when the input ends."""
     with suppress(OSError):  # the agent may stop reading and still send an error response
         while chunk := os.read(0, CHUNK_BYTES):
             agent.sendall(chunk)
@@ -69,10 +72,14 @@ def _find_socket() -> str | None:
     if os.access(SYSTEM_SOCKET, os.W_OK):
         return SYSTEM_SOCKET
     if os.geteuid() != 0:
-        own = list(Path(os.environ.get("HOME", "/")).glob(USER_SOCKETS))
-        if len(own) > 1:
-            sys.exit(f"found {len(own)} of your agents on this host: select one with SWARMLET_ADDR in its environment")
-        return str(own[0]) if own else None
+        sockets = list(Path(os.environ.get("HOME", "/")).glob(USER_SOCKETS))
+        if len(sockets) > 1:
+            sys.exit(
+                f"found {len(sockets)} of your agents on this host: select one with SWARMLET_ADDR in its environment"
+            )
+        return str(sockets[0]) if sockets else None
+
+    # Root found no socket at the default path, so the configuration may name another.
     import tomllib
 
     with suppress(OSError, ValueError, LookupError), Path(SYSTEM_CONFIG).open("rb") as file:

@@ -36,7 +36,9 @@ class Route(Struct, frozen=True):
     source: Callable[..., object]
     """The function as it was written, whose name and docstring describe the endpoint."""
     by_voter: ByVoter
+    """Whether a worker node forwards even a read of this endpoint to a voter."""
     is_view: bool = False
+    """Whether the handler only reads one snapshot of the cluster, as registered with `Routes.view`."""
 
 
 class Routes:
@@ -65,9 +67,10 @@ class Routes:
     def view(
         self, endpoint: Endpoint[BodyT, QueryT, ReplyT], *, by_voter: ByVoter = False, in_thread: bool = False
     ) -> Callable[[View[BodyT, QueryT, ReplyT]], View[BodyT, QueryT, ReplyT]]:
-        """Return a decorator for a handler that reads one snapshot, as fresh as the caller's `consistency` asks.
+        """Return a decorator for a read-only handler, which receives one snapshot of the cluster.
 
-        A view that grows with the cluster runs `in_thread`, or is a coroutine that uses `ClusterSnapshot.build_views`.
+        The request's `consistency` parameter decides how fresh the snapshot is. A handler whose work grows with the
+        cluster must not block the event loop: it sets `in_thread`, or uses `ClusterSnapshot.build_views`.
         """
 
         def add(view: View[BodyT, QueryT, ReplyT]) -> View[BodyT, QueryT, ReplyT]:
@@ -105,6 +108,7 @@ def get_reply_model(endpoint: Endpoint[Any, Any, Any]) -> type[BaseModel] | None
 
 
 async def _serve(route: Route, request: web.Request) -> web.StreamResponse:
+    """Parse an authorized request, call its route's handler, and turn the result into a response."""
     endpoint = route.endpoint
     if endpoint.is_session:
         check_upgrade(request)
@@ -129,8 +133,10 @@ async def _serve(route: Route, request: web.Request) -> web.StreamResponse:
 
 
 def _encode(call: Call, reply: Any) -> web.Response:
+    """Encode a handler's reply as JSON. A list is filtered by the caller's permissions and wrapped in a `Listing`."""
     endpoint = call.endpoint
-    revision = call.revision if endpoint.access.permissions else 0  # an anonymous caller learns nothing of the activity
+    # Public endpoints report revision 0, since the real one would show anonymous callers how active the cluster is.
+    revision = call.revision if endpoint.access.permissions else 0
     if isinstance(reply, list):
         if (owner_of := endpoint.owner_of) is not None:
             reply = [item for item in reply if call.principal.can_read(owner_of(item))]

@@ -64,7 +64,7 @@ def create_api_app(
     sessions_file: Path | None = None,
 ) -> web.Application:
     """Build the aiohttp application with the features' routes."""
-    gate = Authenticator(
+    authenticator = Authenticator(
         agent,
         token,
         tls or ApiTls(ApiSettings(), lambda: agent.consensus.replica.state),
@@ -84,14 +84,14 @@ def create_api_app(
     )
 
     app[AGENT] = agent
-    app[AUTHENTICATOR] = gate
+    app[AUTHENTICATOR] = authenticator
     app[VIEW_LOCK] = asyncio.Lock()
     app[NODE_NAME] = lambda node: agent.take_snapshot().node_name(node)
     id_tokens = IdTokenAuthenticator(agent)
-    gate.token_authenticators.append(id_tokens)
+    authenticator.token_authenticators.append(id_tokens)
     app.on_cleanup.append(id_tokens.close)
-    app.on_startup.append(gate.sessions.load)
-    app.on_cleanup.append(gate.sessions.close)
+    app.on_startup.append(authenticator.sessions.load)
+    app.on_cleanup.append(authenticator.sessions.close)
 
     app[TUNNELS] = WeakSet()
     app[ROUTES] = tuple(routes)
@@ -129,6 +129,7 @@ async def serve_api(
     assert runner.server is not None, "it is set up"
     app[AGENT].provide(runner.server)
 
+    # Workers forward requests over the peer network, and they are served like any other request.
     if NETWORK in app:
         forwarded = ForwardedRequestHandler(app[AGENT], runner.server)
         app[NETWORK].serve(API_REQUEST, forwarded)
@@ -145,8 +146,8 @@ async def serve_api(
     try:
         listeners.append(ApiListener(open_listener(listen), runner.server, account, memory, app[AUTHENTICATOR]))
         if unix is not None:
-            local = DescriptorQuota("local API clients", LOCAL_CONNECTIONS_MAX)
-            listeners.append(ApiListener(_private_socket(unix), runner.server, local, memory))
+            unix_quota = DescriptorQuota("local API clients", LOCAL_CONNECTIONS_MAX)
+            listeners.append(ApiListener(_bind_private_socket(unix), runner.server, unix_quota, memory))
         yield start_accepting
     finally:
         for listener in listeners:
@@ -166,7 +167,7 @@ def _muted_logger() -> logging.Logger:
     return logger
 
 
-def _private_socket(path: Path) -> socket.socket:
+def _bind_private_socket(path: Path) -> socket.socket:
     """Bind a Unix socket that is never accessible to other users, not even briefly."""
     path.unlink(missing_ok=True)
     bound = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -19,12 +19,15 @@ class ServiceProgress(NamedTuple):
     steps: Mapping[TaskStep, int] = {}
     pull: PullView | None = None
     quiet_s: float | None = 0.0
+    """How long a healthy rollout may show no change. None during work that has a time limit of its own."""
 
 
 def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequence[Task]) -> ServiceProgress:
     """Return the progress of a service that has not converged."""
     statuses = [snapshot.task_status(task) for task in running if task.revision == service.revision]
     steps = Counter(_find_step(status, service.spec) for status in statuses)
+
+    # Sum up the image pulls in progress on the tasks' nodes.
     nodes = filter(None, map(snapshot.observed.nodes.get, {task.node for task in running}))
     pulls = []
     for node in nodes:
@@ -34,17 +37,21 @@ def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequ
     done_bytes = sum(pull.done_bytes for pull in pulls)
     total_bytes = sum(pull.total_bytes for pull in pulls)
 
-    # Podman reports nothing while it unpacks layers. The node limits that time.
+    # Podman reports no progress while it unpacks layers, so a pull may be silent for as long as the node allows.
     pull_s = NodeSettings().image_silence_s if pulls or steps[TaskStep.PULLING] else 0.0
-    is_working = steps[TaskStep.RUNNING] or snapshot.find_coming_machines(service.id) or _awaits_data(snapshot, service)
+    # A running job, a booting machine or a volume operation can take any time without visible progress.
+    has_open_ended_work = (
+        steps[TaskStep.RUNNING] or snapshot.find_coming_machines(service.id) or _awaits_data(snapshot, service)
+    )
     return ServiceProgress(
         steps={step: steps[step] for step in TaskStep if steps[step]},
         pull=PullView(done_bytes=done_bytes, total_bytes=total_bytes) if pulls else None,
-        quiet_s=None if is_working else pull_s + _sum_declared_waits_s(service.spec),
+        quiet_s=None if has_open_ended_work else pull_s + _sum_declared_waits_s(service.spec),
     )
 
 
 def _awaits_data(snapshot: ClusterSnapshot, service: Service) -> bool:
+    """Return whether an operation, such as a move or a restore, is in progress on one of the service's volumes."""
     for mount in service.spec.template.mounts:
         if not mount.source:
             continue
@@ -55,6 +62,7 @@ def _awaits_data(snapshot: ClusterSnapshot, service: Service) -> bool:
 
 
 def _find_step(status: TaskStatus | None, spec: ServiceSpec) -> TaskStep | None:
+    """Return the startup step that a task is in, or None if it has passed all steps or has ended."""
     if status is None or status.phase is Phase.PENDING:
         return TaskStep.WAITING
     if status.phase is Phase.RUNNING and spec.job:
@@ -68,6 +76,7 @@ def _find_step(status: TaskStatus | None, spec: ServiceSpec) -> TaskStep | None:
 
 
 def _sum_declared_waits_s(spec: ServiceSpec) -> float:
+    """Sum the delays that a service configures for a rollout: health checks, canary hold, monitoring and stopping."""
     template = spec.template
     update = spec.rollout.update
     canary = spec.rollout.canary

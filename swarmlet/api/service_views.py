@@ -43,8 +43,8 @@ VIEWER_VISIBLE_KEYS = ("image", "deploy.", "ports", "networks")
 """The Compose keys whose values viewers may see. Any other value may contain a password."""
 SLOW_CRASH_S_MIN = 10.0
 """The shortest run whose crash causes a warning. Faster crashes soon become a crash loop."""
-CRASH_NOTED_S_MAX = 600.0
-"""How long that warning lasts at most."""
+CRASH_WARNING_S_MAX = 600.0
+"""The longest time for which a service shows a warning after such a crash."""
 
 
 async def service_views(snapshot: ClusterSnapshot, includes_stack: Callable[[str], bool] = bool) -> list[ServiceView]:
@@ -55,73 +55,77 @@ async def service_views(snapshot: ClusterSnapshot, includes_stack: Callable[[str
 
 def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
-    # Group the tasks. A retired task belongs to an earlier incarnation of the service and has not finished.
+    # Group the tasks. Stopping or restarting a service raises its `incarnation`, which supersedes its unfinished tasks.
     tasks = [task.value for task in snapshot.state.tasks_of(service.id)]
     running = [task for task in tasks if task.desired is DesiredTaskState.RUN and _has_slot(snapshot, task)]
-    retired = set()
+    superseded_ids = set()
     for task in running:
-        if task.incarnation != service.incarnation and not _ended_as_declared(snapshot, task):
-            retired.add(task.id)
-    current = [task for task in running if task.revision == service.revision and task.id not in retired]
+        if task.incarnation != service.incarnation and not _has_completed(snapshot, task):
+            superseded_ids.add(task.id)
+    current = [task for task in running if task.revision == service.revision and task.id not in superseded_ids]
 
+    # Count the desired, ready, updated and outdated replicas.
     job = job_progress(snapshot.state, service) if service.spec.job else None
     desired_count = job.desired if job else _desired_task_count(snapshot, service, running)
-    fulfilled = [task for task in running if snapshot.is_ready(task) or _ended_as_declared(snapshot, task)]
+    ready_or_completed = [task for task in running if snapshot.is_ready(task) or _has_completed(snapshot, task)]
     # A task and its replacement may both be ready; together they fill one slot.
-    slots = {slot_key(task, service.spec.mode) for task in fulfilled}
-    ready = job.ready if job else min(desired_count, len(slots))
-    updated = sum(task.revision == service.revision and task.id not in retired for task in fulfilled)
+    filled_slots = {slot_key(task, service.spec.mode) for task in ready_or_completed}
+    ready = job.ready if job else min(desired_count, len(filled_slots))
+    updated = sum(task.revision == service.revision and task.id not in superseded_ids for task in ready_or_completed)
     outdated = len(running) - len(current)
 
-    placement = snapshot.service_problem(service.id)
-    finished = [task for task in current if _ended_as_declared(snapshot, task)]
+    # A problem that the scheduler reports takes precedence over the tasks' own failure messages.
+    placement_problem = snapshot.service_problem(service.id)
+    finished = [task for task in current if _has_completed(snapshot, task)]
     unfinished = [task for task in current if task not in finished]
-    problem = placement.message or _failure_reason(snapshot, unfinished)
+    problem = placement_problem.message or _failure_reason(snapshot, unfinished)
     rollout = None if job else rollout_view(snapshot.state, service)
-    is_done = rollout is None or rollout.state == RolloutState.DONE
+    is_rollout_done = rollout is None or rollout.state == RolloutState.DONE
     stopping = sum(task.desired is DesiredTaskState.STOP and _still_runs(snapshot, task) for task in tasks)
 
     # Derive the state. The first rule that applies decides.
     if service.is_stopped:
         problem = _describe_unconfirmed_stops(snapshot, tasks)
-        state = ServiceState.PROGRESSING if retired or stopping or problem else ServiceState.STOPPED
-    elif service.hold:
+        state = ServiceState.PROGRESSING if superseded_ids or stopping or problem else ServiceState.STOPPED
+    elif service.hold:  # the reason why no new task may start yet, such as a restore of its data
         state = ServiceState.PROGRESSING
         problem = service.hold
     elif job and job.state:
         state = job.state
-        problem = job.problem or placement.message
+        problem = job.problem or placement_problem.message
     elif (
         not job
         and updated == desired_count == len(current)
         and not outdated
-        and is_done
+        and is_rollout_done
         and not any(status.in_observation for status in map(snapshot.task_status, current) if status)
         and not _has_misplaced_tasks(snapshot, service, current)
     ):
+        # The service has converged: all desired tasks are up to date, past their observation window and well placed.
         state = ServiceState.HEALTHY
-        problem = placement.message if _on_draining_node(snapshot, running) else ""
-    elif problem and _is_failing(snapshot, current, placement):
+        problem = placement_problem.message if _on_draining_node(snapshot, running) else ""
+    elif problem and _is_failing(snapshot, current, placement_problem):
         state = ServiceState.FAILING
     else:
         state = ServiceState.PROGRESSING
 
-    looping = sum(status.crash_looping for status in map(snapshot.task_status, current) if status)
-    if looping and not job and state is ServiceState.HEALTHY:
+    # A task in a crash loop can be ready between crashes, which must not make the service look healthy.
+    crash_looping_count = sum(status.crash_looping for status in map(snapshot.task_status, current) if status)
+    if crash_looping_count and not job and state is ServiceState.HEALTHY:
         state = ServiceState.PROGRESSING
         problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
 
     # Collect the warnings that do not change the state.
     template = service.spec.template
-    notes = [
+    warnings = [
         describe_node_inconsistencies(snapshot.observed, service, current, snapshot.http_ports),
         describe_nodes_pinned_by_volumes(snapshot, service),
         _describe_rolled_back_files(snapshot.state, service),
     ]
-    if not looping and not job:
-        notes.append(_describe_recent_crashes(snapshot, current))
+    if not crash_looping_count and not job:
+        warnings.append(_describe_recent_crashes(snapshot, current))
     if finished and not job and _has_ports(template):
-        notes.append("has exited with status 0, so nothing serves its ports")
+        warnings.append("has exited with status 0, so nothing serves its ports")
 
     view = ServiceView.from_sources(
         service,
@@ -134,25 +138,26 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         updated=updated,
         outdated=outdated,
         asleep=snapshot.state.is_scaled_to_zero(service.id),
-        crash_looping=looping,
+        crash_looping=crash_looping_count,
         stopping=stopping,
         ports=port_views(template),
         urls=list(dict.fromkeys(format_urls(snapshot, service.spec))),
         status="",
         state=state,
-        problem=problem if service.is_stopped else "; ".join(filter(None, (problem, *notes))),
+        problem=problem if service.is_stopped else "; ".join(filter(None, (problem, *warnings))),
         verdict=_most_common_verdict(snapshot, running),
-        per_node=placement.per_node if problem else {},
-        unplaceable=unplaceable_views(placement),
+        per_node=placement_problem.per_node if problem else {},
+        unplaceable=unplaceable_views(placement_problem),
         rollout=rollout,
     )
-    view.status = _name_status(view, has_finished=0 < len(finished) == len(current))
+    view.status = _choose_status_word(view, has_finished=0 < len(finished) == len(current))
+    # A skipped service runs only once and has already run on this data, so it has no tasks.
     if service.is_skipped and view.state is ServiceState.HEALTHY:
         view.status = "succeeded"
     return view
 
 
-def _name_status(view: ServiceView, *, has_finished: bool) -> str:
+def _choose_status_word(view: ServiceView, *, has_finished: bool) -> str:
     """Return the word by which every interface shows a service's state."""
     rollout = view.rollout
     is_job = view.mode.endswith("-job")
@@ -203,6 +208,7 @@ def port_views(template: TaskTemplate) -> list[PortView]:
 def format_urls(snapshot: ClusterSnapshot, spec: ServiceSpec) -> Iterator[str]:
     """Yield the URL of each route that nodes serve."""
     for route, policy in spec.served_routes:
+        # Prefer HTTPS for a route with a host name. A route for any host uses plain HTTP if that port is open.
         http_port = next((port for port in snapshot.http_ports if port != snapshot.https_port), 0)
         is_secure = snapshot.https_port and (route.host or not http_port)
         scheme, port, default_port = ("https", snapshot.https_port, 443) if is_secure else ("http", http_port, 80)
@@ -220,25 +226,34 @@ def describe_nodes_pinned_by_volumes(snapshot: ClusterSnapshot, service: Service
     }
     eligibility = snapshot.eligibility
     spec = service.spec
-    excluded = [node for node in running_nodes if eligibility.ineligibility_reason(spec, node)]
-    stays = [
-        snapshot.node_name(node) for node in excluded if not eligibility.misplacement_reason(service.id, spec, node)
+    excluded_nodes = [node for node in running_nodes if eligibility.ineligibility_reason(spec, node)]
+    # A task on an excluded node counts as correctly placed only if a volume ties it to that node.
+    pinned_node_names = [
+        snapshot.node_name(node)
+        for node in excluded_nodes
+        if not eligibility.misplacement_reason(service.id, spec, node)
     ]
     reason = "which its placement excludes: its data is there (see 'swarmlet volume move')"
-    return f"stays on {', '.join(sorted(stays))}, {reason}" if stays else ""
+    return f"stays on {', '.join(sorted(pinned_node_names))}, {reason}" if pinned_node_names else ""
 
 
 def _has_slot(snapshot: ClusterSnapshot, task: Task) -> bool:
-    """Return False for a global service's task that only stays assigned in case its node returns."""
+    """Return whether a task counts as one of its service's replicas.
+
+    A global service's task (slot 0) on a node that is down does not count unless it has completed. It only stays
+    assigned in case the node returns.
+    """
     node = snapshot.state.nodes.get(task.node)
     is_away = node is not None and node.value.status is not NodeStatus.UP
-    return task.slot > 0 or not is_away or _ended_as_declared(snapshot, task)
+    return task.slot > 0 or not is_away or _has_completed(snapshot, task)
 
 
 def _desired_task_count(snapshot: ClusterSnapshot, service: Service, running: list[Task]) -> int:
+    """Return the service's replica count, or for a global service the number of nodes that should have a task."""
     if service.spec.mode is ServiceMode.REPLICATED or service.is_stopped or service.is_skipped:
         return snapshot.state.desired_replicas_of(service)
-    finished = {task.node for task in running if _ended_as_declared(snapshot, task)}  # these stay on a drained node
+    # A node with a completed task still counts after it has become ineligible, for example by a drain.
+    finished = {task.node for task in running if _has_completed(snapshot, task)}
     return len(finished.union(snapshot.eligible_nodes(service, {task.node for task in running})))
 
 
@@ -259,6 +274,7 @@ def _on_draining_node(snapshot: ClusterSnapshot, tasks: list[Task]) -> bool:
 
 
 def _describe_unconfirmed_stops(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
+    """Name the unreachable nodes on which a stopped service's tasks may still be running, if any."""
     nodes = set()
     for task in tasks:
         is_alive = snapshot.observed.liveness(task.node) is Liveness.ALIVE
@@ -268,6 +284,7 @@ def _describe_unconfirmed_stops(snapshot: ClusterSnapshot, tasks: list[Task]) ->
 
 
 def _describe_rolled_back_files(state: ClusterState, service: Service) -> str:
+    """Warn if a mounted directory from the Compose project no longer has the files that this revision came with."""
     for mount in service.spec.template.mounts:
         if not mount.seed_value:
             continue
@@ -284,7 +301,8 @@ def _still_runs(snapshot: ClusterSnapshot, task: Task) -> bool:
     return not ended and snapshot.observed.liveness(task.node) is Liveness.ALIVE
 
 
-def _ended_as_declared(snapshot: ClusterSnapshot, task: Task) -> bool:
+def _has_completed(snapshot: ClusterSnapshot, task: Task) -> bool:
+    """Return whether a task has exited with status 0, according to its node or to the stored result."""
     status = snapshot.task_status(task)
     has_reported_success = status is not None and status.phase is Phase.EXITED and status.exit_code == 0
     return has_reported_success or task.final_exit_code == 0
@@ -306,13 +324,15 @@ def _describe_recent_crashes(snapshot: ClusterSnapshot, tasks: list[Task]) -> st
         if status is None or status.last_crash is None or status.restarts < 2 or not status.ready:
             continue
         crash = status.last_crash
-        # Only a task that has outlasted its previous run shows that it has recovered.
-        if crash.ran_s >= SLOW_CRASH_S_MIN and snapshot.now - crash.at < min(2 * crash.ran_s, CRASH_NOTED_S_MAX):
+        # The warning lasts for twice the length of the crashed run. Only a longer run shows that the task has
+        # recovered.
+        if crash.ran_s >= SLOW_CRASH_S_MIN and snapshot.now - crash.at < min(2 * crash.ran_s, CRASH_WARNING_S_MAX):
             return f"ready now, but restarted {status.restarts} times: see 'swarmlet diagnose {status.service}'"
     return ""
 
 
 def _most_common_verdict(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
+    """Return the failure cause that the nodes have diagnosed most often among the tasks, or ""."""
     verdicts: Counter[str] = Counter()
     for task in tasks:
         status = snapshot.task_status(task)
@@ -322,19 +342,22 @@ def _most_common_verdict(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
 
 
 def _is_failing(snapshot: ClusterSnapshot, tasks: list[Task], placement: ServiceProblem) -> bool:
+    """Return whether a service cannot make progress: its tasks cannot be placed, have failed or are stuck."""
+    # Unplaced tasks are no failure while a node pool is adding machines for them.
     if (placement.unplaceable or placement.per_node) and not snapshot.find_coming_machines(placement.service):
         return True
     statuses = [snapshot.task_status(task) for task in tasks]
-    ended_badly = any(status and status.phase is Phase.EXITED and status.exit_code != 0 for status in statuses)
-    # Crashes are expected while a dependency starts. If that one is stuck, it reports so itself.
-    is_early = bool(tasks) and _has_starting_dependency(snapshot.state, tasks[0].service)
-    if ended_badly:
+    has_failed_task = any(status and status.phase is Phase.EXITED and status.exit_code != 0 for status in statuses)
+    # Restarts are expected while a dependency starts. If the dependency is stuck, its own status reports that.
+    is_dependency_starting = bool(tasks) and _has_starting_dependency(snapshot.state, tasks[0].service)
+    if has_failed_task:
         return True
-    stuck = (status for status in statuses if status and is_stuck(status))
-    return any(not (is_early and status.restarts) for status in stuck)
+    stuck_statuses = (status for status in statuses if status and is_stuck(status))
+    return any(not (is_dependency_starting and status.restarts) for status in stuck_statuses)
 
 
 def _has_starting_dependency(state: ClusterState, id_: ServiceId) -> bool:
+    """Return whether a service in this service's `depends_on` has a rollout in progress."""
     service = state.services[id_].value
     rollouts = (state.rollouts.get(service_id(service.stack, name)) for name in service.spec.depends_on)
     return any(stored is not None and stored.value.state is RolloutState.RUNNING for stored in rollouts)
@@ -373,6 +396,7 @@ def revision_views(state: ClusterState, vault: Vault, service: ServiceId, princi
     current = stored.value.number if stored else 0
     history = revision_history.revisions_of(state, service)
     specs = {number: decrypt_spec(state, vault, service, entry.value.spec) for number, entry in history.items()}
+    # Compare each revision with its predecessor. Without a retained predecessor, a revision shows no changes.
     changes = {number: diff_service_specs(specs.get(number - 1, spec), spec) for number, spec in specs.items()}
     may_inspect = principal.has_permission(Permission.INSPECT, service.partition(".")[0])
 
@@ -467,12 +491,13 @@ def describe_closed_ports(
 
 def port_closed_reason(node: ObservedNode, port: int, protocol: str = "tcp") -> str:
     """Return why a node does not serve a port, or an empty string if it does."""
-    is_taken = protocol == "tcp" and port in node.ports.others
-    return node.node_problems.ports.get(port, "it is in use by another program" if is_taken else "")
+    is_used_by_other_program = protocol == "tcp" and port in node.ports.others
+    return node.node_problems.ports.get(port, "it is in use by another program" if is_used_by_other_program else "")
 
 
 def _describe_image_mismatches(observed: ObservedState, service: Service, tasks: Iterable[Task]) -> Iterator[str]:
     """Yield a message if tasks on the same architecture run different images under one name."""
+    # Node names by architecture and image id. One tag normally has a different image id on each architecture.
     by_architecture: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for task in tasks:
         node = observed.nodes.get(task.node)

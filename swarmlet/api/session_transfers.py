@@ -28,10 +28,10 @@ async def read_input(client: Channel) -> AsyncIterator[bytes]:
 async def run_transfer(call: Call, description: str, transfer: Callable[[Channel], Awaitable[None]]) -> web.Response:
     """Run a session that is audited before it begins and after it ends."""
     audit = call.agent.audit
-    fields = (audit, call.principal, call.request[CALLER].source, call.request.method, call.request.path)
+    record_fields = (audit, call.principal, call.request[CALLER].source, call.request.method, call.request.path)
 
-    async def converse(client: Channel) -> None:
-        record_request(*fields, "done", reason=f"{description} begins")
+    async def handle_session(client: Channel) -> None:
+        record_request(*record_fields, "done", reason=f"{description} begins")
         await audit.flush()
         call.request[ALREADY_AUDITED] = True
         outcome = "was interrupted"
@@ -40,8 +40,8 @@ async def run_transfer(call: Call, description: str, transfer: Callable[[Channel
             await client.send(FrameType.OPENED.frame())
             await transfer(client)
             outcome = "is complete"
-            await client.send(FrameType.EXIT.frame(b"\0"))
+            await client.send(FrameType.EXIT.frame(b"\0"))  # exit status 0
         finally:
-            record_request(*fields, "done", reason=f"{description} {outcome}")
+            record_request(*record_fields, "done", reason=f"{description} {outcome}")
 
-    return await run_upgraded_session(call.request, converse)
+    return await run_upgraded_session(call.request, handle_session)

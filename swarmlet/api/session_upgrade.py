@@ -27,7 +27,9 @@ from swarmlet.node.exec.frames import (
     parse_frame_length,
 )
 
-SWITCHING = f"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: {UPGRADE}\r\n\r\n".encode()
+SWITCHING_PROTOCOLS_RESPONSE = (
+    f"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: {UPGRADE}\r\n\r\n".encode()
+)
 FRAMES_PER_YIELD = 64
 """Frames received before yielding, so that a flood of small frames cannot starve the event loop."""
 SessionHandler = Callable[[Channel], Coroutine[Any, Any, None]]
@@ -46,17 +48,18 @@ def check_upgrade(request: web.Request) -> None:
         )
 
 
-async def run_upgraded_session(request: web.Request, converse: SessionHandler) -> web.Response:
-    """Upgrade the HTTP connection to an interactive session, and run the handler `converse` until it ends.
+async def run_upgraded_session(request: web.Request, handle_session: SessionHandler) -> web.Response:
+    """Upgrade the HTTP connection to an interactive session, and run `handle_session` on it until it ends.
 
-    The returned response is read only by a forwarding worker.
+    A request that a worker has forwarded already has a channel to the client, so nothing is upgraded. Only such a
+    worker reads the returned response.
     """
     if (worker_channel := request.get_extra_info("channel")) is not None:
-        await converse(worker_channel)
+        await handle_session(worker_channel)
     elif request.transport is None:
         raise ConnectionResetError
     else:
-        await UpgradedConnection(request.transport).run(converse)
+        await UpgradedConnection(request.transport).run(handle_session)
     return web.Response()
 
 
@@ -65,35 +68,41 @@ class UpgradedConnection(asyncio.Protocol):
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
-        self._http = transport.get_protocol()
+        self._http_protocol = transport.get_protocol()
         self._reader = asyncio.StreamReader(PAYLOAD_BYTES_MAX)
         self._is_writable = asyncio.Event()
         self._is_lost = asyncio.Event()
-        self._is_accepted = self._is_over = False
-        self._received = 0
+        self._is_accepted = False
+        """Whether the 101 response was sent. Until then, an error can still be returned as an HTTP response."""
+        self._has_session_ended = False
+        self._received_frame_count = 0
 
-    async def run(self, converse: SessionHandler) -> None:
+    async def run(self, handle_session: SessionHandler) -> None:
         """Run the session handler while pinging the client, then close the connection."""
         try:
-            await run_with_background(self._run(converse), self._keep_pinging())
+            await run_with_background(self._run_handler(handle_session), self._keep_pinging())
         finally:
             if self._is_accepted:
                 self._transport.abort()
 
-    async def _run(self, converse: SessionHandler) -> None:
+    async def _run_handler(self, handle_session: SessionHandler) -> None:
+        """Run the session handler, report its failure to the client, and wait for the client to disconnect."""
         try:
-            await converse(self)
+            await handle_session(self)
             if not self._is_accepted:
                 raise SessionFailed("the task's node did not respond")
         except SwarmletError as error:
             if not self._is_accepted:
                 raise
             self._write(FrameType.FAILED.frame(str(error).encode(errors="replace")))
-        self._is_over = True
+        # Closing the connection here could reset it and discard output that the client has not read. So further input
+        # is read and discarded until the client closes.
+        self._has_session_ended = True
         self._transport.resume_reading()
         await self._is_lost.wait()
 
     async def _keep_pinging(self) -> None:
+        """Ping the client so that its read timeout does not expire, and abort the connection if the client is gone."""
         connected = self._transport.get_extra_info("socket")
         while True:
             await asyncio.sleep(PING_INTERVAL_S)
@@ -118,7 +127,7 @@ class UpgradedConnection(asyncio.Protocol):
         self._is_writable.set()
         self._reader.set_transport(self._transport)
         self._transport.set_protocol(self)
-        self._transport.write(SWITCHING)
+        self._transport.write(SWITCHING_PROTOCOLS_RESPONSE)
 
     async def send(self, message: bytes) -> None:
         """Send a frame, waiting while the transport's buffer is full."""
@@ -127,8 +136,8 @@ class UpgradedConnection(asyncio.Protocol):
 
     async def receive(self) -> bytes:
         """Return the client's next frame."""
-        self._received += 1
-        if not self._received % FRAMES_PER_YIELD:
+        self._received_frame_count += 1
+        if not self._received_frame_count % FRAMES_PER_YIELD:
             await asyncio.sleep(0)
         prefix = await self._reader.readexactly(LENGTH.size)
         return await self._reader.readexactly(parse_frame_length(prefix))
@@ -137,7 +146,7 @@ class UpgradedConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Buffer the client's data, or discard it once the session has ended."""
-        if not self._is_over:
+        if not self._has_session_ended:
             self._reader.feed_data(data)
 
     def pause_writing(self) -> None:
@@ -151,4 +160,4 @@ class UpgradedConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Record the disconnect and pass it on to the HTTP protocol."""
         self._is_lost.set()
-        self._http.connection_lost(exc)
+        self._http_protocol.connection_lost(exc)

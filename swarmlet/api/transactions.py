@@ -21,7 +21,8 @@ from swarmlet.workloads.admission.limits import check_stored_bytes
 from swarmlet.workloads.controllers.nodes.feature_level import outdated_node_names
 
 BuildTransaction = Callable[[ClusterState], Transaction | Awaitable[Transaction]]
-# All deploys with secrets write the data key, so one wins each round and the others back off randomly.
+# Concurrent deploys with secrets all write the stored encryption key, so only one of them succeeds per attempt. The
+# limit is high enough for the others to take their turns.
 CONFLICT_ATTEMPTS_MAX = 20
 CONFLICT_BACKOFF = Backoff(0.01, 0.5)
 SALT_BYTES = 8
@@ -63,7 +64,7 @@ async def commit_change(
         TooManyConflicts: If every attempt met a conflict.
     """
     await wait_for_feature_level(agent)
-    is_latest = False
+    has_caught_up = False
     for attempt in range(1, CONFLICT_ATTEMPTS_MAX + 1):
         transaction = await _build(agent, build)
         if transaction.operations:
@@ -72,18 +73,18 @@ async def commit_change(
             if result.succeeded:
                 return result.revision, transaction
             await asyncio.sleep(random.uniform(0, CONFLICT_BACKOFF.delay_s(attempt)))  # nosec B311 # no secret
-        elif is_latest:
+        elif has_caught_up:
             return agent.consensus.store.revision, transaction
         # The conflict, or the apparent lack of changes, may be due to a stale replica: catch up.
         await agent.consensus.read_barrier()
-        is_latest = True
+        has_caught_up = True
     raise TooManyConflicts
 
 
 async def wait_for_feature_level(agent: AgentContext) -> None:
-    """Wait briefly for a pending feature level increase, so that a write can use the new features.
+    """Wait briefly for the leader to raise the feature level, the format version that all nodes understand.
 
-    Returns at once if older nodes hold the level back.
+    This lets a write just after an upgrade use the new features. Returns at once if older nodes hold the level back.
     """
     consensus = agent.consensus
     deadline = time.monotonic() + FEATURE_LEVEL_WAIT_S

@@ -52,17 +52,18 @@ def _record_failure(
     if method in READ_METHODS and status not in DENIAL_STATUSES:
         return
     reason = f"{status} {response.reason}"
-    is_certain = status < 500 or status == 507
+    # After a server error a write may still have been committed, except for 507, which means that the store is full.
+    certainly_had_no_effect = status < 500 or status == 507
     body = response.body if isinstance(response, web.Response) and response.content_type == PROBLEM_TYPE else None
     if status not in DENIAL_STATUSES and isinstance(body, bytes):
         problem = Problem.model_validate_json(body)
         reason = ", ".join([reason, *sorted({refusal.rule for refusal in problem.refusals or ()})])
-        is_certain = is_certain or bool(problem.safe_to_retry)
+        certainly_had_no_effect = certainly_had_no_effect or bool(problem.safe_to_retry)
 
     outcome: AuditOutcome
     if status in DENIAL_STATUSES:
         outcome = "denied"
-    elif may_change and not is_certain:
+    elif may_change and not certainly_had_no_effect:
         outcome = "unknown"
     else:
         outcome = "refused"
@@ -76,13 +77,13 @@ async def audit_middleware(request: web.Request, handler: Handler) -> web.Stream
     try:
         response = await handler(request)
     finally:
-        has_changed = ALREADY_AUDITED not in request and _record(request, response)
+        has_changed = ALREADY_AUDITED not in request and _audit_request(request, response)
     if has_changed:
         await request.app[AGENT].audit.flush()
     return response
 
 
-def _record(request: web.Request, response: web.StreamResponse | None) -> bool:
+def _audit_request(request: web.Request, response: web.StreamResponse | None) -> bool:
     """Audit a request and return True if it was a change.
 
     `response` is None if the client disconnected, which does not undo the change.
@@ -90,7 +91,7 @@ def _record(request: web.Request, response: web.StreamResponse | None) -> bool:
     principal = request.get(PRINCIPAL)
     requirement = get_requirement(request.match_info.handler)
     source = request[CALLER].source if CALLER in request else request.remote or ""
-    fields = (request.app[AGENT].audit, principal, source, request.method, request.path)
+    record_fields = (request.app[AGENT].audit, principal, source, request.method, request.path)
     permission = requirement.permission if requirement else None
     has_permission = (
         principal is not None and permission is not None and principal.has_permission_in_any_scope(permission)
@@ -98,16 +99,19 @@ def _record(request: web.Request, response: web.StreamResponse | None) -> bool:
     may_change = has_permission and request.method not in READ_METHODS and not is_dry_run(request)
 
     if response is not None and response.status >= 400:
-        _record_failure(*fields, response, may_change)
+        _record_failure(*record_fields, response, may_change)
         return False
 
+    # The request succeeded or its client disconnected. Record writes and sensitive reads, but no ordinary reads.
     revision = int(response.headers.get(REVISION_HEADER, 0)) if response is not None else 0
     if response is None and principal is None and permission is not None:
-        record_request(*fields, "denied", reason="the client disconnected before it was authenticated")
+        record_request(*record_fields, "denied", reason="the client disconnected before it was authenticated")
     elif may_change:
-        record_request(*fields, "unknown" if response is None else "done", revision, request.get(COMMIT_REASON, ""))
+        record_request(
+            *record_fields, "unknown" if response is None else "done", revision, request.get(COMMIT_REASON, "")
+        )
     elif has_permission and (
         permission in (Permission.READ_SECRETS, Permission.EXEC) or REVEALS_CREDENTIALS in request
     ):
-        record_request(*fields, "read", revision)
+        record_request(*record_fields, "read", revision)
     return may_change

@@ -83,11 +83,11 @@ class Authenticator:
         self._agent = agent
         self.tls = tls
         self.connections = ConnectionLimiter()
-        self._requests = RateLimiter(requests_per_s)
-        self._failures = RateLimiter(requests_per_s * FAILURE_RATE_FRACTION)
-        self._handshakes = RateLimiter(requests_per_s * FAILURE_RATE_FRACTION)
-        self._reports = RateLimiter(REPORTS_PER_S)
-        self._file_digest = credential_digest(token.encode()) if token else ""
+        self._request_limiter = RateLimiter(requests_per_s)
+        self._failure_limiter = RateLimiter(requests_per_s * FAILURE_RATE_FRACTION)
+        self._handshake_limiter = RateLimiter(requests_per_s * FAILURE_RATE_FRACTION)
+        self._audit_limiter = RateLimiter(REPORTS_PER_S)
+        self._token_file_digest = credential_digest(token.encode()) if token else ""
 
     async def authenticate(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
         """Return the principal that made a request.
@@ -97,7 +97,8 @@ class Authenticator:
         try:
             return await self._identify(caller, headers)
         except Unauthenticated:
-            if self._failures.try_acquire(caller.worker or caller.source, time.monotonic()):
+            # A failure gets status 401 until its source has exceeded the rate limit for failures, and 429 after that.
+            if self._failure_limiter.try_acquire(caller.worker or caller.source, time.monotonic()):
                 raise
         raise web.HTTPTooManyRequests(
             text=f"too many requests from {caller.source} had no valid credential: {AUTHENTICATION_HINT}"
@@ -105,6 +106,7 @@ class Authenticator:
 
     def enforce_rate_limit(self, caller: ApiCaller, principal: Principal) -> None:
         """Count a request against its principal's limits. Raises `HTTPTooManyRequests`."""
+        # Unix socket users, the dashboard's watches and admins are exempt, so that they keep access under overload.
         is_limited = (
             caller.user is None
             and not caller.is_paced
@@ -114,26 +116,28 @@ class Authenticator:
         is_first_request = self.connections.is_unauthenticated(caller.descriptor)
         self.connections.assign_principal(caller.descriptor, principal.name, is_limited=is_limited)
         if is_first_request:
-            self._handshakes.refund(caller.source)
-        if is_limited and not self._requests.try_acquire(principal.name, time.monotonic()):
+            # Only handshakes that are never followed by a valid credential count against an address.
+            self._handshake_limiter.refund(caller.source)
+        if is_limited and not self._request_limiter.try_acquire(principal.name, time.monotonic()):
             raise web.HTTPTooManyRequests(text=f"{principal.name} has exceeded the rate limit (api.requests_per_s)")
 
     def allows_handshake(self, source: str) -> bool:
         """Return True if the address is within its TLS handshake rate limit."""
-        has_room = self._handshakes.is_within_limit(source, time.monotonic())
-        if not has_room:
+        is_allowed = self._handshake_limiter.is_within_limit(source, time.monotonic())
+        if not is_allowed:
             self._audit_handshake(source, "too many handshakes without a credential")
-        return has_room
+        return is_allowed
 
     def count_handshake(self, source: str, error: OSError | None = None) -> None:
         """Count a TLS handshake against its address. It is refunded when the client authenticates."""
-        self._handshakes.try_acquire(source, time.monotonic())
+        self._handshake_limiter.try_acquire(source, time.monotonic())
         if error is not None:
             openssl_reason = getattr(error, "verify_message", None) or getattr(error, "reason", None)
             self._audit_handshake(source, openssl_reason or "the client did not finish the request")
 
     def _audit_handshake(self, source: str, reason: str) -> None:
-        if self._reports.try_acquire(source, time.monotonic()):
+        """Write an audit record of a failed TLS handshake, at a limited rate for each address."""
+        if self._audit_limiter.try_acquire(source, time.monotonic()):
             self._agent.audit.record("", "TLS", "handshake", "denied", source, reason=reason)
 
     def check_connection(self, caller: ApiCaller) -> None:
@@ -157,10 +161,13 @@ class Authenticator:
         return login.authorization if (login := self.sessions.find(secret)) else None
 
     async def _identify(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
+        """Return the principal of a request, from its dashboard session if it has one and else from its credential."""
         self.check_connection(caller)
         if (secret := read_session_secret(headers)) is None:
             check_browser_headers(caller, headers)
             return await self._authenticate_credential(caller, headers.get("Authorization"))
+
+        # A dashboard session stands for the credential that logged in, which is authenticated again on each request.
         check_fetch_site(headers)
         if (login := await self.sessions.find_renewed(secret)) is None:
             raise Unauthenticated("this dashboard session has ended: log in again")
@@ -170,6 +177,7 @@ class Authenticator:
         return replace(principal, expires_at=min(principal.expires_at or login.expires_at, login.expires_at))
 
     async def _authenticate_credential(self, caller: ApiCaller, authorization: str | None) -> Principal:
+        """Authenticate the first credential that the caller has: a token, a client certificate or a Unix user."""
         if authorization is not None:
             principal = await self._authenticate_token(caller, authorization)
         elif caller.certificate is not None:
@@ -187,30 +195,36 @@ class Authenticator:
         return principal
 
     async def _authenticate_token(self, caller: ApiCaller, authorization: str) -> Principal:
+        """Authenticate a bearer token: the one in `api.token_file`, one issued by the cluster, or an OIDC ID token."""
         scheme, _, token = authorization.partition(" ")
         if scheme.lower() == "bearer" and token.isascii():
             digest = credential_digest(token.encode())
-            if hmac.compare_digest(digest, self._file_digest):
+            if hmac.compare_digest(digest, self._token_file_digest):
                 return TOKEN_FILE_PRINCIPAL
             if token.startswith(API_TOKEN_PREFIX):
                 return await self._authenticate_issued(caller, CredentialKind.TOKEN, digest)
-            for bearer in self.token_authenticators:
-                if (principal := await bearer(token)) is not None:
+            for authenticator in self.token_authenticators:
+                if (principal := await authenticator(token)) is not None:
                     return principal
         raise Unauthenticated(f"{self._agent.name} does not recognize this token", AUTHENTICATION_HINT)
 
     async def _authenticate_issued(self, caller: ApiCaller, kind: CredentialKind, digest: str) -> Principal:
-        await self._agent.consensus.catch_up_after_restart()  # it may have been revoked while this node was down
-        credential = self._find(digest)
-        if credential is None and self._failures.is_within_limit(caller.worker or caller.source, time.monotonic()):
+        """Authenticate a token or certificate that the cluster has issued, by looking up its digest."""
+        await self._agent.consensus.catch_up_after_restart()  # to see revocations from while this node was down
+        credential = self._find_credential(digest)
+        # The credential may just have been created through another node. Asking the leader is costly, so a source that
+        # has failed too often does not trigger it.
+        if credential is None and self._failure_limiter.is_within_limit(
+            caller.worker or caller.source, time.monotonic()
+        ):
             await catch_up_with_leader(self._agent)
-            credential = self._find(digest)
+            credential = self._find_credential(digest)
         if credential is None or credential.kind is not kind:
             remedy = f"an admin can create one with 'swarmlet auth {kind}'"
             raise Unauthenticated(f"this {kind} is expired, unknown or revoked: {remedy}")
         return credential.principal
 
-    def _find(self, digest: str) -> Credential | None:
+    def _find_credential(self, digest: str) -> Credential | None:
         """Look up a credential by digest, ignoring one with unknown fields: a newer release may have restricted it."""
         state = self._agent.consensus.replica.state
         matches = state.tables[CREDENTIALS].by["digest"].get(digest, {})

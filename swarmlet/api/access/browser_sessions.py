@@ -72,6 +72,8 @@ class BrowserLogin(Struct, frozen=True):
 
 
 class _Record(Struct, frozen=True):
+    """An encrypted `BrowserLogin`. The principal's name (`owner`) and the expiry are readable without the secret."""
+
     owner: str
     expires_at: float
     nonce: bytes
@@ -80,6 +82,7 @@ class _Record(Struct, frozen=True):
 
 def read_csrf_token(headers: Mapping[str, str]) -> str | None:
     """Return the CSRF token of a request or WebSocket handshake, or None if it is not from the dashboard."""
+    # Browsers cannot set headers on a WebSocket, so the dashboard sends the token as the subprotocol `csrf.TOKEN`.
     offered = re.search(r"\bcsrf\.([\w.]+)", headers.get("Sec-WebSocket-Protocol", ""))
     return offered[1] if offered else headers.get(CSRF_HEADER)
 
@@ -90,7 +93,7 @@ def format_cookie_name(csrf_token: str) -> str:
 
 
 def read_session_secret(headers: Mapping[str, str]) -> str | None:
-    """Return the session secret that a request claims, or None if it is not from the dashboard."""
+    """Return a request's session secret, which combines its CSRF token and cookie, or None without a CSRF token."""
     if (csrf_token := read_csrf_token(headers)) is None:
         return None
     cookies = {}
@@ -106,7 +109,7 @@ class BrowserSessions:
     def __init__(self, path: Path | None, outbound: OutboundRules) -> None:
         """Create an empty table. Without `path`, logins end with the process."""
         self._path = path
-        self._saving = asyncio.Lock()
+        self._save_lock = asyncio.Lock()
         self._scope = TaskScope("dashboard sessions")
         self._outbound = outbound
         self._records: dict[bytes, _Record] = {}
@@ -125,10 +128,10 @@ class BrowserSessions:
 
     def find(self, secret: str) -> BrowserLogin | None:
         """Return the login with this secret, unless it has expired."""
-        record = self._records.get(_derive(secret, b"id"))
+        record = self._records.get(_derive_from_secret(secret, b"id"))
         if record is not None and record.expires_at > time.time():
             with suppress(InvalidTag, msgspec.DecodeError):
-                plaintext = AESGCM(_derive(secret, b"key")).decrypt(record.nonce, record.ciphertext, None)
+                plaintext = AESGCM(_derive_from_secret(secret, b"key")).decrypt(record.nonce, record.ciphertext, None)
                 return msgspec.msgpack.decode(plaintext, type=BrowserLogin)
         return None
 
@@ -137,7 +140,8 @@ class BrowserSessions:
         login = self.find(secret)
         if login is None or login.renewal is None or time.time() < login.renewal.due_at:
             return login
-        # A refresh token may be single-use, so all requests share one renewal, which outlives them.
+        # A refresh token may be single-use, so concurrent requests share one renewal task. The task continues even if
+        # those requests are cancelled.
         if secret not in self._renewals:
             self._renewals[secret] = self._scope.spawn(self._renew(secret, login, login.renewal))
             self._renewals[secret].add_done_callback(lambda _: self._renewals.pop(secret))
@@ -148,24 +152,26 @@ class BrowserSessions:
         """Store a login. If the table is full, the principal with the most logins loses its oldest."""
         nonce = secrets.token_bytes(NONCE_BYTES)
         now = time.time()
-        ciphertext = AESGCM(_derive(secret, b"key")).encrypt(nonce, msgspec.msgpack.encode(login), None)
-        records = self._records = {key: record for key, record in self._records.items() if record.expires_at > now}
-        records[_derive(secret, b"id")] = _Record(owner, login.expires_at, nonce, ciphertext)
+        ciphertext = AESGCM(_derive_from_secret(secret, b"key")).encrypt(nonce, msgspec.msgpack.encode(login), None)
+        records = {key: record for key, record in self._records.items() if record.expires_at > now}
+        self._records = records
+        records[_derive_from_secret(secret, b"id")] = _Record(owner, login.expires_at, nonce, ciphertext)
 
         if len(records) > RECORDS_MAX:
-            [(busiest, _)] = Counter(record.owner for record in records.values()).most_common(1)
-            oldest_key = next(key for key, record in records.items() if record.owner == busiest)
+            [(busiest_owner, _)] = Counter(record.owner for record in records.values()).most_common(1)
+            oldest_key = next(key for key, record in records.items() if record.owner == busiest_owner)
             del records[oldest_key]
         await asyncio.wait([self._scope.spawn(self._save())], timeout=SAVE_TIMEOUT_S)
 
     async def remove(self, secret: str) -> str | None:
         """Remove a login, and return its principal's name if it existed."""
-        if (record := self._records.pop(_derive(secret, b"id"), None)) is None:
+        if (record := self._records.pop(_derive_from_secret(secret, b"id"), None)) is None:
             return None
         await asyncio.wait([self._scope.spawn(self._save())], timeout=SAVE_TIMEOUT_S)
         return record.owner
 
     async def _renew(self, secret: str, login: BrowserLogin, renewal: TokenRenewal) -> None:
+        """Refresh a login's ID token. End the login if the provider has revoked it, and retry after other errors."""
         try:
             client = OidcClient.model_validate_json(renewal.client_json)
             issued = await refresh(self._outbound, client, renewal.refresh_token)
@@ -178,20 +184,24 @@ class BrowserSessions:
         else:
             login = replace(login, authorization=f"Bearer {issued.id_token}")
             renewal = replace(renewal, refresh_token=issued.refresh_token, due_at=time.time() + renewal.interval_s)
-        if (record := self._records.get(_derive(secret, b"id"))) is not None:  # else the user has logged out meanwhile
+        # If the record is gone, the user has logged out during the renewal.
+        if (record := self._records.get(_derive_from_secret(secret, b"id"))) is not None:
             await self.store(secret, record.owner, replace(login, renewal=renewal))
 
     async def _save(self) -> None:
+        """Write all logins to the file, or delete the file if that fails."""
         if self._path is None:
             return
-        async with self._saving:
+        async with self._save_lock:
             try:
                 await asyncio.to_thread(write_atomically, self._path, msgspec.msgpack.encode(self._records))
             except OSError as error:
-                # A full disk must not prevent logins, and an outdated file must not undo a logout.
+                # The error is not raised, since a full disk must not prevent logins. The outdated file is deleted,
+                # since it would bring back logged-out sessions after a restart.
                 log.warning("dashboard_sessions_not_saved", error=str(error))
                 await asyncio.to_thread(self._path.unlink, missing_ok=True)
 
 
-def _derive(secret: str, purpose: bytes) -> bytes:
+def _derive_from_secret(secret: str, purpose: bytes) -> bytes:
+    """Derive a record's lookup id or its encryption key from a secret. Neither value reveals the other."""
     return hmac.digest(purpose, secret.encode(errors="replace"), hashlib.sha256)

@@ -35,6 +35,7 @@ class ApiCaller(Struct, frozen=True):
     certificate: bytes | None = None
     """The client certificate in DER. The client has proved that it holds the key."""
     worker: str = ""
+    """The id of the worker node that forwarded the request, if any."""
     descriptor: int = -1
     """The file descriptor of the TCP connection."""
     is_remote_plaintext: bool = False
@@ -54,9 +55,10 @@ class ApiCaller(Struct, frozen=True):
             # Avoid duplicating the descriptor: administrators need access even when descriptors are exhausted.
             with borrow_socket(connected) as connection:
                 credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
-                name = connection.getpeername()
-            # Only root and the agent's user are admitted, so the name that the relay gives itself can be believed.
-            relay = RELAY_ADDRESS.fullmatch(name) if isinstance(name, bytes) else None
+                peer_address = connection.getpeername()
+            # The ssh relay (`swarmlet dial-stdio`) puts the ssh user's name into its socket address, for the audit log.
+            # The name can be trusted, because only root and the agent's user may use this socket.
+            relay = RELAY_ADDRESS.fullmatch(peer_address) if isinstance(peer_address, bytes) else None
             _, user, _ = PEER_CREDENTIALS.unpack(credentials)
             return cls(f"ssh:{relay[1].decode()}" if relay else "unix", user=user)
 
@@ -73,7 +75,10 @@ class ApiCaller(Struct, frozen=True):
 
 CALLER = web.RequestKey("caller", ApiCaller)
 TUNNELS = web.AppKey[WeakSet[asyncio.Task[None]]]("tunnels")
-"""The connections that the CLI has handed to a browser, by their server task. Their identity grants nothing."""
+"""The aiohttp tasks of the connections that the CLI has handed over to a browser.
+
+The Unix user or client certificate of such a connection is the CLI's, so it is ignored.
+"""
 
 
 def check_browser_headers(caller: ApiCaller, headers: Mapping[str, str]) -> None:
@@ -95,6 +100,7 @@ def check_fetch_site(headers: Mapping[str, str]) -> None:
 
 @lru_cache(256)
 def _is_local(host: str) -> bool:
+    """Return whether a Host header, which may have a port and IPv6 brackets, names localhost or a loopback address."""
     name = host.strip("[]") if host.endswith("]") else host.rsplit(":", 1)[0].strip("[]")
     if name == "localhost":
         return True

@@ -5,7 +5,7 @@
 - A client certificate or Unix socket proves nothing to the voter. Such callers get a 421 that lists the voters.
 - The registry's requests and responses are streamed in both directions (`API_TRANSFER`).
 - A request is retried on a second voter only if the first certainly did not receive it.
-- A read whose response has texts that only voters can decrypt is repeated on a voter, if the caller has a token.
+- A read whose response has values that only voters can decrypt is repeated on a voter, if the caller has a token.
 """
 
 import asyncio
@@ -97,48 +97,52 @@ class ForwardRejected(SwarmletError):
 async def forwarding_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Forward a worker's writes and voter-only reads to a voter, and an upload's requests to the voter that has it."""
     agent = request.app[AGENT]
-    uploader = NodeId(request.match_info.get("upload_node", agent.node_id))
-    is_elsewhere = uploader != agent.node_id and uploader in _voters(agent)
-    if not is_elsewhere and not (agent.is_worker() and _requires_voter(request)):
+
+    # An image upload in progress exists only on the voter that started it, whose id is part of the upload's URL.
+    upload_node = NodeId(request.match_info.get("upload_node", agent.node_id))
+    is_upload_on_other_voter = upload_node != agent.node_id and upload_node in _list_other_voters(agent)
+    must_forward = is_upload_on_other_voter or (agent.is_worker() and _requires_voter(request))
+    if not must_forward:
         response = await handler(request)
-        if agent.is_worker() and _lacks_texts(request, response):
+        if agent.is_worker() and _has_undecrypted_values(request, response):
             complete_response = await _read_from_voter(request)
             return response if complete_response is None else complete_response
         return response
 
-    is_transfer = request.path.startswith(REGISTRY_ROOT)
-    forwarded = ForwardedRequest.of(request, b"" if is_transfer else await request.read())
+    # Image layers are too large to buffer, so the body of a registry request is streamed separately.
+    is_registry_request = request.path.startswith(REGISTRY_ROOT)
+    forwarded = ForwardedRequest.of(request, b"" if is_registry_request else await request.read())
     reason = "none is known"
-    candidates = [uploader] if is_elsewhere else _voters(agent)
+    candidates = [upload_node] if is_upload_on_other_voter else _list_other_voters(agent)
     for voter in candidates:
         try:
-            if is_transfer:
+            if is_registry_request:
                 return await _relay_transfer(request, voter, forwarded)
             if is_session_upgrade(request):
                 return await _relay_session(request, voter, forwarded)
             async with aclosing(request.app[NETWORK].stream(voter, API_REQUEST, forwarded)) as parts:
-                return await _relay(request, parts)
+                return await _relay_response(request, parts)
         except (CallFailed, TimeoutError) as error:
             reason = str(error) or f"no response within {WRITE_TIMEOUT_S:g} s"
             # Only a request that certainly did not arrive may be sent to a second voter.
             if not isinstance(error, NoConnection):
                 break
 
-    if is_elsewhere:
+    if is_upload_on_other_voter:
         raise web.HTTPServiceUnavailable(text=f"the node that has this upload did not respond ({reason}): push again")
     raise web.HTTPServiceUnavailable(text=f"{agent.name} is a worker, and no voter responded to this request: {reason}")
 
 
-def _lacks_texts(request: web.Request, response: web.StreamResponse) -> bool:
-    """Return whether a voter's response to a read would be the same, but with texts in place of placeholders."""
+def _has_undecrypted_values(request: web.Request, response: web.StreamResponse) -> bool:
+    """Return whether a worker's response has placeholders for encrypted values, which a voter could fill in."""
     if request.method != "GET" or request.get(DESCRIBES_THIS_NODE) or not isinstance(response, web.Response):
         return False
     return isinstance(response.body, bytes) and UNREADABLE_TEXT.encode() in response.body
 
 
 async def _read_from_voter(request: web.Request) -> web.Response | None:
-    """Return a voter's response to a read, or None if it gives none. Reads must also work without voters."""
-    voters = _voters(request.app[AGENT])
+    """Repeat a read on a voter. Return None if that fails, so that the caller can use its local response."""
+    voters = _list_other_voters(request.app[AGENT])
     if not voters:
         return None
     with suppress(CallFailed, TimeoutError, web.HTTPException):
@@ -160,13 +164,16 @@ async def _relay_transfer(request: web.Request, voter: NodeId, forwarded: Forwar
         if not client.response.prepared:
             raise
         if request.transport is not None:
-            request.transport.abort()  # so that the client does not mistake a part for the whole
-    request[ALREADY_AUDITED] = True  # by the voter
+            request.transport.abort()  # so that the client does not take the partial response as complete
+    request[ALREADY_AUDITED] = True  # the voter has written the audit record
     return client.response
 
 
 class _TransferClient:
-    """The client's end of `API_TRANSFER`. It sends body chunks and an empty message, and receives a response."""
+    """An adapter that presents a client's HTTP request as the `Channel` of the `API_TRANSFER` RPC.
+
+    The RPC reads the request's body from `receive`, and passes the voter's response to `send`.
+    """
 
     def __init__(self, request: web.Request) -> None:
         self._request = request
@@ -180,6 +187,7 @@ class _TransferClient:
         return await anext(self._chunks)
 
     async def send(self, message: bytes) -> None:
+        """Pass a part of the voter's response to the client. The first part has the status and headers."""
         async with asyncio.timeout(WRITE_TIMEOUT_S):
             if self.response.prepared:
                 await self.response.write(message)
@@ -189,11 +197,13 @@ class _TransferClient:
             await self.response.prepare(self._request)
 
     async def _read_body(self) -> AsyncGenerator[bytes, None]:
+        """Yield the request's body in chunks, then an empty chunk that marks its end."""
         content = self._request.content
+        # A body that was read earlier is no longer in the stream, but `read` returns aiohttp's cached copy.
         buffered = await self._request.read() if content.at_eof() else b""
         for start in range(0, len(buffered), TRANSFER_CHUNK_BYTES):
             yield buffered[start : start + TRANSFER_CHUNK_BYTES]
-        async for chunk in content.iter_chunked(TRANSFER_CHUNK_BYTES):  # the voter has the stall deadline
+        async for chunk in content.iter_chunked(TRANSFER_CHUNK_BYTES):  # the voter times out a stalled upload
             yield chunk
         yield b""
         await asyncio.Event().wait()  # cancelled once the response is complete
@@ -201,7 +211,7 @@ class _TransferClient:
 
 def format_voter_hint(agent: AgentContext) -> str:
     """Return the error message that directs a worker's client to the voters."""
-    names = ", ".join(sorted(map(agent.take_snapshot().node_name, _voters(agent)))) or "none is known"
+    names = ", ".join(sorted(map(agent.take_snapshot().node_name, _list_other_voters(agent)))) or "none is known"
     return f"{agent.name} is a worker: use a voter ({names}), or set SWARMLET_TOKEN so that it can forward the request"
 
 
@@ -211,7 +221,7 @@ class ForwardedRequestHandler:
     def __init__(self, agent: AgentContext, server: Callable[[], asyncio.Protocol]) -> None:
         self._agent = agent
         self._server = server
-        self._open = Counter[NodeId]()
+        self._open_requests = Counter[NodeId]()
 
     async def serve_session(self, worker: NodeId, forwarded: ForwardedRequest, channel: Channel) -> None:
         """Serve a forwarded interactive session on `channel`.
@@ -252,24 +262,26 @@ class ForwardedRequestHandler:
     def _connect(
         self, worker: NodeId, forwarded: ForwardedRequest, channel: Channel | None
     ) -> Iterator["MemoryConnection"]:
+        """Open an in-memory connection to this voter's HTTP server, within the worker's limit of open requests."""
         # Imported lazily: a cluster without workers never needs the parser.
         from swarmlet.api.access.memory_connection import MemoryConnection
 
         if self._agent.is_worker():
             raise ForwardRejected(f"{self._agent.name} is a worker itself")
-        if self._open[worker] >= CONCURRENT_REQUESTS_MAX:
+        if self._open_requests[worker] >= CONCURRENT_REQUESTS_MAX:
             raise ForwardRejected(f"this worker already has {CONCURRENT_REQUESTS_MAX} requests in progress")
 
         caller = ApiCaller(f"{forwarded.source} via {self._agent.take_snapshot().node_name(worker)}", worker=worker)
         connection = MemoryConnection(self._server(), caller, channel)
-        self._open[worker] += 1
+        self._open_requests[worker] += 1
         try:
             yield connection
         finally:
-            self._open -= Counter([worker])
+            self._open_requests -= Counter([worker])  # also removes the key at zero
 
 
 def _requires_voter(request: web.Request) -> bool:
+    """Return whether a worker must forward the request: it is a write, or a read that its route reserves for voters."""
     requirement = get_requirement(request.match_info.handler)
     if requirement is None or requirement.permission is None:
         return False
@@ -279,7 +291,7 @@ def _requires_voter(request: web.Request) -> bool:
     return requirement.by_voter(request) if callable(requirement.by_voter) else requirement.by_voter
 
 
-def _voters(agent: AgentContext) -> list[NodeId]:
+def _list_other_voters(agent: AgentContext) -> list[NodeId]:
     """Return the other voters: live nodes first, and among them the leader."""
     snapshot = agent.take_snapshot()
     others = snapshot.voters - {agent.node_id}
@@ -289,29 +301,39 @@ def _voters(agent: AgentContext) -> list[NodeId]:
 
 
 async def _relay_session(request: web.Request, voter: NodeId, forwarded: ForwardedRequest) -> web.Response:
-    async def converse(client: Channel) -> None:
+    """Connect a client's interactive session to a voter, and convert the voter's rejection into an HTTP error."""
+
+    async def handle_session(client: Channel) -> None:
         request[ALREADY_AUDITED] = True  # audited by the voter, which knows the outcome
         await request.app[NETWORK].duplex(voter, API_SESSION, forwarded, client)
 
     try:
-        return await run_upgraded_session(request, converse)
+        return await run_upgraded_session(request, handle_session)
     except RemoteError as error:
+        # A numeric code is the HTTP status with which the voter's route rejected the session.
         if not error.code.isdecimal():
             raise
         status = HTTPStatus(int(error.code))
         return problem_response(Problem(title=status.phrase, status=status, detail=str(error)))
 
 
-async def _relay(request: web.Request, parts: AsyncGenerator[bytes, None]) -> web.StreamResponse:
+async def _relay_response(request: web.Request, parts: AsyncGenerator[bytes, None]) -> web.StreamResponse:
+    """Pass a voter's response to the client. `parts` yields the status and headers, and then the body's chunks.
+
+    Successful reads and JSON-lines responses are streamed. Errors and the replies to other writes are buffered.
+    """
     is_read = request.method in READ_METHODS
     async with asyncio.timeout(None if is_read else WRITE_TIMEOUT_S):
         status, headers = decode_head(await anext(parts))
         is_stream = is_read or headers.get("Content-Type") == JSON_LINES
         if not is_stream or status != web.HTTPOk.status_code:
-            whole = web.Response(status=status, headers=headers, body=b"".join([part async for part in parts]))
+            buffered_response = web.Response(
+                status=status, headers=headers, body=b"".join([part async for part in parts])
+            )
             if status == web.HTTPOk.status_code:
-                await catch_up_with_leader(request.app[AGENT])  # read-your-writes on this node
-            return whole
+                # Wait until this worker has the write, so that the client's next read here sees it.
+                await catch_up_with_leader(request.app[AGENT])
+            return buffered_response
 
     async with stream_response(request, headers) as response:
         async for part in parts:

@@ -30,17 +30,18 @@ class IdTokenAuthenticator:
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
         self._keys: SigningKeyCache | None = None
-        self._changing = asyncio.Lock()
+        self._key_cache_lock = asyncio.Lock()
 
     async def __call__(self, token: str) -> Principal | None:
         """Return an ID token's principal, or None if it is no JWT or OIDC is off. Raises `Unauthenticated`."""
-        if token.count(".") != 2:
+        if token.count(".") != 2:  # a JWT is HEADER.PAYLOAD.SIGNATURE
             return None
-        await self._agent.consensus.catch_up_after_restart()  # a mapping may have ended while this node was down
+        # A role mapping may have been removed while this node was down.
+        await self._agent.consensus.catch_up_after_restart()
         state = self._agent.consensus.replica.state
         if (stored := get_oidc_provider(state)) is None or stored.key in state.unreadable:
             return None
-        keys = await self._keys_of(stored.value.client)
+        keys = await self._get_key_cache(stored.value.client)
         try:
             # Host clock: the token's times are the provider's. The authenticator checks the expiry on both clocks.
             return await keys.authenticate(token, stored.value, time.time(), time.monotonic())
@@ -53,9 +54,12 @@ class IdTokenAuthenticator:
         if keys is not None:
             await keys.close()
 
-    async def _keys_of(self, client: OidcClient) -> "SigningKeyCache":
-        """Return the provider's key cache, importing joserfc on first use."""
-        async with self._changing:
+    async def _get_key_cache(self, client: OidcClient) -> "SigningKeyCache":
+        """Return the cache of the provider's signing keys, replacing it if the provider has changed.
+
+        The module is imported on first use and in a thread, so that loading its JWT library does not block the agent.
+        """
+        async with self._key_cache_lock:
             if self._keys is None or self._keys.client != client:
                 await self.close()
                 keys_module = await asyncio.to_thread(import_module, "swarmlet.api.oidc.keys")

@@ -3,8 +3,8 @@
 - A client is a principal, or an address before it authenticates. Cluster admins and the Unix socket are exempt, so that
   they keep access under overload.
 - Failed attempts count against their address, but never lock out a valid credential from that address.
-- So do TLS handshakes that are not followed by authentication. This limit applies to everyone, since it is checked
-  before any credential.
+- TLS handshakes that are not followed by authentication also count against their address. This limit applies to
+  everyone, since it is checked before any credential.
 - At the connection limit, an unauthenticated connection is evicted, from the address that has the most.
 """
 
@@ -35,6 +35,7 @@ class RateLimiter:
         """Consume a token, or return False if the client has none left."""
         if not self.is_within_limit(client, now):
             return False
+        # Removing and reinserting the client keeps the dict ordered by last use, so the least recent client is evicted.
         self._full_at[client] = max(self._full_at.pop(client, now), now) + self._interval_s
         if len(self._full_at) > CLIENTS_MAX:
             del self._full_at[next(iter(self._full_at))]
@@ -66,10 +67,14 @@ class ConnectionLimiter:
         if self._is_full():
             if not self._unauthenticated:
                 return False
-            [(busiest, _)] = Counter(source for _, source in self._unauthenticated.values()).most_common(1)
-            oldest = next(connection for connection, source in self._unauthenticated.values() if source == busiest)
+            # Evict the oldest unauthenticated connection of the address that has the most of them.
+            [(busiest_address, _)] = Counter(source for _, source in self._unauthenticated.values()).most_common(1)
+            oldest = next(
+                connection for connection, source in self._unauthenticated.values() if source == busiest_address
+            )
             self.close_if_unauthenticated(oldest)
 
+        # The kernel reuses descriptor numbers, so remove any entry of a closed connection with this number.
         self._authenticated.pop(accepted.fileno(), None)
         self._unauthenticated.pop(accepted.fileno(), None)
         self._unauthenticated[accepted.fileno()] = accepted, address
@@ -83,9 +88,11 @@ class ConnectionLimiter:
         """Assign a connection to a principal. Raises `HTTPTooManyRequests` if it already holds half of the limit."""
         if descriptor not in self._unauthenticated:
             return
-        share = max(self.limit // 2, 1)
-        if is_limited and self._count_open_connections(name) >= share:
-            raise web.HTTPTooManyRequests(text=f"{name} has {share} connections to this peer already: close some")
+        per_principal_max = max(self.limit // 2, 1)
+        if is_limited and self._count_open_connections(name) >= per_principal_max:
+            raise web.HTTPTooManyRequests(
+                text=f"{name} has {per_principal_max} connections to this peer already: close some"
+            )
         connection, _ = self._unauthenticated.pop(descriptor)
         self._authenticated[descriptor] = connection, name
 
@@ -102,6 +109,7 @@ class ConnectionLimiter:
         return len(self._unauthenticated) + len(self._authenticated) >= self.limit
 
     def _drop_closed(self) -> None:
+        """Forget the connections whose sockets have been closed, which have the descriptor -1."""
         for table in (self._unauthenticated, self._authenticated):
             closed = [descriptor for descriptor, (connection, _) in table.items() if connection.fileno() < 0]
             for descriptor in closed:

@@ -36,28 +36,32 @@ class MemoryConnection(asyncio.Transport):
         self._server = server
         self._parser = HttpResponseParser(self)
         self._headers: dict[str, str] = {}
-        self._parts: deque[bytes] = deque()
+        self._response_parts: deque[bytes] = deque()
         self._changed = asyncio.Event()
         self._wants_input = asyncio.Event()
         self._wants_input.set()
-        self._is_closed = self._is_complete = self._is_paused = self._is_head = False
+        self._is_closed = False
+        self._is_response_complete = False
+        self._is_server_paused = False
+        self._is_head_request = False
 
     async def exchange(self, request: bytes) -> AsyncGenerator[bytes, None]:
         """Send a request; yield the encoded `ResponseHead`, then body chunks. Raises `ResponseTruncated`."""
-        self._is_head = request.startswith(b"HEAD ")
+        self._is_head_request = request.startswith(b"HEAD ")
         self._server.connection_made(self)
         try:
             self._server.data_received(request)
             while True:
-                while self._parts:
-                    yield self._parts.popleft()
-                if self._is_complete:
+                while self._response_parts:
+                    yield self._response_parts.popleft()
+                if self._is_response_complete:
                     return
                 if self._is_closed:
                     raise ResponseTruncated
+                # Everything written so far has been consumed, so let the server write more.
                 self._changed.clear()
-                if self._is_paused:
-                    self._is_paused = False
+                if self._is_server_paused:
+                    self._is_server_paused = False
                     self._server.resume_writing()
                 await self._changed.wait()
         finally:
@@ -77,12 +81,12 @@ class MemoryConnection(asyncio.Transport):
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Parse response bytes, and pause the server until they are consumed."""
-        if self._is_closed or self._is_complete:
+        if self._is_closed or self._is_response_complete:
             return
         self._parser.feed_data(data)
         self._changed.set()
-        if not self._is_paused:
-            self._is_paused = True
+        if not self._is_server_paused:
+            self._is_server_paused = True
             self._server.pause_writing()
 
     def close(self) -> None:
@@ -117,14 +121,17 @@ class MemoryConnection(asyncio.Transport):
 
     def on_headers_complete(self) -> None:
         """Queue the response's status and headers."""
-        self._parts.append(encode_message(ResponseHead, ResponseHead(self._parser.get_status_code(), self._headers)))
-        self._is_complete = self._is_head
+        self._response_parts.append(
+            encode_message(ResponseHead, ResponseHead(self._parser.get_status_code(), self._headers))
+        )
+        # The response to a HEAD request has no body, whatever its Content-Length says.
+        self._is_response_complete = self._is_head_request
 
     def on_body(self, body: bytes) -> None:
         """Queue response body data in chunks."""
-        if not self._is_head:
-            self._parts.extend(body[start : start + CHUNK_BYTES] for start in range(0, len(body), CHUNK_BYTES))
+        if not self._is_head_request:
+            self._response_parts.extend(body[start : start + CHUNK_BYTES] for start in range(0, len(body), CHUNK_BYTES))
 
     def on_message_complete(self) -> None:
         """Mark the response as complete."""
-        self._is_complete = True
+        self._is_response_complete = True

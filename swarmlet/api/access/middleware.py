@@ -32,13 +32,16 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     """Authenticate, rate-limit and authorize a request, then call its handler."""
     if request.transport is None:
         raise ConnectionResetError
-    caller = request[CALLER] = ApiCaller.from_transport(request.transport)
+    caller = ApiCaller.from_transport(request.transport)
+    request[CALLER] = caller
     if request.task in request.app[TUNNELS]:
-        caller = request[CALLER] = replace(caller, user=None, certificate=None)
+        # The CLI has handed this connection to a browser, which must not inherit the CLI's identity.
+        caller = replace(caller, user=None, certificate=None)
+        request[CALLER] = caller
 
     requirement = get_requirement(request.match_info.handler)
     if requirement is not None and requirement.permission is None:
-        return await handler(request)
+        return await handler(request)  # the route is public
 
     agent = request.app[AGENT]
     principal = await request.app[AUTHENTICATOR].authenticate(caller, _read_headers(request))
@@ -46,6 +49,7 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     request.app[AUTHENTICATOR].enforce_rate_limit(caller, principal)
     principal = request[PRINCIPAL]
 
+    # Only authenticated callers learn that a route does not exist.
     if request.match_info.http_exception is not None:
         raise request.match_info.http_exception
     if requirement is None or requirement.permission is None:
@@ -54,17 +58,21 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
         raise web.HTTPForbidden(text=f"root is only a viewer here, since {format_voter_hint(agent)}")
     await authorize(agent, principal, requirement.access, request.match_info)
 
-    watching = asyncio.create_task(_end_when_revoked(request)) if principal.expires_at is not None else None
+    revocation_watcher = asyncio.create_task(_end_when_revoked(request)) if principal.expires_at is not None else None
     try:
         return await handler(request)
     except AdmissionError as refused:
-        first = refused.refusals[0]
-        if first.kind is not RefusalKind.UNKNOWN or principal.has_permission(Permission.READ):
+        # A "not found" message may name other stacks' objects. A caller without cluster-wide read access gets the
+        # variant that does not.
+        first_refusal = refused.refusals[0]
+        if first_refusal.kind is not RefusalKind.UNKNOWN or principal.has_permission(Permission.READ):
             raise
-        raise AdmissionError(replace(first, message=first.scoped_message or first.message)) from None
+        raise AdmissionError(
+            replace(first_refusal, message=first_refusal.scoped_message or first_refusal.message)
+        ) from None
     finally:
-        if watching is not None:
-            watching.cancel()
+        if revocation_watcher is not None:
+            revocation_watcher.cancel()
 
 
 def _read_headers(request: web.Request) -> Mapping[str, str]:
@@ -83,6 +91,7 @@ def _read_headers(request: web.Request) -> Mapping[str, str]:
 
 
 async def _end_when_revoked(request: web.Request) -> None:
+    """Authenticate a running request periodically, and abort its connection if that fails or its roles change."""
     principal = request[PRINCIPAL]
     try:
         while principal.grants == request[PRINCIPAL].grants:

@@ -50,12 +50,16 @@ def outdated_credentials(state: ClusterState, *, after_rotation: bool = False) -
     """Return the names of credentials whose root is too many rotations old to verify the API's certificate."""
     if not (roots := list_root_cas(state)):
         return set()
-    signing = roots[0].value
+    current_root = roots[0].value
     credentials_by_root = state.tables[CREDENTIALS].by["root"]
-    earlier_roots = credentials_by_root.keys() - {"", signing.certificate}
-    chain = signing.cross_signed[: CROSS_SIGNED_MAX - 1] if after_rotation else signing.cross_signed
+    earlier_roots = credentials_by_root.keys() - {"", current_root.certificate}
+    # A client that trusts an earlier root verifies the API through a cross-signature. Only a limited number of these is
+    # kept, so with `after_rotation` the one that the next rotation would drop is left out.
+    cross_signatures = (
+        current_root.cross_signed[: CROSS_SIGNED_MAX - 1] if after_rotation else current_root.cross_signed
+    )
     outdated: set[str] = set()
-    for root in find_roots_without_cross_signature(earlier_roots, chain):
+    for root in find_roots_without_cross_signature(earlier_roots, cross_signatures):
         outdated.update(credentials_by_root[root])
     return outdated
 
@@ -69,10 +73,11 @@ class ApiTls:
         self._settings = settings
         self._state = state
         self._issuer = issuer
-        self._renewing = asyncio.Lock()
+        self._renewal_lock = asyncio.Lock()
         self._chain = b""
         """The certificate chain and its private key, in PEM."""
-        self._signed_under = ""
+        self._signing_root = ""
+        """The CA root under which the current certificate was issued. A new root causes a renewal."""
         self._signed_at = -inf
         self._checked_at = -inf
         self._context: ssl.SSLContext | None = None
@@ -104,9 +109,9 @@ class ApiTls:
 
         If renewal fails, the last good certificate stays in use.
         """
-        if self._renewing.locked() and (self._context is not None or self._problem):
-            return self._context  # do not queue connections behind an unresponsive voter
-        async with self._renewing:
+        if self._renewal_lock.locked() and (self._context is not None or self._problem):
+            return self._context  # a renewal may hang on an unresponsive voter, so do not wait for it
+        async with self._renewal_lock:
             if time.monotonic() >= self._checked_at + RELOAD_INTERVAL_S:
                 try:
                     await self._renew()
@@ -116,11 +121,13 @@ class ApiTls:
                         log.warning("api_certificate_renewal_failed", error=str(error))
                     self._problem = str(error)
                     self._checked_at = time.monotonic()
+        # The accepted client CAs may have changed even if the certificate has not.
         if self._chain:
             self._install_chain(self._chain)
         return self._context
 
     async def _renew(self) -> None:
+        """Reload the configured certificate files, or else get a new certificate from the cluster CA if one is due."""
         settings = self._settings
         root = self.signing_ca_certificate
         if settings.cert_file is not None and settings.key_file is not None:
@@ -128,16 +135,17 @@ class ApiTls:
             self._checked_at = time.monotonic()
         elif self._issuer is not None and root:
             # Host clock: only this process reads the time of the last renewal.
-            is_fresh = root == self._signed_under and 0 <= time.time() - self._signed_at < RENEW_AFTER_S
+            is_fresh = root == self._signing_root and 0 <= time.time() - self._signed_at < RENEW_AFTER_S
             if not is_fresh:
                 key = ec.generate_private_key(CURVE)
-                signed_under, chain = await self._issuer.obtain(key.public_key())
+                signing_root, chain = await self._issuer.obtain(key.public_key())
                 self._install_chain(chain.encode() + key_pem(key))
-                self._signed_under = signed_under
+                self._signing_root = signing_root
                 # Host clock: it is compared with the same clock above.
                 self._signed_at = time.time()
 
     def _install_chain(self, chain: bytes) -> None:
+        """Build the TLS context from a certificate chain and the CA roots for clients, unless both are unchanged."""
         roots = ca_roots_in_use(self._state())
         if (chain, roots) == self._context_inputs:
             return

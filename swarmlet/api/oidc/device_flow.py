@@ -45,6 +45,8 @@ class IssuedTokens(Struct, frozen=True):
 
 
 class _Error(Struct):
+    """An OAuth error response (RFC 6749, §5.2)."""
+
     error: str
     error_description: str = ""
 
@@ -68,6 +70,7 @@ async def log_in(
     code = await request_device_code(outbound, client, provider)
     show(code)
 
+    # Poll until the user has confirmed the code in a browser. Back off when asked to, and after network errors.
     url = provider.token_endpoint
     interval_s = max(code.interval, INTERVAL_S_MIN)
     failures = 0
@@ -127,8 +130,10 @@ async def revoke(outbound: OutboundRules, client: OidcClient, refresh_token: str
 
 
 async def _post(outbound: OutboundRules, client: OidcClient, url: str, **form: str) -> tuple[int, bytes]:
+    """Post a form to the provider, and return the status and body of a successful response."""
     status, body = await fetch(outbound, url, client.ca, {"client_id": client.client_id, **form})
     if 400 <= status < 500:
+        # A 4xx response has an OAuth error as its body. Passing 200 skips the decoder's own status check.
         error = decode_provider_response(url, 200, body, _Error)
         raise OAuthGrantRefused(error.error, error.error_description)
     if status != 200:

@@ -38,6 +38,8 @@ class IdTokenRefused(SwarmletError):
 
 
 class _Header(Struct):
+    """The JWT header: algorithm, key id and token type. A token with critical extensions (`crit`) fails to parse."""
+
     alg: str
     kid: str | None = None
     typ: str = "JWT"
@@ -45,6 +47,8 @@ class _Header(Struct):
 
 
 class _Claims(Struct):
+    """The standard claims: issuer, subject, audience, expiry, issue time, start of validity and authorized party."""
+
     iss: str
     sub: str
     aud: str | list[str]
@@ -62,13 +66,14 @@ class IdToken:
         try:
             self._signed = jws.extract_compact(text.encode("ascii"), registry=REGISTRY)
             self._header = msgspec.convert(self._signed.headers(), _Header)
-            self._all = msgspec.json.decode(self._signed.payload, type=dict[str, Any])
-            self._claims = msgspec.convert(self._all, _Claims)
+            self._raw_claims = msgspec.json.decode(self._signed.payload, type=dict[str, Any])
+            self._claims = msgspec.convert(self._raw_claims, _Claims)
         except MALFORMED:
             raise IdTokenRefused("it is malformed, or lacks one of iss, sub, aud, exp and iat") from None
         if self._header.alg not in ALGORITHMS:
             raise IdTokenRefused(f"its algorithm is not one of {', '.join(ALGORITHMS)}")
-        if self._header.typ.upper() != "JWT" or "events" in self._all:
+        # Only logout and other security event tokens have an `events` claim.
+        if self._header.typ.upper() != "JWT" or "events" in self._raw_claims:
             raise IdTokenRefused("it is another kind of token, such as an access or a logout token")
 
     def is_signed_by(self, keys: Sequence[ProviderKey]) -> bool:
@@ -92,14 +97,15 @@ class IdToken:
         if max(claims.iat, claims.nbf) > now + CLOCK_SKEW_S:
             raise IdTokenRefused("it is not valid yet; compare the clocks of this node and of the provider")
 
-        name = get_claim(self._all, provider.username_claim)
+        # The configured claim names the user, and the role mappings that match the claims give the permissions.
+        name = get_claim(self._raw_claims, provider.username_claim)
         if not (isinstance(name, str) and 0 < len(name) <= NAME_LENGTH_MAX and name.isprintable()):
             missing = "verified email" if provider.username_claim == "email" else f"'{provider.username_claim}'"
             raise IdTokenRefused(
                 f"it has no {missing}; an admin can identify users by another claim (--username-claim)"
             )
 
-        grants = tuple(mapping.grant for mapping in provider.mappings if mapping.matches_claims(self._all))
+        grants = tuple(mapping.grant for mapping in provider.mappings if mapping.matches_claims(self._raw_claims))
         return Principal(f"oidc:{name}", grants, claims.exp)
 
     def _verifies(self, key: ProviderKey) -> bool:

@@ -1,9 +1,11 @@
 """A node's cache of the OIDC provider's signing keys (OpenID Connect Core 1.0, §10.1.1).
 
-- Keys are refetched after `FRESH_S`, so that withdrawn keys expire, and when none verifies a token, so that new keys
-  work. Unauthenticated clients can trigger the latter, so fetches are at least `PAUSE_S` apart.
+- Keys are refetched after `REFETCH_AFTER_S`, so that withdrawn keys expire.
+- They are also refetched when no key verifies a token, so that new keys work. Unauthenticated clients can trigger
+  this, so fetches are at least `FETCH_INTERVAL_S_MIN` apart.
 - A fetch is independent of its request, so a client cannot block new keys by disconnecting.
-- While the provider is unreachable, cached keys stay valid for `USABLE_S`, and their tokens do not wait for retries.
+- While the provider is unreachable, cached keys stay valid for `KEY_AGE_S_MAX`, and requests with tokens that they
+  verify do not wait for retries.
 """
 
 import asyncio
@@ -21,9 +23,9 @@ from swarmlet.outbound.errors import RequestFailed
 from swarmlet.outbound.http import fetch
 from swarmlet.outbound.rules import OutboundRules
 
-FRESH_S = 300.0
-PAUSE_S = 5.0
-USABLE_S = 3_600.0
+REFETCH_AFTER_S = 300.0
+FETCH_INTERVAL_S_MIN = 5.0
+KEY_AGE_S_MAX = 3_600.0
 KEYS_MAX = 32
 log = structlog.get_logger()
 
@@ -47,44 +49,47 @@ class SigningKeyCache:
         self._outbound = outbound
         self.client = client
         self._keys: list[ProviderKey] = []
-        self._fetched_at = self._tried_at = -inf
-        self._has_failed = False
-        self._fetching: asyncio.Task[None] | None = None
+        self._fetched_at = -inf
+        self._tried_at = -inf
+        self._last_fetch_failed = False
+        self._fetch_task: asyncio.Task[None] | None = None
 
     async def authenticate(self, text: str, provider: OidcProvider, now: float, monotonic: float) -> Principal:
         """Verify an ID token, refetching keys if needed, and return its principal. Raises `IdTokenRefused`."""
         token = IdToken(text)
-        is_signed = self._has_signed(token, monotonic)
-        if not is_signed or monotonic - self._fetched_at >= FRESH_S:
-            if self._fetching is None and monotonic - self._tried_at >= PAUSE_S:
+        is_signed = self._is_signed_by_cached_key(token, monotonic)
+        # Fetch the keys again if the provider may have added one, or if the cached ones are old.
+        if not is_signed or monotonic - self._fetched_at >= REFETCH_AFTER_S:
+            if self._fetch_task is None and monotonic - self._tried_at >= FETCH_INTERVAL_S_MIN:
                 self._tried_at = monotonic
-                self._fetching = asyncio.create_task(self._fetch(monotonic))
-            if self._fetching is not None and not (is_signed and self._has_failed):
-                await asyncio.wait([self._fetching])
-                is_signed = self._has_signed(token, monotonic)
+                self._fetch_task = asyncio.create_task(self._fetch(monotonic))
+            # Wait for the new keys, unless the provider is failing and a cached key already verifies the token.
+            if self._fetch_task is not None and not (is_signed and self._last_fetch_failed):
+                await asyncio.wait([self._fetch_task])
+                is_signed = self._is_signed_by_cached_key(token, monotonic)
 
         if is_signed:
             return token.principal(provider, now)
-        if self._has_failed:
+        if self._last_fetch_failed:
             raise IdTokenRefused("this node can't fetch the provider's keys; see its log")
         raise IdTokenRefused("it is not signed by any of the provider's keys")
 
     async def close(self) -> None:
         """Cancel a fetch in progress."""
-        if self._fetching is not None:
-            self._fetching.cancel()
-            await asyncio.wait([self._fetching])
+        if self._fetch_task is not None:
+            self._fetch_task.cancel()
+            await asyncio.wait([self._fetch_task])
 
-    def _has_signed(self, token: IdToken, monotonic: float) -> bool:
-        return monotonic - self._fetched_at < USABLE_S and token.is_signed_by(self._keys)
+    def _is_signed_by_cached_key(self, token: IdToken, monotonic: float) -> bool:
+        return monotonic - self._fetched_at < KEY_AGE_S_MAX and token.is_signed_by(self._keys)
 
     async def _fetch(self, monotonic: float) -> None:
         try:
             self._keys = await fetch_keys(self._outbound, self.client)
             self._fetched_at = monotonic
-            self._has_failed = False
+            self._last_fetch_failed = False
         except RequestFailed as error:
-            self._has_failed = True
+            self._last_fetch_failed = True
             log.warning("oidc_key_fetch_failed", error=str(error))
         finally:
-            self._fetching = None
+            self._fetch_task = None

@@ -46,8 +46,10 @@ class ApiModel(CheckedModel):
         if not given.keys() <= fields:
             raise TypeError(f"{cls.__name__} has no field {', '.join(given.keys() - fields)}")
         for source in sources:
-            kind: type = type(source)
-            missing = (name for name in _candidate_fields(cls, kind) if name not in given and hasattr(source, name))
+            source_type: type = type(source)
+            missing = (
+                name for name in _candidate_fields(cls, source_type) if name not in given and hasattr(source, name)
+            )
             given |= {name: getattr(source, name) for name in missing}
         if len(given) < len(fields) and all(source is not None for source in sources):
             raise TypeError(f"no source has these fields of {cls.__name__}: {', '.join(fields - given.keys())}")
@@ -56,7 +58,10 @@ class ApiModel(CheckedModel):
 
 @cache
 def _candidate_fields(view: type[BaseModel], source: type) -> tuple[str, ...]:
-    """Return the view's fields that a source type may have. Probing models for missing attributes is slow."""
+    """Return the names of the `view` model's fields that objects of the type `source` may have.
+
+    The result is cached, because `hasattr` on a pydantic model is slow for a missing attribute.
+    """
     if not issubclass(source, BaseModel):
         return tuple(view.model_fields)
     return tuple(name for name in view.model_fields if name in source.model_fields or hasattr(source, name))
@@ -72,6 +77,7 @@ class RequestModel(ApiModel):
     def _limit_values(cls, data: object) -> object:
         """Reject a body with too many values. A few MiB hold millions, and each could cause an error of its own."""
         values = [data]
+        # A breadth-first walk: the list grows by each container's children while it is iterated.
         for value in values:
             if isinstance(value, dict | list):
                 values += value.values() if isinstance(value, dict) else value

@@ -11,7 +11,7 @@ from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider, ec_key, si
 from lab.outbound import LOOPBACK_RULES
 from swarmlet.api.oidc.device_flow import OAuthGrantRefused, log_in, refresh
 from swarmlet.api.oidc.id_token import IdTokenRefused
-from swarmlet.api.oidc.keys import FRESH_S, PAUSE_S, USABLE_S, SigningKeyCache, fetch_keys
+from swarmlet.api.oidc.keys import FETCH_INTERVAL_S_MIN, KEY_AGE_S_MAX, REFETCH_AFTER_S, SigningKeyCache, fetch_keys
 from swarmlet.model.oidc import OidcClient, OidcProvider
 from swarmlet.outbound.errors import RequestFailed
 
@@ -48,7 +48,7 @@ async def verdict(keys: SigningKeyCache, token: str, at: float) -> str:
 async def test_a_new_key_works_also_under_an_old_id(keys: SigningKeyCache, provider: OpenIdProvider, kid: str) -> None:
     provider.keys[kid] = ec_key()
 
-    assert await verdict(keys, provider.token(), PAUSE_S) == ADA
+    assert await verdict(keys, provider.token(), FETCH_INTERVAL_S_MIN) == ADA
 
 
 async def test_t5_10_flood_of_unknown_key_ids_causes_one_fetch(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
@@ -57,7 +57,7 @@ async def test_t5_10_flood_of_unknown_key_ids_causes_one_fetch(keys: SigningKeyC
     for _ in range(2):
         assert all(
             "not signed by" in reported
-            for reported in await asyncio.gather(*(verdict(keys, t, PAUSE_S) for t in tokens))
+            for reported in await asyncio.gather(*(verdict(keys, t, FETCH_INTERVAL_S_MIN) for t in tokens))
         )
 
     assert provider.asked["/keys"] == 2
@@ -67,17 +67,17 @@ async def test_t5_10_cancelled_request_does_not_prevent_fetching_a_new_key(
     keys: SigningKeyCache, provider: OpenIdProvider
 ) -> None:
     provider.keys["second"] = ec_key()
-    stranger = asyncio.create_task(verdict(keys, signed(provider.claims(), ec_key()), PAUSE_S))
+    stranger = asyncio.create_task(verdict(keys, signed(provider.claims(), ec_key()), FETCH_INTERVAL_S_MIN))
     await asyncio.sleep(0)
     stranger.cancel()
 
-    assert await verdict(keys, provider.token(), PAUSE_S) == ADA
+    assert await verdict(keys, provider.token(), FETCH_INTERVAL_S_MIN) == ADA
 
 
 async def test_t5_11_withdrawn_key_stops_being_accepted(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
     token, provider.keys = provider.token(), {}
 
-    assert "not signed by" in await verdict(keys, token, FRESH_S)
+    assert "not signed by" in await verdict(keys, token, REFETCH_AFTER_S)
 
 
 async def test_t5_11_cached_keys_survive_a_provider_outage_for_a_limited_time(
@@ -85,10 +85,10 @@ async def test_t5_11_cached_keys_survive_a_provider_outage_for_a_limited_time(
 ) -> None:
     provider.is_down = True
 
-    assert await verdict(keys, provider.token(), FRESH_S) == ADA
-    assert "can't fetch" in await verdict(keys, provider.token(), USABLE_S)
+    assert await verdict(keys, provider.token(), REFETCH_AFTER_S) == ADA
+    assert "can't fetch" in await verdict(keys, provider.token(), KEY_AGE_S_MAX)
     provider.is_down = False
-    assert await verdict(keys, provider.token(), USABLE_S + PAUSE_S) == ADA
+    assert await verdict(keys, provider.token(), KEY_AGE_S_MAX + FETCH_INTERVAL_S_MIN) == ADA
 
 
 @pytest.mark.parametrize(
