@@ -18,6 +18,7 @@ def open_archive_output(file: str) -> Iterator[IO[bytes]]:
         if sys.stdout.isatty():
             raise ActionFailed("BadOption", "a tar archive is not for a terminal: name a file, or redirect stdout")
         output = sys.stdout.buffer
+        # Messages go to standard error meanwhile, so that they do not corrupt the archive.
         with redirect_stdout(sys.stderr):
             yield output
     elif path.is_symlink() or (path.exists() and not path.is_file()):  # such as /dev/stdout

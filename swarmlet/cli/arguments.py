@@ -59,8 +59,9 @@ def parse_timestamp(argument: str, now: float) -> float:
         return max(datetime.fromisoformat(argument).timestamp(), 0.0)
 
     duration = argument.removesuffix(" ago")
-    if spelled := re.fullmatch(r"(\d+) (second|sec|minute|min|hour|day)s?", duration):
-        count, unit = spelled.groups()
+    if spelled_out := re.fullmatch(r"(\d+) (second|sec|minute|min|hour|day)s?", duration):
+        count, unit = spelled_out.groups()
+        # The unit's first letter is its abbreviation: "5 minutes" becomes "5m".
         duration = count + unit[0]
     try:
         return now - parse_duration_s(duration)
@@ -75,6 +76,7 @@ def translate_validation_errors() -> Iterator[None]:
         yield
     except ValidationError as error:
         fault = error.errors()[0]
+        # In the path to the invalid field, prefer a field that corresponds to a command-line option.
         path = [part for part in fault["loc"] if isinstance(part, str)]
         known_field = next((part for part in path if part in OPTION_BY_FIELD), None)
         last_field = path[-1] if path else ""

@@ -39,14 +39,15 @@ def complete_names(*listings: "Endpoint[None, Any, Sequence[Named]]") -> Callabl
         context_name = CONTEXT.get() or context.find_root().params.get("context")
         names: list[str] = []
 
-        def ask() -> None:
+        def fetch_names() -> None:
             for listing in listings:
                 with suppress(SwarmletError):  # the user may have permission to list only some kinds
                     names.extend(item.argument for item in ApiClient.from_environment(context_name).call(listing))
 
-        asking = threading.Thread(target=ask, daemon=True)
-        asking.start()
-        asking.join(COMPLETION_TIMEOUT_S)
+        # A daemon thread lets completion give up on a cluster that does not respond.
+        fetch_thread = threading.Thread(target=fetch_names, daemon=True)
+        fetch_thread.start()
+        fetch_thread.join(COMPLETION_TIMEOUT_S)
         return sorted({name for name in names if name.startswith(incomplete) and SHELL_SAFE_NAME.fullmatch(name)})
 
     return complete

@@ -70,12 +70,15 @@ DOCKER_EQUIVALENTS = {
 
 def print_error(error: SwarmletError) -> None:
     """Print an error and its suggested next step to standard error, in the selected output format."""
-    errors = sys.modules.get("swarmlet.client.errors")  # already imported if the error came from the API client
-    problem = error.problem if errors and isinstance(error, errors.ApiError) else None
+    # The API client is slow to import, and is already loaded if the error came from it.
+    client_errors = sys.modules.get("swarmlet.client.errors")
+    problem = error.problem if client_errors and isinstance(error, client_errors.ApiError) else None
     refusals = (problem.refusals or []) if problem else []
-    message = "\n".join(map(str, (error, *getattr(error, "others", ()))))  # `ComposeError` is too slow to import here
+    # A `ComposeError` lists further errors in `others`. The class is too slow to import for an `isinstance` check.
+    message = "\n".join(map(str, (error, *getattr(error, "others", ()))))
     kind = error.kind if isinstance(error, ActionFailed) else type(error).__name__
 
+    # Append a generic hint, unless the message already suggests a swarmlet command.
     next_step = NEXT_STEPS.get(problem.status if problem else kind)
     if problem and problem.is_unknown_route:
         message = "the agent does not support this request: check the names, and its version in 'swarmlet status'"
@@ -106,19 +109,25 @@ def usage_errors_in_one_line(root: Any) -> Iterator[None]:
             command_path = root.invoked_subcommand or ""
         command = " ".join(["swarmlet", *command_path.split()])
 
+        # Reduce the wording of Typer and pydantic to one plain clause.
         cause = " ".join(error.format_message().split()).replace("Value error, ", "").removesuffix(".")
-        # Such an error concerns no single parameter, and its text is complete.
+        # Typer adds this prefix to errors about no particular parameter, whose text is complete without it.
         cause = cause.removeprefix("Invalid value: ")
         cause = re.sub(r"Input should be (?:a valid (integer|number),.*)?", _format_expected_type, cause)
-        joint = " See" if cause.endswith("?") else ": see"
-        message = f"{cause[:1].lower()}{cause[1:]}{joint} '{command} --help'"
+        separator = " See" if cause.endswith("?") else ": see"
+        message = f"{cause[:1].lower()}{cause[1:]}{separator} '{command} --help'"
 
-        unknown = re.match(r"No such command '(.+?)'", cause)
-        if unknown and (typed := " ".join([*command_path.split(), unknown[1]])) in DOCKER_EQUIVALENTS:
-            message = f"no such command '{typed}': use '{DOCKER_EQUIVALENTS[typed]}'"
+        # For a Docker command that swarmlet lacks, suggest the equivalent command instead.
+        unknown_command = re.match(r"No such command '(.+?)'", cause)
+        if (
+            unknown_command
+            and (typed_command := " ".join([*command_path.split(), unknown_command[1]])) in DOCKER_EQUIVALENTS
+        ):
+            message = f"no such command '{typed_command}': use '{DOCKER_EQUIVALENTS[typed_command]}'"
         print_error(ActionFailed("Usage", message))
         raise typer.Exit(USAGE_STATUS) from error
 
 
 def _format_expected_type(pydantic_message: re.Match[str]) -> str:
+    """Return the replacement for a match of pydantic's "Input should be …" message."""
     return {"integer": "expected an integer", "number": "expected a number"}.get(pydantic_message[1], "it must be ")

@@ -14,8 +14,8 @@ from contextlib import contextmanager, suppress
 from swarmlet.errors import HEARTBEAT_PREFIX, escape_unprintable
 
 SILENCE_S = 4.5
-GAP_S = 0.1
-"""Waits that follow each other this closely count as one, like the requests of an upload."""
+SAME_WAIT_GAP_S_MAX = 0.1
+"""Blocks that follow each other within this time share one silence timer, like the many requests of an upload."""
 _STARTED_AT = time.monotonic()
 
 
@@ -26,17 +26,18 @@ class Heartbeat:
         self.status = ""
         """What the command is waiting for."""
         self._is_muted = False
-        self._running = threading.Lock()
-        self._output_at = self._ended_at = -math.inf
+        self._active_lock = threading.Lock()
+        self._last_output_at = -math.inf
+        self._last_block_ended_at = -math.inf
 
     @contextmanager
     def during(self, status: str) -> Iterator[None]:
         """Print heartbeats during a block. Inside another such block, the outer status applies."""
-        if not self._running.acquire(blocking=False):
+        if not self._active_lock.acquire(blocking=False):
             yield
             return
-        if time.monotonic() - self._ended_at > GAP_S:
-            self._output_at = time.monotonic()
+        if time.monotonic() - self._last_block_ended_at > SAME_WAIT_GAP_S_MAX:
+            self._last_output_at = time.monotonic()
         self.status = status
         ended = threading.Event()
         try:
@@ -44,8 +45,8 @@ class Heartbeat:
             yield
         finally:
             ended.set()
-            self._ended_at = time.monotonic()
-            self._running.release()
+            self._last_block_ended_at = time.monotonic()
+            self._active_lock.release()
 
     @contextmanager
     def muted(self) -> Iterator[None]:
@@ -58,14 +59,15 @@ class Heartbeat:
 
     def record_output(self) -> None:
         """Postpone the next heartbeat, because the command has just printed something."""
-        self._output_at = time.monotonic()
+        self._last_output_at = time.monotonic()
 
     def _run(self, ended: threading.Event) -> None:
-        while not ended.wait(self._output_at + SILENCE_S - time.monotonic()):
-            if time.monotonic() - self._output_at < SILENCE_S:
+        """Print the status after every `SILENCE_S` without other output, until `ended` is set. Runs in a thread."""
+        while not ended.wait(self._last_output_at + SILENCE_S - time.monotonic()):
+            if time.monotonic() - self._last_output_at < SILENCE_S:
                 continue
             self.record_output()
-            # Not `sys.stderr`, which `--watch` collects until its round has ended.
+            # Write to the original stderr, because `--watch` captures `sys.stderr` until its refresh has ended.
             if not self._is_muted and sys.__stderr__ is not None:
                 line = f"{HEARTBEAT_PREFIX} after {time.monotonic() - _STARTED_AT:.0f} s: {self.status}"
                 with suppress(OSError):  # a closed pipe must not print a traceback

@@ -43,8 +43,8 @@ def run_listing(
 ) -> None:
     """Run a list command with `--sort` and `--filter` applied, repeatedly if `--watch` is given."""
     selection = RowSelection([*map(RowFilter.parse, _filter or ())], _sort.split(",") if _sort else ())
-    selected = ROW_SELECTION.set(selection)
-    watching = WATCHING.set(_watch)
+    selection_token = ROW_SELECTION.set(selection)
+    watching_token = WATCHING.set(_watch)
     try:
         if _watch:
             from swarmlet.cli.watching import watch
@@ -53,8 +53,8 @@ def run_listing(
         else:
             command(**arguments)
     finally:
-        ROW_SELECTION.reset(selected)
-        WATCHING.reset(watching)
+        ROW_SELECTION.reset(selection_token)
+        WATCHING.reset(watching_token)
 
 
 def show_table(
@@ -77,28 +77,29 @@ def show_table(
         **cells: Functions that compute cells, by title (`from_` for a Python keyword).
     """
     all_columns, name_column = _parse_columns(columns, cells)
-    chosen = ROW_SELECTION.get().apply(items, all_columns)
+    selected_items = ROW_SELECTION.get().apply(items, all_columns)
     output = OUTPUT_FORMAT.get()
     if output is OutputFormat.NAME:
-        names = dict.fromkeys(map(name_column.cell, chosen))
+        names = dict.fromkeys(map(name_column.cell, selected_items))
         print("".join(f"{escape_unprintable(name)}\n" for name in names), end="")
         return
     if whole is not None:
-        whole = whole.model_copy(update={name: chosen for name, value in whole if value is items})
-    if print_if_machine_readable(whole or chosen):
+        # In the enclosing response, replace the field that holds `items` with the filtered and sorted items.
+        whole = whole.model_copy(update={name: selected_items for name, value in whole if value is items})
+    if print_if_machine_readable(whole or selected_items):
         return
 
     visible = [column for column in all_columns if output is OutputFormat.WIDE or not column.is_wide]
     titles = [column.title.replace("_", " ").strip().upper() for column in visible]
     rows = []
-    for item in chosen:
+    for item in selected_items:
         rows.append([_format_cell(column, item, is_wide=output is OutputFormat.WIDE) for column in visible])
 
     if sys.stdout.isatty():
         _print_terminal_table(titles, rows)
     else:
         print("\n".join(_format_plain_rows([titles, *rows])), flush=True)
-    if not chosen and (items or empty):
+    if not selected_items and (items or empty):
         print(f"no row of {len(items)} matches --filter" if items else empty, file=sys.stderr)
 
 
@@ -114,6 +115,7 @@ def _parse_columns(text: str, cells: dict[str, Callable[[Any], object]]) -> tupl
     """Parse a column specification into all columns and the column for `-o name`."""
     columns: list[TableColumn] = []
     name_index = 0
+    # The columns after `|` appear only with `-o wide`. Each column is `[*]TITLE[=FIELD]`.
     for is_wide, group in zip((False, True), text.split("|"), strict=False):
         for column in group.split():
             if column.startswith("*"):

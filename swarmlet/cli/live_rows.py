@@ -16,7 +16,7 @@ def create_live_display(rows: Mapping[str, tuple[str, bool]], elapsed_s: Callabl
 
     def render() -> Table:
         table = Table.grid(Column(width=1), Column(no_wrap=True), Column(overflow="fold"), padding=(0, 1))
-        # Unfinished rows go first, because a low window cuts off the end.
+        # Sort by (is done, name): unfinished rows go first, because a short terminal cuts off the last rows.
         for name, (status, is_done) in sorted(dict(rows).items(), key=lambda row: (row[1][1], row[0])):
             mark = Text("✔", "green") if is_done else spinner
             table.add_row(mark, Text(escape_unprintable(name)), Text(escape_unprintable(status)))

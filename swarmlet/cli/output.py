@@ -91,40 +91,49 @@ def print_text(text: str) -> None:
 
 
 def heartbeat(status: str) -> AbstractContextManager[None]:
-    """Keep a block from being silent, unless a script reads standard error, where errors are JSON too."""
+    """Return a context manager that prints `status` to standard error whenever its block is silent for too long.
+
+    It prints nothing if a script reads standard error and expects JSON there.
+    """
     return nullcontext() if is_machine_readable() and not sys.stderr.isatty() else HEARTBEAT.during(status)
 
 
 class ProgressPrinter:
-    """Shows the progress of a wait, except in machine-readable formats, and measures how long it has made none.
+    """Shows progress while a command waits, except in machine-readable formats, and detects stalls.
 
-    Progress is a status that has not been shown before, or a new record in `measure`. So a cycle is not progress.
+    Only a status that was never shown before, or a new maximum in `measure`, counts as progress. A task that alternates
+    between starting and crashing is therefore stalled.
     """
 
     def __init__(self) -> None:
         self.status = ""
         """The last line that was shown."""
         self.is_live = False
-        self._started = self._advanced_at = self._printed_at = time.monotonic()
+        """Whether rows are currently updated in place on a terminal."""
+        self._started_at = time.monotonic()
+        self._last_progress_at = self._started_at
+        self._printed_at = self._started_at
         self._rows: dict[str, tuple[str, bool]] = {}
+        """The current text of each row and whether it is done, by the row's name."""
         self._printed_rows: dict[str, tuple[str, str]] = {}
-        self._records: dict[Hashable, float] = {}
+        """The status and amount that were last printed as a line, by the row's name."""
+        self._maximums: dict[Hashable, float] = {}
 
     @property
     def elapsed_s(self) -> float:
         """Seconds since the progress display was created."""
-        return time.monotonic() - self._started
+        return time.monotonic() - self._started_at
 
     @property
     def stalled_s(self) -> float:
         """Seconds since the last progress."""
-        return time.monotonic() - self._advanced_at
+        return time.monotonic() - self._last_progress_at
 
     def measure(self, quantity: Hashable, value: float = 0) -> None:
-        """Count it as progress if a quantity is new, or higher than ever before."""
-        if value > self._records.get(quantity, -math.inf):
-            self._records[quantity] = value
-            self._advanced_at = time.monotonic()
+        """Reset the stall timer if `quantity` is new, or if its value is higher than ever before."""
+        if value > self._maximums.get(quantity, -math.inf):
+            self._maximums[quantity] = value
+            self._last_progress_at = time.monotonic()
 
     def update(self, line: str) -> None:
         """Print a status line if it differs from the previous one."""
@@ -162,11 +171,14 @@ class ProgressPrinter:
             self._rows = {}
 
     def _print(self, line: str) -> None:
-        self.status = HEARTBEAT.status = line
+        """Print a status line with the elapsed time, and make it the text of later heartbeats."""
+        self.status = line
+        HEARTBEAT.status = line
         self._printed_at = time.monotonic()
         if not is_machine_readable():
             print(f"{self.elapsed_s:6.1f} s  {escape_unprintable(line)}", flush=True)
-            if sys.stdout.isatty() or not sys.stderr.isatty():  # else the user has not seen the line
+            # If only stdout is redirected, the user has not seen this line, so the next heartbeat is not postponed.
+            if sys.stdout.isatty() or not sys.stderr.isatty():
                 HEARTBEAT.record_output()
 
 

@@ -35,6 +35,7 @@ VOLUME_ACTIONS = {
     "wait": "is UNAVAILABLE: {reason}",
     "lose": "is LEFT BEHIND{on}{size}: move it first with 'swarmlet volume move {name}'",
 }
+"""The message template for each planned volume action. `{on}` is " on NODE" and `{size}` the size, if known."""
 
 
 def print_plan(view: PlanView) -> PlanView:
@@ -73,12 +74,14 @@ def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequenc
 
 
 def _print_plan_table(view: PlanView) -> None:
+    """Print a table of the affected services, then the details of the change, then a summary line."""
     if not view.services:
         for line in format_volume_changes(view.volumes, view.sent_paths):
             print(line)
         prefix = f"dry run: {escape_unprintable(view.summary)}; " if view.summary else ""
         print(f"{prefix}no task would be added or removed")
         return
+    # The column `_` has no title, and shows the action as +, ~ or -.
     show_table(
         view.services,
         "_ service=id action tasks image ports where",
@@ -101,17 +104,19 @@ def _print_plan_table(view: PlanView) -> None:
 
 
 def _mark_unbuilt(text: str) -> str:
+    """Replace the placeholder digest of an image that the deploy has yet to build with a note."""
     return text.replace(f"@{UNBUILT_DIGEST}", " (to be built)")
 
 
 def _tasks_text(service: ServicePlanView) -> str:
+    """Format a service's task count before and after the change, such as `2 -> 3 of 4, replaced`."""
     if is_idle_scheduled_job(service) and not service.tasks_before:
         return "scheduled"
     if service.action == "add":
         return f"{service.tasks_after}/{service.desired}"
     replaced = ", replaced" if service.replaces_tasks else ""
-    short = f" of {service.desired}" if service.tasks_after != service.desired else ""
-    return f"{service.tasks_before} -> {service.tasks_after}{short}{replaced}"
+    shortfall = f" of {service.desired}" if service.tasks_after != service.desired else ""
+    return f"{service.tasks_before} -> {service.tasks_after}{shortfall}{replaced}"
 
 
 def _format_node_changes(tasks: list[TaskPlanView], service: ServicePlanView) -> str:
@@ -132,6 +137,7 @@ def _count_prefix(number: int) -> str:
 
 
 def _format_service_details(view: PlanView) -> Iterator[str]:
+    """Yield a line for each changed setting, each problem, and each node that cannot accept a task."""
     for service in view.services:
         for field in service.fields:
             before = "(unset)" if field.before is None else field.before
@@ -150,8 +156,8 @@ def _format_relative_mounts(view: PlanView) -> Iterator[str]:
 
 
 def _format_other_stack_changes(view: PlanView) -> Iterator[str]:
-    moved = Counter((task.service, task.action, task.node, task.reason) for task in view.other_stacks)
-    for (service, action, node, reason), count in moved.items():
+    change_counts = Counter((task.service, task.action, task.node, task.reason) for task in view.other_stacks)
+    for (service, action, node, reason), count in change_counts.items():
         verb = "stop" if action == "stop" else "start"
         why = f" ({reason})" if reason else ""
         yield f"  {service}, another stack: {format_count(count, 'task')} would {verb} on {node}{why}"
@@ -166,32 +172,33 @@ def _format_required_images(view: PlanView) -> Iterator[str]:
 
 
 def _format_summary(view: PlanView) -> str:
-    actions = Counter(service.action for service in view.services)
-    ending = ""
+    """Format the plan's last line, such as `shop: services: 1 to change; tasks: 2 replaced`."""
+    service_actions = Counter(service.action for service in view.services)
+    caveat = ""
     if view.truncated:
-        ending = "; only the first steps are shown, the rollout is too long to simulate"
+        caveat = "; only the first steps are shown, the rollout is too long to simulate"
     elif not view.settled:
-        ending = "; it would not converge to the desired state"
+        caveat = "; it would not converge to the desired state"
     prefix = f"{view.stack}: " if view.stack else ""
     if not view.changes:
-        return f"{prefix}nothing to do{ending}"
+        return f"{prefix}nothing to do{caveat}"
 
     service_counts = []
     for action in ACTION_SYMBOLS:
-        if actions[action]:
+        if service_actions[action]:
             outcome = "unchanged" if action == "unchanged" else f"to {action}"
-            service_counts.append(f"{actions[action]} {outcome}")
+            service_counts.append(f"{service_actions[action]} {outcome}")
 
-    moves = Counter(task.action for task in view.tasks)
+    task_actions = Counter(task.action for task in view.tasks)
     task_counts = []
     for action, participle in (("create", "created"), ("replace", "replaced"), ("stop", "stopped")):
-        if moves[action]:
-            task_counts.append(f"{moves[action]} {participle}")
-    return f"{prefix}services: {', '.join(service_counts)}; tasks: {', '.join(task_counts) or 'none'}{ending}"
+        if task_actions[action]:
+            task_counts.append(f"{task_actions[action]} {participle}")
+    return f"{prefix}services: {', '.join(service_counts)}; tasks: {', '.join(task_counts) or 'none'}{caveat}"
 
 
 def describe_sent_path(path: SentPathView, *, is_new_volume: bool) -> str:
-    """Say what the volume of a relative directory gets from it, as the end of a line about that volume."""
+    """Describe which files of a local directory the deploy copies into its volume, to end a line about the volume."""
     amount = f"{path.path} ({format_count(path.file_count, 'file')}, {format_size(path.size_bytes)})"
     if path.problem:
         return f"gets nothing from {path.path}, which cannot be sent"

@@ -9,16 +9,16 @@ if TYPE_CHECKING:  # every command imports this module
     from swarmlet.client import ApiClient
 
 Remedy = Callable[["ApiClient", str, Sequence[str]], None]
-"""Takes the client, the stack and the refused objects, and returns when another attempt may succeed."""
+"""A function that removes the cause of a refusal, given the client, the stack and the refused objects' keys."""
 REMEDIES: dict[str, Remedy] = {}
 """The features' remedies, by the rule of the refusal."""
 ROUNDS_MAX = 3
-"""The cause may return: a new database or a moved tag needs another scan."""
+"""How often a remedy is applied. A scan may need repeating after a vulnerability database update or a moved tag."""
 T = TypeVar("T")
 
 
 def retry_after_remedies(client: "ApiClient", stack: str, change: Callable[[], T]) -> T:
-    """Make a change to a stack. While all its refusals have one remedy, apply that and try again."""
+    """Call `change`. If the cluster refuses it for a single rule that has a remedy, apply the remedy and try again."""
     from swarmlet.client import ApiError
 
     for _ in range(ROUNDS_MAX):

@@ -82,13 +82,15 @@ class RowFilter(NamedTuple):
             relation = "<" if number < bound else ">"
             return relation in self.operator
 
-        raw = _get_field(item, column.field)
-        texts = [column.cell(item)]
-        if raw is not None:
-            texts += map(_format_value, raw if isinstance(raw, list | tuple) else [raw])
+        # `=` and `!=` compare comma-separated glob patterns with the displayed cell and with each raw value of the
+        # field.
+        field_value = _get_field(item, column.field)
+        candidates = [column.cell(item)]
+        if field_value is not None:
+            candidates += map(_format_value, field_value if isinstance(field_value, list | tuple) else [field_value])
         patterns = self.value.lower().split(",")
         is_negated = self.operator == "!="
-        for text in texts:
+        for text in candidates:
             if any(fnmatchcase(text.lower(), pattern) for pattern in patterns):
                 return not is_negated
         return is_negated
@@ -109,6 +111,7 @@ class RowSelection(NamedTuple):
         for row_filter in self.filters:
             column = _find_column(row_filter.key, columns, items[0])
             chosen = [item for item in chosen if row_filter.matches(column, item)]
+        # The sort is stable, so sorting by the most significant key last gives the combined order.
         for key in reversed(self.sort):
             column = _find_column(key.removeprefix("-"), columns, items[0])
             chosen.sort(key=column.sort_key, reverse=key.startswith("-"))
@@ -116,6 +119,7 @@ class RowSelection(NamedTuple):
 
 
 def _find_column(key: str, columns: Sequence[TableColumn], sample: Any) -> TableColumn:
+    """Return the column with this title, or else a column for the model field of that name in the `sample` item."""
     title = re.sub("[ -]", "_", key.lower())
     for column in columns:
         if column.title == title:
@@ -148,10 +152,11 @@ def _format_value(value: object) -> str:
 
 
 def _parse_number(text: str) -> float:
+    """Parse a number with an optional binary unit (K, M, G or T), such as `200M`. Raises `ActionFailed`."""
     if (number := NUMBER.fullmatch(text)) is None:
         raise ActionFailed(
             "BadFilter", f"--filter: {quote_for_message(text)} is not a number: expected a value like 3, 0.5 or 200M"
         )
     digits, unit = number.groups()
     exponent = " kmgt".index((unit or " ").lower())
-    return float(digits) * (1 << 10 * exponent)
+    return float(digits) * (1 << 10 * exponent)  # 1024 to the power of `exponent`

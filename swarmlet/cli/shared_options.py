@@ -70,7 +70,8 @@ def _option_declarations(
         typer.Option("--filter", metavar="CONDITION", help="COLUMN=PATTERN, or !=, <, >. Repeatable: all must match."),
     ] = None,
     _watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 s until Ctrl-C.")] = False,
-) -> None: ...
+) -> None:
+    """Declare the shared options as parameters for Typer to parse. This function is never called."""
 
 
 @cache
@@ -80,8 +81,11 @@ def _build_options() -> dict[str | None, Any]:
     parser.command()(_option_declarations)
     options: list[Any] = typer.main.get_command(parser).params
     for option in options:
+        # An option with a callback stores its value in a context variable, so the command does not receive it.
         option.expose_value = option.callback is None
-        option.is_eager = not option.expose_value  # resolving a short name needs the context, and may print an error
+        # Such options are processed first, because resolving an abbreviated name in another argument needs `--context`,
+        # and may print an error in the `--output` format.
+        option.is_eager = not option.expose_value
         option.rich_help_panel = None if option.name in ("_output", "_context") else LISTING_PANEL
     return {option.name: option for option in options}
 
@@ -104,10 +108,13 @@ def add_shared_options(command: Any, path: str) -> None:
 
 def tidy_help(command: Any, context: Any) -> None:
     """Replace Python's type names in the help with placeholders like FILE, and let its paragraphs wrap freely."""
+    # Join the lines of each paragraph.
     command.help = command.help and re.sub(r"(?<!\n)\n(?!\n)", " ", command.help)
     for param in command.get_params(context):
+        # Reduce the type's name to its core, such as "int" for "<list[int]>". Choices look like "a|b".
         label = param.display_type(context).strip("<>").removeprefix("list[").removesuffix("]").removesuffix(" range")
         if param.param_type_name == "argument":
+            # Show a positional argument as NAME, [NAME] or NAME..., with a type only if it has choices.
             param.metavar = param.metavar or param.name.upper()
             param.display_type_rich = lambda ctx, label=label: label if "|" in label else None
             placeholder = param.metavar.rstrip(".…")
@@ -118,5 +125,6 @@ def tidy_help(command: Any, context: Any) -> None:
         elif param.is_flag:
             param.metavar = ""
         elif param.metavar is None:
+            # An option's placeholder is its choices, a word for its type, or the last word of its name.
             placeholder = "SECONDS" if param.name == "timeout" else METAVARS.get(label.lower())
             param.metavar = label if "|" in label else placeholder or param.opts[0].rpartition("-")[2].upper()

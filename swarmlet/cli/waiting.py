@@ -42,22 +42,23 @@ def poll_until_timeout(
         progress: The display to which the caller reports its progress.
         stall_s: Without a timeout, stop after this long without progress.
     """
-    answered_s = progress.elapsed_s
+    last_response_s = progress.elapsed_s
     limit_s = math.inf if timeout_s is None else timeout_s
-    progress.measure(object())  # the time before this wait is no stall
+    # A new object always counts as progress, which restarts the stall timer for this wait.
+    progress.measure(object())
     with heartbeat(progress.status or "the cluster is working on it"):
         while True:
             try:
                 with limit_slow_responses(limit_s - progress.elapsed_s):
                     result = poll()
             except SwarmletError as error:
-                is_over = progress.elapsed_s >= min(limit_s, answered_s + UNREACHABLE_TIMEOUT_S)
-                if is_over or not is_transient_error(error):
+                is_out_of_time = progress.elapsed_s >= min(limit_s, last_response_s + UNREACHABLE_TIMEOUT_S)
+                if is_out_of_time or not is_transient_error(error):
                     raise
                 progress.update(f"trying again: {error}")
             else:
                 yield result
-                answered_s = progress.elapsed_s
-                if answered_s >= limit_s or (timeout_s is None and progress.stalled_s >= stall_s):
+                last_response_s = progress.elapsed_s
+                if last_response_s >= limit_s or (timeout_s is None and progress.stalled_s >= stall_s):
                     return
             time.sleep(POLL_S)

@@ -35,34 +35,37 @@ class _CapturedOutput(io.StringIO):
 def watch(show: Callable[[], None]) -> None:
     """Call `show` every `WATCH_INTERVAL_S` seconds and display its output, until interrupted."""
     in_place = sys.stdout.isatty() and not is_machine_readable()
-    previous: tuple[str, str] | None = None
+    previous_output: tuple[str, str] | None = None
     while True:
-        printed = _CapturedOutput(in_place)
-        notes = io.StringIO()
+        captured_stdout = _CapturedOutput(in_place)
+        captured_stderr = io.StringIO()
         try:
-            with redirect_stdout(printed), redirect_stderr(notes), suppress(typer.Exit):
+            with redirect_stdout(captured_stdout), redirect_stderr(captured_stderr), suppress(typer.Exit):
                 show()
         except SwarmletError as error:
-            if previous is None and not printed.getvalue():
+            # An error is fatal only in the first round. Later ones are shown, so that the user sees the cluster
+            # recover.
+            if previous_output is None and not captured_stdout.getvalue():
                 raise
-            notes.write(f"swarmlet: {escape_unprintable(str(error))}\n")
+            captured_stderr.write(f"swarmlet: {escape_unprintable(str(error))}\n")
 
-        table = printed.getvalue()
-        errors = notes.getvalue()
+        table = captured_stdout.getvalue()
+        errors = captured_stderr.getvalue()
         if in_place:
             print(CLEAR_SCREEN + _fit_to_screen(table + errors), flush=True)
-        elif (table, errors) != previous:
-            separator = "\n" if previous and not is_machine_readable() else ""
+        elif (table, errors) != previous_output:
+            separator = "\n" if previous_output and not is_machine_readable() else ""
             print(separator + table, end="", flush=True)
             print(errors, end="", file=sys.stderr, flush=True)
-        previous = table, errors
+        previous_output = table, errors
         time.sleep(WATCH_INTERVAL_S)
 
 
 def _fit_to_screen(text: str) -> str:
     """Add a header and truncate the text to the terminal's height, so that the column titles stay visible."""
     lines = text.splitlines()
-    room = max(shutil.get_terminal_size().lines - 3, 2)
-    if len(lines) > room:
-        lines[room - 1 :] = [f"{len(lines) - room + 1} more lines: use --filter or --sort"]
+    # The header takes two lines, and the cursor one more.
+    lines_max = max(shutil.get_terminal_size().lines - 3, 2)
+    if len(lines) > lines_max:
+        lines[lines_max - 1 :] = [f"{len(lines) - lines_max + 1} more lines: use --filter or --sort"]
     return "\n".join([f"{time.strftime('%H:%M:%S')}, every {WATCH_INTERVAL_S:g} s; Ctrl-C to quit", "", *lines])
