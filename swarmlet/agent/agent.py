@@ -97,6 +97,7 @@ class Agent:
         """Run all components until `stop` is set or a critical loop fails."""
         log.info("agent_started", node=self.cluster.node_id, name=self.context.name, version=swarmlet.__version__)
         async with asyncio.TaskGroup() as group:
+            # The supervisor restarts a loop that fails. Critical loops run without it, so their failure ends the agent.
             running = [group.create_task(self._supervisor.run(partial(self.cluster.settings.run, self._configure)))]
             for component in self._components:
                 running += [group.create_task(loop()) for loop in component.critical_loops()]
@@ -121,6 +122,7 @@ class Agent:
             component.configure(config)
 
     def _gossiped_problems(self) -> list[str]:
+        """Return the problems that this node gossips, so that other nodes can report them too."""
         failures = self._supervisor.problems() + [runner.failure for runner in self.duty_runners if runner.failure]
         return failures + self._reachability.problems() + self.cluster.settings.problems()
 

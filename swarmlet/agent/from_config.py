@@ -54,12 +54,13 @@ def load_outbound_rules(config: Config) -> OutboundRules:
     """Return the rules for connections to addresses that users supply, with the host's proxies."""
     routes = ROUTES.read_text()
     configured = filter(None, (config.proxy.task_addresses, config.proxy.service_addresses))
-    # A range that overlaps one of the host's networks is not used for tasks, and has real servers.
+    # A configured range that overlaps one of the host's networks is not used for tasks. Its addresses belong to real
+    # servers, which must stay reachable.
     ranges = [network for network in configured if not find_overlapping_network(network, routes)]
     rules = OutboundRules(allowed=config.outbound.allow, task_networks=(*ranges, str(TASK_IPV6_RANGE)))
     try:
         return rules.use_proxies_of(load_environment())
-    except SETTINGS_ERRORS as error:  # a broken containers.conf must not stop the agent, which reports it to receivers
+    except SETTINGS_ERRORS as error:  # a broken containers.conf must not stop the agent
         log.warning("proxy_settings_unreadable", error=str(error))
         return rules.use_proxies_of(os.environ)
 
@@ -110,23 +111,23 @@ class AddressRanges:
 
 def address_ranges(config: Config) -> AddressRanges:
     """Return the service and task IP ranges, omitting a range that overlaps one of the host's networks."""
-    virtual = service_ip_range(config)
-    tasks = config.proxy.task_addresses
-    if not virtual:
+    service_range = service_ip_range(config)
+    task_range = config.proxy.task_addresses
+    if not service_range:
         return AddressRanges()
-    if host_network := find_overlapping_network(virtual, ROUTES.read_text()):
+    if host_network := find_overlapping_network(service_range, ROUTES.read_text()):
         return AddressRanges(
             problem=(
-                f"service discovery is disabled here: proxy.service_addresses ({virtual}) overlaps a network of "
+                f"service discovery is disabled here: proxy.service_addresses ({service_range}) overlaps a network of "
                 f"this host ({host_network}), choose another range on all nodes"
             )
         )
-    if tasks and (host_network := find_overlapping_network(tasks, ROUTES.read_text())):
+    if task_range and (host_network := find_overlapping_network(task_range, ROUTES.read_text())):
         return AddressRanges(
-            virtual,
+            service_range,
             problem=(
-                f"tasks on this node get no cluster-wide IP addresses: proxy.task_addresses ({tasks}) "
+                f"tasks on this node get no cluster-wide IP addresses: proxy.task_addresses ({task_range}) "
                 f"overlaps a network of this host ({host_network}), choose another range on all nodes"
             ),
         )
-    return AddressRanges(virtual, tasks)
+    return AddressRanges(service_range, task_range)

@@ -58,17 +58,17 @@ class PeerAuthorizer:
     def may_lead(self, peer: NodeId) -> bool:
         """Return True if the peer may lead, campaign and vote.
 
-        A demoted voter may until it is replaced, since replacing it may need its vote.
+        A demoted voter keeps these rights while it is in the Raft configuration, since its removal may need its vote.
         """
         role = self._trusted.role_of(peer)
         if role is not None:
             return role is NodeRole.VOTER or self._log.raft.membership.is_voter(peer)
-        # It may have joined and won an election while this node was offline.
+        # An unknown peer may have joined and won an election while this node was offline, so its certificate decides.
         return peer not in self._trusted.identities and self._network.peer_certificate_roles(peer) == {NodeRole.VOTER}
 
     def _apply_trust(self) -> None:
         """Update permissions and connections together, so that no connection outlives a change of its node's key."""
         self._trusted = self._trust.current
-        gate = self._trusted.build_authorizer(self._trust.roots)
-        self._network.set_peer_authorizer(gate)
-        self._update_data_plane(gate)
+        peer_authorizer = self._trusted.build_authorizer(self._trust.roots)
+        self._network.set_peer_authorizer(peer_authorizer)
+        self._update_data_plane(peer_authorizer)

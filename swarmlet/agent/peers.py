@@ -38,6 +38,7 @@ class KnownPeers:
                 members = membership.members().values()
                 previous = dict(self._addresses)
 
+                # Forget removed nodes, but only while there is a leader. Otherwise the local state may be outdated.
                 if consensus.leader_id is not None:
                     nodes = consensus.replica.state.nodes
                     self._addresses = {id_: address for id_, address in self._addresses.items() if id_ in nodes}

@@ -57,6 +57,7 @@ class ApiComponent(AgentComponent):
         return self._tls.problems()
 
     def _own_names(self) -> list[str]:
+        """Return the host names and IP addresses that the API's TLS certificate must cover."""
         config = self._config
         addresses = (config.api.listen, config.address, self._cluster.address_of(self._cluster.node_id))
         names = {config.name, *config.api.names, *LOCAL_NAMES}

@@ -108,6 +108,7 @@ class ClusterComponent(AgentComponent):
         return self.membership.address(node) or self.peers.address(node)
 
     def _route_to(self, node: NodeId) -> Address | None:
+        """Return the address at which this node can connect to a peer, which may differ from the advertised one."""
         return self.membership.route(node) or self.peers.address(node)
 
     @override
@@ -148,6 +149,7 @@ class ClusterComponent(AgentComponent):
 
     @override
     async def stop(self) -> None:
+        # A leader hands over first, so that the cluster need not wait for an election timeout.
         if self.consensus.is_leader:
             with subscribe_to_signals(self.consensus.role_changed) as changed:
                 self.consensus.transfer_leadership()
@@ -191,6 +193,7 @@ class ClusterComponent(AgentComponent):
         await self.membership.run()
 
     async def _follow_feature_level(self) -> None:
+        """Keep gossip informed of the feature level, the format version that all nodes understand."""
         with subscribe_to_signals(self.consensus.replica.changed) as changed:
             while True:
                 changed.clear()
@@ -201,6 +204,7 @@ class ClusterComponent(AgentComponent):
 def _create_gossip(
     config: Config, data: DataDirectory, key: NodeKey, trust: TrustStore, network: PeerNetwork
 ) -> tuple[Member, DatagramEndpoint, Memberlist]:
+    """Create this node's gossip member record, its encrypted UDP endpoint, and the member list that uses them."""
     now = asyncio.get_running_loop().time()
     # Host clock: it checks the validity of certificates, as TLS does.
     signers = GossipSigners(data.node_id, key, trust, time.time)

@@ -47,7 +47,7 @@ class IdentityComponent(AgentComponent):
         cluster = self._cluster
         # Host clock: TLS on this node checks the certificates with it.
         now = time.time()
-        # With a bad certificate or clock of its own, this node's view of the others' certificates would mislead.
+        # If this node's own certificate or clock is bad, its warnings about other nodes' certificates would mislead.
         problems = self._renewal.problems() or peer_certificate_warnings(
             cluster.state, cluster.trust.current, cluster.node_id, now
         )

@@ -26,16 +26,20 @@ from swarmlet.node.config import Config, current_advertised_address
 from swarmlet.node.config.rules import is_wildcard
 
 POLL_S = 1.0
-"""Shorter than the time in which other nodes declare an unreachable node dead."""
+"""How often the host's address is checked. A change must be noticed before other nodes declare this node dead."""
 NO_LOG_AFTER_S = 5.0
-"""How long a node may be without a leader while a majority of voters is alive. Longer than an election."""
+"""How long a node may miss the leader, while a majority of voters is alive, before it reports a problem.
+
+It is longer than an election.
+"""
 FIRST_TEST_S = (5.0, 30.0)
-"""When a node that has a leader first tests whether the voters reach it. Many nodes may start together."""
+"""The range of the random delay before the first reachability test, which spreads out nodes that start together."""
 RETEST_BACKOFF = Backoff(initial_s=10.0, max_s=600.0)
 LEADERLESS_BACKOFF = Backoff(initial_s=2.0, max_s=30.0)
 NAT_RETEST_S = 20.0
-"""Only a test reveals that the public address of a NAT has changed."""
+"""The test interval behind NAT. It is short, because only a test reveals that the public address has changed."""
 WITNESSES_MAX = 5
+"""The most nodes that are asked to connect back to this node in one test."""
 
 log = structlog.get_logger()
 
@@ -52,9 +56,10 @@ class ReachabilityComponent(AgentComponent):
         self.prober = ClusterProber(cluster.network, cluster.membership)
         self.count_relay_processes: Callable[[], int] = lambda: 0
         self._home = self._local = cluster.local_member.address
-        """The configured or detected address, at the start and now."""
+        """The configured or detected address: `_home` as of the agent's start, and `_local` as of now."""
         self._public = cluster.data.load_public_address()
-        """The result of `find_public_address`."""
+        """The address at which voters reach this node if not `_local`, or `NO_ADDRESS` if some voter cannot reach it.
+        """
         self._leader_heard_at = time.monotonic()
         self._must_retest = False
         self._published: NodeConnectivity | None = None
@@ -85,6 +90,7 @@ class ReachabilityComponent(AgentComponent):
     # Addresses
 
     async def _follow_host(self) -> None:
+        """Watch for a change of this host's IP address, and keep the gossiped connectivity record up to date."""
         with subscribe_to_signals(self._cluster.consensus.role_changed) as woken:
             while True:
                 woken.clear()
@@ -99,21 +105,24 @@ class ReachabilityComponent(AgentComponent):
 
     def _list_addresses(self) -> list[Address]:
         """Return this node's addresses, starting with the one that it advertises."""
-        own = self._list_own_addresses()
+        interface_addresses = self._list_own_addresses()
+        # `_public` is an address at which the voters reach this node, such as that of a NAT. It comes first if known.
         if not self._public or self._public == NO_ADDRESS:
-            addresses = self._local, *own
+            addresses = self._local, *interface_addresses
         elif is_private_address(self._local.host):
-            addresses = self._public, self._local, *own
+            addresses = self._public, self._local, *interface_addresses
         else:  # a configured public address that is no longer this host's must not be offered for DNS
-            addresses = self._public, *own
+            addresses = self._public, *interface_addresses
         return list(dict.fromkeys(addresses))[: 1 + OTHER_ADDRESSES_MAX]
 
     def _list_own_addresses(self) -> list[Address]:
+        """Return the addresses of this host's interfaces on which the agent listens, except floating IPs."""
         bound = self._config.address
         hosts = list_own_addresses(with_ipv6=":" in bound.host) if is_wildcard(bound.host) else [bound.host]
         return [Address(host, bound.port) for host in hosts if host not in self._config.ingress.vip]
 
     def _publish(self) -> None:
+        """Gossip this node's addresses and connectivity if they have changed."""
         primary, *others = self._list_addresses()
         record = NodeConnectivity(
             other_addresses=tuple(others),
@@ -128,7 +137,10 @@ class ReachabilityComponent(AgentComponent):
             self._membership.change_address(primary)
 
     def _lacks_log(self) -> bool:
-        """Return whether the node misses a log that others have. Without a quorum, no node is to blame."""
+        """Return whether this node is cut off from the Raft log although the cluster has a quorum.
+
+        Without a quorum there is no leader for any node, so the silence is not this node's fault.
+        """
         consensus = self._cluster.consensus
         now = time.monotonic()
         voters = consensus.raft.membership.voters
@@ -145,26 +157,33 @@ class ReachabilityComponent(AgentComponent):
     # Reachability from the voters
 
     async def _test_periodically(self) -> None:
-        """Test soon when there is reason to, and then ever more rarely while the result stays the same."""
+        """Test whether the voters can connect to this node, repeatedly.
+
+        A test is due when the host's address has changed, when the leader has been silent, or after a regular delay.
+        """
         tested_at = time.monotonic()
-        repeats = 1
+        same_result_count = 1
         retest_s = SystemRandom().uniform(*FIRST_TEST_S)
         while True:
             await asyncio.sleep(POLL_S)
             now = time.monotonic()
-            scale = timeout_scale_factor(len(self._membership.members()))
+            cluster_size_factor = timeout_scale_factor(len(self._membership.members()))
             leaderless_s = 0.0 if self._cluster.consensus.has_recent_leader_contact else now - self._leader_heard_at
-            # Waiting as long as the outage has lasted keeps an ordinary election free of tests.
-            patience_s = min(max(leaderless_s / 2, LEADERLESS_BACKOFF.initial_s), LEADERLESS_BACKOFF.max_s) * scale
-            is_stranded = min(leaderless_s, now - tested_at) >= patience_s
-            if self._must_retest or is_stranded or now - tested_at >= retest_s:
+            # Without a leader, the delay between tests grows with the outage. Its minimum outlasts an ordinary
+            # election.
+            leaderless_delay_s = (
+                min(max(leaderless_s / 2, LEADERLESS_BACKOFF.initial_s), LEADERLESS_BACKOFF.max_s) * cluster_size_factor
+            )
+            is_leaderless_test_due = min(leaderless_s, now - tested_at) >= leaderless_delay_s
+            if self._must_retest or is_leaderless_test_due or now - tested_at >= retest_s:
                 self._must_retest = False
                 has_changed = await self._test()
-                repeats = 1 if has_changed else repeats + 1
+                same_result_count = 1 if has_changed else same_result_count + 1
                 tested_at = time.monotonic()
-                retest_s = self._compute_retest_delay_s(repeats, scale)
+                retest_s = self._compute_retest_delay_s(same_result_count, cluster_size_factor)
 
     def _compute_retest_delay_s(self, repeats: int, scale: float) -> float:
+        """Return the delay until the next regular test: growing while unreachable, short behind NAT, otherwise long."""
         if self._public == NO_ADDRESS:
             return RETEST_BACKOFF.delay_s(repeats)
         is_behind_nat = self._list_addresses()[0] not in self._list_own_addresses()
