@@ -71,14 +71,16 @@ class AccessGrant(FrozenModel):
         """Return whether the grant includes a permission, regardless of scope."""
         if permission in self.permissions:
             return True
-        # A build can become root on a voter, which would undo the limit to some stacks.
+        # An image build can become root on a voter node, and so escape a grant's limit to some stacks. A stack-scoped
+        # grant therefore has this permission only if it lists it explicitly.
         if permission is Permission.BUILD and self.stacks:
             return False
         return permission in ROLE_PERMISSIONS[self.role]
 
     def covers_stack(self, stack: str | None) -> bool:
         """Return whether the grant applies to a stack, or to the whole cluster if `stack` is None."""
-        if stack is None or is_test_copy(stack):  # a pattern may match a copy of data that it does not cover
+        # A test restore needs a cluster-wide grant: its name could match a pattern that its original does not.
+        if stack is None or is_test_copy(stack):
             return not self.stacks
         return not self.stacks or any(fnmatchcase(find_governing_stack(stack), pattern) for pattern in self.stacks)
 
@@ -88,10 +90,13 @@ class AccessGrant(FrozenModel):
 
 
 class WithheldStack(Struct, frozen=True):
-    """A clone whose sanitizer has not succeeded. Its data is still its parent's, so grants for it do not suffice."""
+    """A clone whose sanitizer, the command that removes personal data from it, has not succeeded yet.
+
+    The clone still holds its parent's data, so access to it also needs a grant for the parent.
+    """
 
     parent: str | None
-    """None if the parent has been removed, which leaves cluster-wide grants."""
+    """The parent stack. None if it has been removed, in which case only cluster-wide grants give access."""
 
 
 class Principal(Struct, frozen=True):
@@ -104,7 +109,10 @@ class Principal(Struct, frozen=True):
     credential: str = ""
     """The name of the issued credential that authenticates it, if any."""
     find_withheld: Callable[[str], WithheldStack | None] | None = None
-    """Looks a stack up in the live state, since a request may last longer than it takes to clone a stack."""
+    """Returns a `WithheldStack` if the named stack is an unsanitized clone, and otherwise None.
+
+    It reads the live state, because a stack can be cloned while a long request is in progress.
+    """
 
     def has_permission(self, permission: Permission, stack: str | None = None) -> bool:
         """Return whether the principal has a permission on a stack, or cluster-wide if `stack` is None."""
@@ -113,11 +121,12 @@ class Principal(Struct, frozen=True):
         withheld = self.find_withheld(stack) if stack and self.find_withheld else None
         if withheld is None:
             return True
-        # The permission `exec` reveals the parent's data anyway, and is the one that cloning needs.
+        # The clone still has its parent's data, so the principal needs the same permission on the parent. `exec` on the
+        # parent suffices too: it reveals that data anyway, and it is the permission that cloning requires.
         return self._is_granted(permission, withheld.parent) or self._is_granted(Permission.EXEC, withheld.parent)
 
     def is_withheld(self, permission: Permission, stack: str) -> bool:
-        """Return whether the principal will have a permission on a clone only when its sanitizer has succeeded."""
+        """Return whether the principal is granted a permission on a clone, but must wait until it is sanitized."""
         return self._is_granted(permission, stack) and not self.has_permission(permission, stack)
 
     def has_permission_in_any_scope(self, permission: Permission) -> bool:
@@ -129,6 +138,7 @@ class Principal(Struct, frozen=True):
         return self.has_permission(Permission.READ, name.partition(".")[0])
 
     def _is_granted(self, permission: Permission, stack: str | None) -> bool:
+        """Return whether any grant gives the permission on the stack, ignoring the rule for unsanitized clones."""
         return any(grant.has_permission(permission) and grant.covers_stack(stack) for grant in self.grants)
 
 

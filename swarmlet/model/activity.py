@@ -1,7 +1,7 @@
 """The activity feed: what has happened in the cluster, as one sentence for each event.
 
-The leader derives most entries from other state, and deletes old ones (`features.activity.core`). An event that leaves
-no other trace merges `build_activity` into its own transaction.
+The leader derives most entries from other stored objects, and deletes old entries (`features.activity.core`). If an
+event leaves no other trace in the store, its transaction must include the result of `build_activity`.
 """
 
 from enum import StrEnum
@@ -42,11 +42,11 @@ class Activity(StoredModel, key=ACTIVITY + "{id}"):
     text: EncryptedText
     is_failure: bool = False
     sent_to: tuple[PublicName, ...] = ()
-    """The receivers that have accepted it."""
+    """The names of the alert receivers to which this entry has been delivered."""
 
 
 def is_temporary_copy(stack: str) -> bool:
-    """Return whether a stack is a rehearsal or a test restore, which have no entries."""
+    """Return whether a stack is a temporary copy for testing a release or a backup. The feed ignores such stacks."""
     return is_rehearsal(stack) or is_test_copy(stack)
 
 
@@ -54,7 +54,8 @@ def create_activity(event: str, at: float, stack: str, text: str, kind: Activity
     """Create an entry with one line of bounded text. `event` identifies it among the entries of its stack and kind."""
     line = escape_unprintable(text).encode()
     if len(line) > TEXT_BYTES_MAX:
-        line = line[: TEXT_BYTES_MAX - 3] + b"..."
+        line = line[: TEXT_BYTES_MAX - len(b"...")] + b"..."
+    # The id is derived from the event, so recording the same event twice yields one entry.
     id_ = sha256(repr((stack, kind.value, event)).encode()).hexdigest()[:16]
     return Activity(id=id_, at=at, stack=stack, kind=kind, text=line.decode(errors="ignore"), is_failure=is_failure)
 

@@ -21,7 +21,10 @@ APPRISE_SCHEMES = (
     "discord", "gchat", "gotifys", "mailtos", "matrixs", "mmosts", "ntfys", "opsgenie", "pagerduty", "pbul", "pover",
     "rockets", "signals", "slack", "tgram", "twilio", "workflow", "workflows", "zulip",
 )  # fmt: skip
-"""An allow list, because others of apprise's services run programs, read files, or use D-Bus or syslog."""
+"""The notification services of the apprise library that may be used.
+
+Some of its other services run programs, read files, or use D-Bus or syslog.
+"""
 APPRISE_PLAINTEXT_SCHEMES = ("gotify", "mailto", "matrix", "mmost", "ntfy", "rocket", "signal")
 NTFY_URL_WITH_TOPIC = re.compile(r"ntfys?://[^/?#]+/[\w-]")
 USE_APPRISE_FOR_MAIL = "Use the kind apprise with mailtos://USER:PASSWORD@HOST:587?from=SENDER&to=RECIPIENT"
@@ -102,6 +105,7 @@ class ReceiverAddress(FrozenModel):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
+        """Validate the URL and the credentials for the receiver's kind."""
         if self.url.startswith(("smtp://", "smtps://")):
             raise ValueError(f"SMTP URLs are not supported. {USE_APPRISE_FOR_MAIL}")
         if self.kind is ReceiverKind.APPRISE:
@@ -122,11 +126,12 @@ class ReceiverAddress(FrozenModel):
         return self
 
     def _check_apprise(self) -> Self:
+        """Validate the URL of a receiver that is notified through the apprise library."""
         if self.url.partition("://")[0] not in ("https", *self.apprise_schemes):
             secure = ", ".join(APPRISE_SCHEMES)
             plaintext = ", ".join(APPRISE_PLAINTEXT_SCHEMES)
             raise ValueError(f"the URL's scheme must be https, {secure}; or with --plaintext {plaintext}")
-        # Apprise would take the host for a topic, and publish the alerts on ntfy.sh.
+        # Without a topic in the path, apprise would treat the host as the topic and publish the alerts on ntfy.sh.
         if self.url.startswith(("ntfy://", "ntfys://")) and not NTFY_URL_WITH_TOPIC.match(self.url):
             raise ValueError("the URL needs a server and a topic: expected ntfys://HOST/TOPIC or https://ntfy.sh/TOPIC")
         if self.user or self.password:
@@ -140,10 +145,14 @@ class ReceiverAddress(FrozenModel):
 
     @property
     def server(self) -> str:
-        """The scheme, host and port of the URL, which are safe to display. Apprise has tokens in place of hosts."""
+        """The part of the URL that is safe to display: scheme, host and port.
+
+        For apprise it is only the scheme, because many of its URLs have a token in place of the host.
+        """
         if self.kind is ReceiverKind.APPRISE:
             return self.url.partition("://")[0] + "://..."
-        return "{}://{}".format(*urlsplit(self.url)[:2])
+        url = urlsplit(self.url)
+        return f"{url.scheme}://{url.netloc}"
 
 
 class AlertReceiver(StoredModel, key=RECEIVERS + "{name}"):
@@ -180,11 +189,13 @@ class Incident(StoredModel, key=INCIDENTS + "{id}"):
     stack: PublicName = ""
     """Empty unless the subject is a service or a volume."""
     dedup_key: PublicName = ""
-    """The revision that failed. Distinguishes incidents with the same rule and subject."""
+    """Distinguishes incidents with the same rule and subject, such as failures of different revisions."""
     severity: AlertSeverity
     summary: EncryptedText
     verdict: EncryptedText = ""
+    """The diagnosed cause, if there is one."""
     command: EncryptedText
+    """The command that the notification suggests as the next step."""
     opened_at: float
     resolved_at: float | None = None
     flaps: int = 0

@@ -25,13 +25,15 @@ class RootCa(StoredModel, key=ROOTS + "{id}"):
     certificate: PublicKeyMaterial
     """PEM."""
     cross_signed: tuple[PublicKeyMaterial, ...] = ()
-    """This root cross-signed by its predecessor, then the predecessor likewise: a chain from older roots to this one.
+    """A chain that links older roots to this one.
+
+    It has this root signed by its predecessor, then that predecessor signed by its own predecessor, and so on.
     """
     private_key: Ciphertext
     first_encrypted_by: DataKeyId
-    """The data key that first encrypted the private key.
+    """The id of the data key (the key that encrypts secrets in the store) that first encrypted the private key.
 
-    A data key is replaced when a holder loses access; that holder may still know this root's key.
+    A data key is replaced when a voter loses access. If this one was replaced, that voter may know the private key.
     """
     created_at: float
     retires_at: float | None = None
@@ -58,8 +60,9 @@ class JoinToken(StoredModel, key=JOIN_TOKENS + "{id}"):
     labels: dict[PublicName, PublicName] = Field(default_factory=dict)
     """Assigned to the nodes that join with this token."""
     taints: tuple[Taint, ...] = ()
-    """Likewise, so that no task is placed on a node before it is tainted."""
+    """Assigned to those nodes as they join, so that no task is placed on a node before it is tainted."""
     expires_at: float
     uses: int
+    """How many nodes may join with this token."""
     used_by: tuple[NodeId, ...] = ()
     is_revoked: bool = False

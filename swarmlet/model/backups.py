@@ -1,9 +1,11 @@
 """Volume backups: their policy, the repositories that hold them, and the record of each volume's backups.
 
 Invariants:
-- The unit of a backup is the set: one `Backup` for each volume of a placement group, all from one instant. A set is
-  recorded only after restic has stored all of it, and is restored and deleted as a whole.
-- A volume has at most one run at a time, and none while the leader prunes, so one node writes to its restic repository.
+- Volumes that must be on one node (a placement group) are backed up together, as a "set": one `Backup` for each volume,
+  all from one instant. A set is recorded only after restic has stored all of it, and is restored and deleted as a
+  whole.
+- A volume has at most one backup in progress, and none while the leader prunes. So only one node at a time writes to
+  the volume's restic repository.
 - The record outlives its volume, so that a deleted volume can be restored. If another stack's volume takes the name,
   the record is archived as `VOLUME@STACK`.
 """
@@ -41,26 +43,32 @@ REPOSITORY_URL_PATTERN = (
     r"|s3:(https?://)?[\w.:\[\]-]+(/[\w.~-]+)+|sftp://\w[\w.-]*@[\w\[][\w.:\[\]-]*/(/?[\w.~-]+)+)$"
 )
 KEPT_MAX = 100
-"""Backups per retention rule."""
+"""The most backups that one retention rule may keep."""
 BACKUPS_MAX = 500
-"""Backups in one volume's record."""
+"""The most backups in one volume's record."""
 ERROR_CHARACTERS_MAX = 600
 HOOK_CHARACTERS_MAX = 4096
+"""The longest dump or load command that a user may write."""
 ENCRYPTED_HOOK_CHARACTERS_MAX = 6 * HOOK_CHARACTERS_MAX
-"""A character has up to four bytes, and base64 adds a third."""
+"""The length of such a command after encryption: a character has up to four bytes, and base64 adds a third."""
 EXCLUSIONS_MAX = 32
 EXCLUSION_PATTERN = r"^(?!.*\*\*|(.*/)?\.\.?(/|$))/?[^/?\[\\$\n]{1,128}(/[^/?\[\\$\n]{1,128}){0,7}$"
+"""A path of up to eight components to leave out of a backup. `*` is the only wildcard; `.` and `..` are refused."""
 
 
 class BackupMethod(StrEnum):
     """How a consistent copy of a volume is obtained."""
 
     AUTO = "auto"
-    """A dump for a well-known database on one local volume, if that covers all its files. Otherwise `files`."""
+    """A database dump, if the service is a well-known database whose files are all on one local volume.
+
+    Otherwise the same as `FILES`.
+    """
     FILES = "files"
     POSTGRES = "postgres"
     MYSQL = "mysql"
     HOOK = "hook"
+    """The user's own commands, `BackupPolicy.dump` and `BackupPolicy.load`."""
 
     @property
     def is_dump(self) -> bool:
@@ -72,6 +80,7 @@ class RestoreTestMode(StrEnum):
     """How far a test restore goes."""
 
     START = "start"
+    """Restore the data into an isolated copy of the stack, and start the services on it."""
     FILES = "files"
     """Only restore and compare the data, for services that cannot start in isolation."""
     NONE = "none"
@@ -133,20 +142,29 @@ class BackupRepository(StoredModel, key=BACKUP_REPOSITORIES + "{name}"):
     access: Ciphertext
     """An encoded `RepositoryAccess`."""
     url_on_nodes: PublicLocation = ""
-    """Its last URL that was on the nodes. Backups stay there when it moves to a server."""
+    """The URL that the repository had when it was last stored on the nodes.
+
+    Those backups stay there after the repository is pointed at a server.
+    """
     is_password_exported: bool = False
     """An administrator has supplied or read the password, so it may exist outside the cluster."""
     is_read_only: bool = False
-    """Another cluster has written to it and may still do so. This one only restores from it, until it takes over."""
+    """Another cluster has written to the repository and may still do so.
+
+    This cluster only restores from it, until it takes the repository over.
+    """
     state_outdated_at: float = 0.0
-    """Since when it has volume backups that its newest copy of the cluster state does not list; 0 if it has none."""
+    """Since when the repository has volume backups that its newest copy of the cluster state does not list.
+
+    It is 0 if that copy is up to date.
+    """
     state_saved_at: float = 0.0
     state_failed_at: float = 0.0
     state_error: EncryptedText = ""
 
     @property
     def is_on_nodes(self) -> bool:
-        """Whether its files are on the disks of nodes: on other nodes than the data, or in a directory beside it."""
+        """Whether the repository is on the nodes' disks: on another node than the volume, or in a local directory."""
         return self.url == NODES_URL or self.url.startswith("/")
 
 
@@ -175,26 +193,27 @@ class Backup(FrozenModel):
     id: PublicName = Field(pattern=r"^[0-9a-f]{8}$")
     """The short id of its restic snapshot."""
     set_id: PublicName = Field(max_length=16)
+    """Shared by the backups of several volumes that were taken at one instant. `set_size` is their number."""
     set_size: int = Field(default=1, ge=1, le=10_000)
     created_at: float = Field(ge=0, lt=2**34)
     method: BackupMethod
     manifest: Manifest
     volume_id: VolumeId = Field(max_length=128)
-    """Retention never deletes the backups of an unrelated volume with the same name."""
+    """The volume that was backed up. With it, retention spares the backups of an earlier volume of the same name."""
     repository: PublicName
     node: NodeId = NO_NODE
     """The node that stores it, if the repository is on the cluster's nodes."""
     is_on_volumes_disk: bool = False
-    """It is on the file system that also holds that node's volumes."""
+    """The backup is on the same file system as that node's volumes."""
     pause_s: float = Field(default=0.0, ge=0, lt=2**34)
     """For how long the services were frozen."""
     warning: EncryptedText = Field(default="", max_length=ERROR_CHARACTERS_MAX)
-    """Why it may not have the services' data, although it was stored."""
+    """Why the backup may lack the services' data, although it was stored successfully."""
     test: RestoreTest | None = None
 
     @property
     def doubt(self) -> str:
-        """Why it may not restore the services; empty if nothing is known against it."""
+        """Why restoring this backup may not bring the services back; empty if no problem is known."""
         if self.warning:
             return self.warning
         return f"its test restore failed: {self.test.error}" if self.test and self.test.error else ""
@@ -211,7 +230,7 @@ class BackupRequest(FrozenModel):
     repository: PublicName = ""
     is_tested: bool = False
     avoids_dump: bool = False
-    """It replaces an automatic dump that has failed."""
+    """Back up the files instead of a database dump, because an automatic dump has failed."""
 
 
 class BackupRun(FrozenModel):
@@ -222,19 +241,19 @@ class BackupRun(FrozenModel):
     volume_id: VolumeId
     epoch: int
     node: NodeId
-    """The volume's primary, which does the work."""
+    """The node that holds the volume, and runs the backup."""
     repository: PublicName
     repository_node: NodeId = NO_NODE
     method: BackupMethod
     is_automatic: bool = False
-    """The user has not chosen the method, so a dump must prove that it covers all files."""
+    """The method was chosen automatically, so a dump must first prove that it covers all of the volume's files."""
     service: ServiceId = ServiceId("")
     """The service in whose container the dump runs."""
     operation: PublicName = ""
     """The snapshot operation that the run still waits for."""
     is_tested: bool = False
     is_requested: bool = False
-    """A user has asked for it, and thereby confirms a size that was reported as suspect."""
+    """A user has requested this backup, and thereby accepts a size that was reported as suspicious before."""
 
     @property
     def snapshot(self) -> str:
@@ -273,9 +292,12 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     stack: StackName
     created_at: float
     backups: tuple[Backup, ...] = ()
-    """Oldest first. The one that was stored last is at the end, even if a wrong clock has dated others after it."""
+    """In the order in which they were stored, which differs from `created_at` if a clock was wrong."""
     heirs: dict[VolumeId, VolumeId] = Field(default_factory=dict)
-    """For an earlier volume of this name, the volume that was restored from its backups and now owns them."""
+    """Maps the id of an earlier volume with this name to the id of the volume that was restored from its backups.
+
+    The restored volume now owns those backups.
+    """
     request: BackupRequest | None = None
     run: BackupRun | None = None
     scheduled_at: float = 0.0
@@ -287,9 +309,12 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     dump_error: EncryptedText = ""
     """Why the last automatic dump was replaced by a backup of the files."""
     unusable_dumps_of: VolumeId = VolumeId("")
-    """An automatic dump of this volume has failed its test, so its files are backed up for as long as that works."""
+    """The id of a volume whose automatic dump has failed its test restore.
+
+    That volume's files are backed up instead, for as long as that works.
+    """
     missing: tuple[PublicName, ...] = ()
-    """The backups that their repository no longer had when it was last checked."""
+    """The ids of the backups that were absent from their repository at the last check."""
     check_error: EncryptedText = ""
     """Why that check failed."""
     discarded: tuple[Backup, ...] = ()
@@ -297,14 +322,17 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     is_pruning: bool = False
     prune_error: EncryptedText = ""
     pending_restore: PublicName = ""
-    """The backup that the leader restores as soon as it can, after a stack or the cluster was restored."""
+    """The id of a backup that the leader must still restore, after a whole stack or the cluster was restored."""
     pending_epoch: int = 0
-    """The volume's epoch when that restore was requested. It must not replace data that has arrived since."""
+    """The volume's epoch (content version) when that restore was requested.
+
+    The restore must not overwrite data that has replaced the content since.
+    """
     restore_operation: PublicName = ""
     restored_at: float = 0.0
     """When the last restore succeeded. The schedule starts anew then, since the data equals a backup."""
     restore_error: EncryptedText = ""
-    """Why the last restore failed or a pending one waits. The next backup or restore clears it."""
+    """Why the last restore failed, or why a pending restore has to wait. The next backup or restore clears it."""
 
     @property
     def volume_name(self) -> str:
@@ -316,15 +344,15 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
         return next((backup for backup in self.backups if backup.id == backup_id), None)
 
     def find_in_set(self, set_id: str) -> Backup | None:
-        """Return this volume's part of a set."""
+        """Return this volume's backup within a set of backups that were taken together."""
         return next((backup for backup in self.backups if backup.set_id == set_id), None)
 
     def owner_of(self, backup: Backup) -> VolumeId:
-        """Return the id of the volume whose history a backup is part of."""
+        """Return the id of the volume that owns a backup: the one it was taken from, or the one restored from that."""
         return self.heirs.get(backup.volume_id, backup.volume_id)
 
     def backups_of(self, volume: VolumeId) -> list[Backup]:
-        """Return the backups that the volume with an id still has, ignoring unrelated volumes of the same name."""
+        """Return a volume's backups that still exist, without those of unrelated volumes that had the same name."""
         return [backup for backup in self.backups if backup.id not in self.missing and self.owner_of(backup) == volume]
 
     def newest_of(self, volume: VolumeId) -> Backup | None:
@@ -332,7 +360,10 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
         return next(reversed(self.backups_of(volume)), None)
 
     def last_test_of(self, volume: VolumeId) -> RestoreTest | None:
-        """Return the result for the newest tested backup of a volume. A later test of an older one does not count."""
+        """Return the result of the test restore of a volume's newest tested backup.
+
+        A more recent test of an older backup does not count.
+        """
         return next((backup.test for backup in reversed(self.backups_of(volume)) if backup.test), None)
 
     def latest_for(self, volume: VolumeId | None) -> Backup | None:
@@ -341,7 +372,10 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
         return newest or next(reversed(self.backups), None)
 
     def heirs_after_restore(self, backup: Backup, volume: VolumeId) -> dict[VolumeId, VolumeId]:
-        """Return `heirs` after a backup was restored into a volume, which thereby continues that backup's history."""
-        inherited = (self.owner_of(backup), volume)
-        owners = {backup.volume_id: self.owner_of(backup) for backup in self.backups if backup.volume_id != volume}
-        return {former: volume if owner in inherited else owner for former, owner in owners.items()}
+        """Return the new value of `heirs` after `backup` was restored into `volume`.
+
+        The volume takes over all backups of the restored backup's owner, and keeps those that it already owns.
+        """
+        merged_owners = (self.owner_of(backup), volume)
+        owners = {other.volume_id: self.owner_of(other) for other in self.backups if other.volume_id != volume}
+        return {former_id: volume if owner in merged_owners else owner for former_id, owner in owners.items()}

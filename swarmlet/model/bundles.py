@@ -17,22 +17,23 @@ from swarmlet.model.secrets import StoredBundle
 
 BUNDLE_BYTES_MAX = 100 << 20
 STACK_BUNDLES_BYTES_MAX = 256 << 20
-"""Both count the unpacked size in whole blocks, which also limits the number of files."""
+"""This limit and the previous one count the unpacked size in whole blocks, so they also limit the number of files."""
 BLOCK_BYTES = 4096
 BUNDLE_DEPTH_MAX = 32
 PATH_BYTES_MAX = 1024
 BUNDLE_NAME_MARK = ":path~"
-"""Follows the stack in the name of a bundle's config. Declared names cannot contain `~`."""
+"""A bundle is stored as a config named after its stack and this mark. Users' names cannot contain `~`."""
 SINGLE_FILE = "file"
-"""A mounted file is bundled as a directory that has it under this name."""
+"""A single mounted file is bundled as a directory that contains the file under this name."""
 
-# How an entry's signature starts. A file's continues with its SHA-256, and a link's with its target.
+# The prefixes of `Entry.signature`. For a file the SHA-256 of its content follows, and for a link its target.
 DIRECTORY = "directory"
 FILE = "file:"
 LINK = "link:"
 
 
 Key = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+"""32 bytes in hexadecimal."""
 _Id = Annotated[int, Meta(ge=0, lt=2**32 - 1)]
 
 
@@ -54,7 +55,7 @@ class BundleRequest(NamedTuple):
 
     path: str
     is_seed: bool
-    """Whether the path becomes a volume, which services write as well."""
+    """Whether the path provides the initial content of a writable volume, rather than being mounted read-only."""
     excluded: tuple[str, ...] = ()
     """Relative paths below `path` that are volumes of their own."""
 
@@ -76,19 +77,21 @@ class Entry(Struct, frozen=True, array_like=True):
     path: Annotated[str, Meta(max_length=PATH_BYTES_MAX)]
     """Empty for the bundle's root."""
     signature: Annotated[str, Meta(pattern=rf"\A({DIRECTORY}|{FILE}[0-9a-f]{{64}}|{LINK}[^\x00]+)\Z")]
+    """The entry's type and content, for comparison: `directory`, `file:SHA256` or `link:TARGET`."""
     size_bytes: Annotated[int, Meta(ge=0)]
     mode: Annotated[int, Meta(ge=0, le=0o3777)]
     uid: _Id | None
     gid: _Id | None
-    """None stands for the deploying user, so that the same checkout gives the same bundle for everyone."""
+    """A `uid` or `gid` of None means the deploying user's, so that one checkout gives the same bundle for everyone."""
     mtime_ns: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     is_database: bool = False
-    """It is part of a database, whose files must not be mixed with those of another copy."""
+    """The file belongs to a database, whose files must never be mixed with those of another copy of it."""
 
     @property
     def disk_bytes(self) -> int:
         """The space that the entry takes when it is unpacked."""
-        return max(1, -(-self.size_bytes // BLOCK_BYTES)) * BLOCK_BYTES
+        block_count = (self.size_bytes + BLOCK_BYTES - 1) // BLOCK_BYTES
+        return max(1, block_count) * BLOCK_BYTES
 
     def resolve_owner(self, deployer: tuple[int, int]) -> tuple[int, int]:
         """Return the entry's user and group, given those of the deploying user."""
@@ -117,15 +120,21 @@ class BundleIndex(FrozenModel):
     """All that a node needs to read an uploaded bundle."""
 
     manifest: Digest
-    """The artifact that keeps the chunks in the registry."""
+    """The digest of the OCI manifest that lists the chunks, so that the registry does not garbage-collect them."""
     salt: Key = Field(repr=False)
-    """The secret from which the keys are derived. A path keeps it, so that unchanged chunks are not sent again."""
+    """The secret from which the chunks' keys are derived.
+
+    Later deploys of a path reuse it, so that unchanged chunks encrypt the same and are not sent again.
+    """
     listing: tuple[Chunk, ...] = Field(max_length=2)
     contents: tuple[Chunk, ...] = Field(default=(), max_length=500)
     repository: str = ""
     disk_bytes: int = 0
     file_count: int = 0
-    """The agent sets these three. A node refuses a listing that is larger than `disk_bytes`."""
+    """The agent, not the client, sets `repository`, `disk_bytes` and `file_count`.
+
+    A node refuses a listing whose files are larger than `disk_bytes`.
+    """
 
     @property
     def reference(self) -> StoredBundle:
@@ -139,7 +148,7 @@ class Bundle(FrozenModel):
     fingerprint: Key | None = Field(default=None, repr=False)
     """Equal for equal contents. None if there is nothing to send."""
     file_count: int = Field(default=0, ge=0)
-    """Without placeholders such as `.gitkeep`."""
+    """The number of files, without placeholders such as `.gitkeep`."""
     size_bytes: int = Field(default=0, ge=0)
     disk_bytes: int = Field(default=0, ge=0, le=BUNDLE_BYTES_MAX)
     database: str = Field(default="", max_length=PATH_BYTES_MAX)

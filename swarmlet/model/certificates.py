@@ -90,6 +90,7 @@ class CertificateOrder(StoredModel, key=ORDERS + "{name}"):
     problem: EncryptedText = ""
     """Error message of the last failure."""
     wait_until: float = 0.0
+    """The earliest time for the next attempt after a failure."""
 
 
 class AcmeAccount(StoredModel, key=ACCOUNTS + "{directory}"):

@@ -32,7 +32,7 @@ IGNORED_PREFIXES = (
     *(STACKS, PORTS, DATA_KEYS, RECIPIENTS, SECRETS, SECRET_VALUES, CERTIFICATES, ORDERS, ACCOUNTS),
     *(BACKUP_REPOSITORIES, VOLUME_BACKUPS, RESTORE_TESTS, SPECS, CLONES),
 )
-"""Kinds that no reconcile pass depends on. The effects of stacks and port claims show up in the services."""
+"""The kinds of objects that no reconcile pass depends on. A change of a stack or a port also changes its services."""
 
 
 class StateChanges(Struct, frozen=True):
@@ -62,14 +62,20 @@ class ChangeTracker(Struct):
         services = set[ServiceId]()
         nodes = set[NodeId]()
         has_other_changes = False
+        # Compare the committed objects only if the store has changed.
         if state is not self._state or state.revision != self._revision:
             has_other_changes = self._compare_committed(state, services, nodes)
 
+        # Compare the gossiped records. A changed task status or canary count marks its service as changed.
         updated_nodes = frozenset(diff_keys(self._observed, observed.nodes))
         for id_ in updated_nodes:
             previous = self._observed.get(id_)
             current = observed.nodes.get(id_)
-            if previous is None or current is None or _reconcile_inputs(previous) != _reconcile_inputs(current):
+            if (
+                previous is None
+                or current is None
+                or _select_reconcile_inputs(previous) != _select_reconcile_inputs(current)
+            ):
                 nodes.add(id_)
             statuses = _changed_values(previous.tasks if previous else {}, current.tasks if current else {})
             services |= {status.service for status in statuses}
@@ -95,9 +101,9 @@ class ChangeTracker(Struct):
                 services |= changed_names
             elif prefix == NODES:
                 nodes |= changed_names
-            elif changed_names and (owner := _SERVICE_FIELD_BY_PREFIX.get(prefix)) is not None:
-                owned = _changed_values(previous_tables.get(prefix, {}), objects)
-                services |= {getattr(entry.value, owner) for entry in owned}
+            elif changed_names and (service_field := _SERVICE_FIELD_BY_PREFIX.get(prefix)) is not None:
+                changed_objects = _changed_values(previous_tables.get(prefix, {}), objects)
+                services |= {getattr(entry.value, service_field) for entry in changed_objects}
             else:
                 has_other_changes |= bool(changed_names)
         return has_other_changes
@@ -121,7 +127,7 @@ def diff_keys(before: Mapping[Key, object], after: Mapping[Key, object]) -> set[
     """Return the keys that were added, removed or replaced, comparing values by identity."""
     keys = {key for key, value in after.items() if before.get(key) is not value}
     added_count = sum(key not in before for key in keys)
-    # Unless the sizes show that a key was removed, a second pass over all keys is not needed.
+    # Look for removed keys only if the sizes show that there are some, which saves a second pass over all keys.
     if len(before) + added_count > len(after):
         keys |= before.keys() - after.keys()
     return keys
@@ -136,7 +142,7 @@ def _changed_values(before: Mapping[Key, Value], after: Mapping[Key, Value]) -> 
             yield after[key]
 
 
-def _reconcile_inputs(node: ObservedNode) -> tuple[object, ...]:
+def _select_reconcile_inputs(node: ObservedNode) -> tuple[object, ...]:
     """Return the fields of a node that affect reconciliation, except its tasks and images."""
     facts = node.facts.model_copy(update={"images": ()}) if node.facts else None
     impairments = node.node_problems.disk_failed, node.connectivity.lacks_log

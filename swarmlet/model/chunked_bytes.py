@@ -29,6 +29,7 @@ class ChunkedBytes:
     def __init__(self, pieces: Iterable[bytes]) -> None:
         self._pieces = tuple(piece for piece in pieces if piece)
         self._ends = tuple(accumulate(map(len, self._pieces)))
+        """The offset in the whole string at which each piece ends."""
 
     def __len__(self) -> int:
         return self._ends[-1] if self._ends else 0
@@ -36,9 +37,10 @@ class ChunkedBytes:
     def __getitem__(self, part: slice, /) -> bytes:
         start, stop, step = part.indices(len(self))
         assert step == 1, "a piece of bytes is taken as it is"
-        return b"".join(self._between(start, stop))
+        return b"".join(self._iter_range(start, stop))
 
-    def _between(self, start: int, stop: int) -> Iterator[bytes]:
+    def _iter_range(self, start: int, stop: int) -> Iterator[bytes]:
+        """Yield the bytes from offset `start` to `stop`, piece by piece. Whole pieces are not copied."""
         index = bisect_right(self._ends, start)
         while start < stop:
             piece = self._pieces[index]
@@ -59,6 +61,7 @@ class ChunkedBytes:
         )
 
     def __hash__(self) -> int:
+        # Hashing all the data would be slow, and the length with the first bytes is enough.
         return hash((len(self), self[:64]))
 
     def __repr__(self) -> str:

@@ -1,10 +1,10 @@
-"""Clones: isolated copies of running stacks, with their data.
+"""Clones: isolated copies of running stacks, with their data. The stack that was copied is the clone's parent.
 
-A clone is an ordinary stack with a `Clone` record of the same name. The record keeps the stack isolated across
-deploys and rollbacks, and outlives it until its volumes are deleted.
+A clone is an ordinary stack with a `Clone` record of the same name. The record keeps the stack isolated across deploys
+and rollbacks, and remains after the stack is removed until its volumes are deleted.
 
-Another stack can take the parent's name. So a clone owns all that it got from its parent, and only
-`ClusterState.find_parent` leads from a clone to a stack.
+After the parent is removed, an unrelated stack can take its name. So a clone has its own copy of everything that it got
+from its parent, and code must look the parent up with `ClusterState.find_parent`, never by name.
 """
 
 from enum import StrEnum
@@ -31,8 +31,9 @@ class CloneAllowance(StrEnum):
     OUTBOUND = "outbound"
     """Connections to the outside."""
     PORTS = "ports"
-    """Published ports, under free numbers."""
+    """The parent's published ports, under newly allocated numbers."""
     SCHEDULES = "schedules"
+    """The parent's scheduled jobs."""
     NETWORKS = "networks"
     """The networks that the parent shares with other stacks."""
 
@@ -63,7 +64,7 @@ class OriginalService(FrozenModel):
     ports: tuple[PublishedPort, ...] = ()
     """The ports that the clone may publish."""
     public_ports: tuple[int, ...] = ()
-    """The container ports that the parent publishes to all clients that `allow_from` admits."""
+    """The container ports that the parent publishes, restricted only by `allow_from`."""
     constraints: tuple[Constraint, ...] = ()
     affinities: tuple[ServiceAffinity, ...] = ()
     volumes: tuple[PublicName, ...] = ()
@@ -81,7 +82,7 @@ class OriginalRoute(FrozenModel):
     """Empty for a route of another stack."""
     port: int
     policy: HttpPolicy
-    """How it matches and forwards, and what it refuses. A route that the clone cannot serve denies all requests."""
+    """How the route matches, forwards and refuses requests. If the clone cannot serve the route, it denies all."""
 
 
 class PasswordRotation(FrozenModel):
@@ -93,16 +94,21 @@ class PasswordRotation(FrozenModel):
 
 
 class Restrictions(FrozenModel):
-    """What a clone's parent refuses (`workloads.stack_isolation`). The default refuses everything.
+    """The access rules of a clone's parent, which the clone must enforce too (`workloads.stack_isolation`).
 
-    Its texts are stored like those of the clone's specs, so that a rollback can compare them without a key.
+    The default value refuses everything. Sensitive strings are encrypted like those in the clone's specs, so that a
+    rollback can compare the two without a key.
     """
 
     services: dict[PublicName, OriginalService] = Field(default_factory=dict)
     routes: tuple[OriginalRoute, ...] = ()
     rotations: tuple[PasswordRotation, ...] = ()
     denies_new_routes: bool = False
-    """A route that the parent lacks must pass all of the parent's, and the parent has removed a restricted one."""
+    """Whether the clone denies every route that the parent does not have.
+
+    Normally such a route gets the restrictions of all the parent's routes. That is no longer enough once the parent has
+    removed a restricted route.
+    """
     is_closed: bool = False
     """The parent's present restrictions could not be applied, so the clone admits no client from outside."""
 
@@ -113,7 +119,7 @@ class Clone(StoredModel, key=CLONES + "{name}"):
     name: StackName
     parent: StackName
     parent_created: int = 0
-    """The store revision that created the parent, which tells it from a later stack of the same name."""
+    """The store revision that created the parent, which distinguishes it from a later stack of the same name."""
     restrictions: Restrictions = Restrictions()
     policy: SecurityPolicy | None = None
     """The restrictions in the parent's own admission policy. They apply once the parent has been removed."""
@@ -121,25 +127,25 @@ class Clone(StoredModel, key=CLONES + "{name}"):
     created_at: float
     expires_at: float | None = None
     data_at: float
-    """The time of the oldest data that it was filled with."""
+    """When the oldest of the data that was copied into the clone was captured."""
     allowances: tuple[CloneAllowance, ...] = ()
     has_routes: bool = True
     preview_of: PublicName = ""
-    """For the preview of a pull request, the stack that follows its repository."""
+    """If the clone is the preview of a pull request, the stack that is deployed from the Git repository."""
     domain: PublicLocation = ""
-    """If set, its hosts are directly under this domain instead of under the parent's hosts."""
+    """If set, the clone's ingress hosts are directly under this domain, instead of under the parent's hosts."""
     sanitizer: Sanitizer | None = None
     step: CloneStep = CloneStep.COPYING
     step_since: float
     operations: tuple[PublicName, ...] = ()
-    """The volume operations that fill it."""
+    """The ids of the volume operations that copy the parent's data."""
     warnings: tuple[EncryptedText, ...] = ()
-    """The data of the parent that it lacks, or has from another time."""
+    """Messages about data of the parent that the clone lacks, or has from another point in time."""
     lacks_database: bool = False
-    """A database of the parent starts empty in it."""
+    """One of the parent's databases was not copied, and starts empty in the clone."""
     error: EncryptedText = ""
 
     @property
     def is_unsanitized(self) -> bool:
-        """Whether it may hold data that its sanitizer is meant to remove. A clone that has failed stays so."""
+        """Whether the clone may still hold the data that its sanitizer should remove. A failed clone always may."""
         return self.sanitizer is not None and self.step is not CloneStep.CREATED

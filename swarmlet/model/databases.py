@@ -1,4 +1,4 @@
-"""The databases that swarmlet recognizes, in order to flush and dump them and to warn if they are unprotected."""
+"""Recognizes database services, so that swarmlet can flush and dump them, and warn if their data is unprotected."""
 
 import re
 import shlex
@@ -33,42 +33,51 @@ _PROGRAMS = {
     DatabaseKind.MONGODB: ("mongod",),
     DatabaseKind.RABBITMQ: ("rabbitmq-server",),
 }
-_OTHER_NAMES = re.compile(
+_DATABASE_LIKE_NAMES = re.compile(
     r"postgres|mysql|redis|mongo|sqlserver|mssql|elasticsearch|opensearch|solr|clickhouse|cassandra|scylla|cockroach"
     r"|neo4j|etcd|kafka|redpanda|minio|meilisearch|typesense|qdrant|dragonfly|prometheus|database|db$"
 )
+"""Matches service and image names that suggest a database, including kinds that swarmlet has no tools for."""
 _DATA_DIRECTORIES = re.compile(r"/(var/lib|bitnami)/(postgres|pgsql|mysql|mariadb|redis|mongo|rabbitmq)|/data/db")
 CLIENT_OPTIONS = ("-U", "--username", "-h", "--host", "-d", "--dbname")
-"""Their values are often named after the server, as in `psql -U postgres`."""
+"""Options of database clients whose value often looks like the server program, as in `psql -U postgres`."""
 
 
-def owns_file_format(spec: ServiceSpec) -> bool:
-    """Return whether a service looks like a database of any kind, whose versions may differ in their file formats."""
+def looks_like_database(spec: ServiceSpec) -> bool:
+    """Return whether a service looks like a database of any kind, judging by its name, image and mount points.
+
+    This matters because different versions of a database may use different file formats.
+    """
     template = spec.template
-    names = (spec.name, _short_name(template.image))
-    if identify_image(template.image) or any(map(_OTHER_NAMES.search, names)):
+    names = (spec.name, _short_image_name(template.image))
+    if identify_image(template.image) or any(map(_DATABASE_LIKE_NAMES.search, names)):
         return True
     return any(_DATA_DIRECTORIES.match(mount.target) for mount in template.mounts)
 
 
 def identify_image(image: str) -> DatabaseKind | None:
     """Return the database that an image is named after."""
-    return next((kind for kind, names in _IMAGES.items() if _short_name(image) in names), None)
+    return next((kind for kind, names in _IMAGES.items() if _short_image_name(image) in names), None)
 
 
 def identify_program(name: str) -> DatabaseKind | None:
-    """Return the database whose server process has a name."""
+    """Return the database whose server program has this name, such as `mysqld`."""
     return next((kind for kind, names in _PROGRAMS.items() if name in names), None)
 
 
 def identify_server(template: TaskTemplate) -> DatabaseKind | None:
-    """Return the database that a decrypted template runs. Its image is also used for clients and cron jobs."""
+    """Return the database whose server a decrypted template runs, or None.
+
+    The image alone does not decide, because database images are also used for clients and cron jobs.
+    """
     kind = identify_image(template.image)
     arguments = list_command_arguments(template)
-    has_only_arguments = not arguments or arguments[0].startswith("-") or arguments[0].endswith(".conf")
+    # The image starts its server if the command is empty, or consists only of options or a configuration file.
+    uses_default_program = not arguments or arguments[0].startswith("-") or arguments[0].endswith(".conf")
+    # Otherwise the command must name the server program, other than as the value of a client's option.
     words = (word for previous, word in pairwise(["", *arguments]) if previous not in CLIENT_OPTIONS)
     names_server = any(identify_program(word.rpartition("/")[2]) for word in words)
-    return kind if has_only_arguments or names_server else None
+    return kind if uses_default_program or names_server else None
 
 
 def list_command_arguments(template: TaskTemplate) -> list[str]:
@@ -84,10 +93,13 @@ def list_command_arguments(template: TaskTemplate) -> list[str]:
 
     words = []
     for argument in arguments:
-        # Redis also takes an option and its value in one word.
+        # Redis also accepts an option and its value in one argument, as in "--appendonly yes".
         words += argument.split(None, 1) if argument.startswith("--") else [argument]
     return words
 
 
-def _short_name(image: str) -> str:
-    return image.partition("@")[0].rpartition("/")[2].partition(":")[0]
+def _short_image_name(image: str) -> str:
+    """Return an image's name without its registry, namespace, tag and digest, such as `postgres`."""
+    without_digest = image.partition("@")[0]
+    name_and_tag = without_digest.rpartition("/")[2]
+    return name_and_tag.partition(":")[0]

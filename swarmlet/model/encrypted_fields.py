@@ -2,11 +2,12 @@
 
 - A task template's `SensitiveField` has a companion field, `encrypted_NAME`, for the ciphertext. The field itself then
   holds a placeholder; a mapping keeps its keys.
-- An `EncryptedSpecText` (probes, ingress headers, backup hooks) is encrypted by itself, in place. Such a text names its
-  stack, so it stays readable when it is copied to a volume or merged into a route.
-- So are the values in a mount's options, which name their share instead (`mount_options`).
+- A "sensitive text" is a single string of type `EncryptedSpecText`, as in probes, ingress headers and backup commands.
+  It is encrypted in place. The ciphertext names its stack, so it can still be decrypted after it has been copied to a
+  volume or merged into a route.
+- The values in a mount's options are encrypted in place too, but name their network share (`mount_options`).
 
-`workloads.encryption.templates` encrypts and decrypts them.
+`workloads.encryption.templates` encrypts and decrypts all of these.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -27,13 +28,13 @@ T = TypeVar("T")
 
 
 class TextSource(Protocol):
-    """The means by which a node decrypts texts."""
+    """A node's source of plaintexts for the encrypted strings in specs."""
 
     def find(self, text: str) -> str | None:
-        """Return the plaintext of an encrypted text, if this node has it without asking."""
+        """Return the plaintext of an encrypted string, or None if the node would have to ask another node for it."""
 
     async def fetch(self, texts: Collection[str]) -> None:
-        """Make `find` return these texts. Raises `SwarmletError`."""
+        """Obtain the plaintexts of these encrypted strings, so that `find` returns them. Raises `SwarmletError`."""
 
 
 class SensitiveField(StrEnum):
@@ -96,7 +97,10 @@ def is_encrypted_text(text: str, stack: str = "") -> bool:
 
 
 def convert_sensitive_texts(value: T, convert: Callable[[str], str], *, is_sensitive: bool = False) -> T:
-    """Return a value with `convert` applied to each of its non-empty sensitive texts, at any depth."""
+    """Return a value with `convert` applied to each non-empty `EncryptedSpecText` in it, at any depth.
+
+    `is_sensitive` is for the recursion, and says that the value is within a field of that type.
+    """
     result: Any = value
     if isinstance(value, str):
         result = convert(value) if is_sensitive and value else value
@@ -105,12 +109,14 @@ def convert_sensitive_texts(value: T, convert: Callable[[str], str], *, is_sensi
     elif isinstance(value, dict):
         result = {key: convert_sensitive_texts(item, convert, is_sensitive=is_sensitive) for key, item in value.items()}
     elif isinstance(value, FrozenModel):
-        defaults = _find_sensitive_fields(type(value))
-        fields = {}
+        sensitive_defaults = _find_sensitive_fields(type(value))
+        converted_fields = {}
         for name, item in vars(value).items():
-            if item and item != defaults.get(name):  # a default is not stored
-                fields[name] = convert_sensitive_texts(item, convert, is_sensitive=name in defaults)
-        result = value if fields.items() <= vars(value).items() else value.model_copy(update=fields)
+            # A field with its default value is not stored, so it needs no encryption.
+            if item and item != sensitive_defaults.get(name):
+                converted_fields[name] = convert_sensitive_texts(item, convert, is_sensitive=name in sensitive_defaults)
+        is_unchanged = converted_fields.items() <= vars(value).items()
+        result = value if is_unchanged else value.model_copy(update=converted_fields)
     converted: T = result
     return converted
 
@@ -126,6 +132,7 @@ def _find_sensitive_fields(model: type[FrozenModel]) -> dict[str, object]:
 
 
 def _declares_spec_text(parts: tuple[object, ...]) -> bool:
+    """Return whether any of these type annotations is or contains `EncryptedSpecText`."""
     return any(part is Encrypted.BY_DEPLOY or _declares_spec_text(get_args(part)) for part in parts)
 
 
@@ -147,9 +154,10 @@ def list_encrypted_texts(value: object) -> set[str]:
 
 
 def decrypt_texts(value: T, stack: str, find: Callable[[str], str | None]) -> T:
-    """Return a value with the texts decrypted that `find` knows.
+    """Return a value with the stack's encrypted strings replaced by the plaintexts that `find` returns.
 
-    Those of other stacks stay encrypted: a user could paste one into a plan, or into the health check of an image.
+    Ciphertexts of other stacks stay encrypted. Otherwise a user could reveal one by pasting it into a dry run, or into
+    the health check of an image.
     """
     return convert_sensitive_texts(value, partial(_decrypt_own_text, stack, find))
 
@@ -163,14 +171,14 @@ def list_container_texts(template: TaskTemplate) -> set[str]:
 
 
 def decrypt_container_texts(template: TaskTemplate, stack: str, find: Callable[[str], str | None]) -> TaskTemplate:
-    """Return a template with those of `list_container_texts` decrypted that `find` knows."""
+    """Return a template with its container options and mount options decrypted, as far as `find` has plaintexts."""
     options = decrypt_texts(template.options, stack, find)
     mounts = tuple(_decrypt_mount(mount, find) for mount in template.mounts)
     return template.model_copy(update={"options": options, "mounts": mounts})
 
 
 def decrypt_driver_options(options: Mapping[str, str], find: Callable[[str], str | None]) -> dict[str, str]:
-    """Return a volume's options with the values decrypted that `find` knows. Those of other shares stay encrypted."""
+    """Return a volume's options with their values decrypted. A ciphertext of another share stays encrypted."""
     return convert_option_values(options, partial(_decrypt_own_text, identify_share(options), find))
 
 
@@ -181,4 +189,5 @@ def _decrypt_mount(mount: Mount, find: Callable[[str], str | None]) -> Mount:
 
 
 def _decrypt_own_text(owner: str, find: Callable[[str], str | None], text: str) -> str:
+    """Return the plaintext if the text is encrypted for `owner` and `find` has it. Otherwise return the text."""
     return (is_encrypted_text(text, owner) and find(text)) or text

@@ -22,16 +22,17 @@ from swarmlet.model.ids import TaskId
 LINES_MAX = 100
 TEXT_CHARS_MAX = 1000
 ITEMS_MAX = 64
-"""Maximum length of every other list."""
+"""Maximum length of the lists that have no limit of their own."""
 CRASHES_PER_TASK_MAX = 5
 SERVICES_MAX = 200
 QUERY_S_MAX = 120
 RECENT_WORK_S = 300.0
-"""How long a failed request, a logged error or an OOM kill says something about a running task."""
+"""For how long a failed request, a logged error or an OOM kill counts as evidence about a running task."""
 
 _ESCAPES = re.compile(
     r"\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x07\x1b\n]*(\x07|\x1b\\)|[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]"
 )
+"""Matches CSI and OSC terminal sequences, control characters, and Unicode marks that change the text direction."""
 
 
 def strip_terminal_escapes(text: str) -> str:
@@ -40,6 +41,7 @@ def strip_terminal_escapes(text: str) -> str:
 
 
 Text = Annotated[str, AfterValidator(lambda text: strip_terminal_escapes(text[: 4 * TEXT_CHARS_MAX])[:TEXT_CHARS_MAX])]
+"""A string that validation strips of terminal escapes and cuts to `TEXT_CHARS_MAX`."""
 Count = Annotated[int, Field(ge=0, lt=2**63)]
 WallTime = Annotated[float, Field(ge=0, lt=1e11)]
 _BOUNDED_LIST = Field(default=(), max_length=ITEMS_MAX)
@@ -103,6 +105,7 @@ class TaskGauges(_Evidence):
     pids_peak: Count | None = None
     pids_limit: Count | None = None
     forks_refused: Count | None = None
+    """How often the process limit has prevented a fork."""
     open_files: Count | None = None
     """Open files of the process that is closest to its limit."""
     open_files_limit: Count | None = None
@@ -233,10 +236,13 @@ class PortOutcomes(_Evidence):
     proxied: Count = 0
     """The total of connections to the current tasks through the proxy."""
     unserved: Count = 0
+    """Recent connections that no task accepted, or that exceeded the service's connection limit."""
     reset: Count = 0
+    """Recent connections that the task reset."""
     connections: Count = 0
+    """All connections from the first of those failures on."""
     connections_since: Count = 0
-    """These four describe the latest failures (see `dataplane.protocol.port_stats.PortFailures`)."""
+    """The connections after the last failure (see `dataplane.protocol.port_stats.PortFailures`)."""
     last_failure_age_s: WallTime = RECENT_WORK_S
 
 
@@ -289,7 +295,9 @@ class TaskEvidence(_Evidence):
     revision: Text = ""
     slot: Count = 0
     now: TaskSnapshot | None = None
-    """None if the task is no longer on its node. If no container is running, it describes only the task's surroundings.
+    """The live snapshot, or None if the task is no longer on its node.
+
+    If no container is running, it describes only the task's surroundings.
     """
     crashes: tuple[TaskSnapshot, ...] = Field(default=(), max_length=CRASHES_PER_TASK_MAX)
     """The most recent terminations, newest first, followed by the very first one."""
@@ -306,7 +314,7 @@ class EvidenceQuery(_Evidence):
     include_live: bool = True
     only_failures: bool = False
     requests_of: tuple[str, ...] = Field(default=(), max_length=SERVICES_MAX)
-    """The services whose latest requests and connections through the node's ingress and proxy are wanted."""
+    """The services for which to report the latest requests and connections through the node's ingress and proxy."""
     timeout_s: float = Field(default=1.2, gt=0, le=QUERY_S_MAX)
     """The time after which the node responds with what it has."""
 

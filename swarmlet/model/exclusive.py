@@ -21,9 +21,9 @@ from msgspec import Struct, field
 from swarmlet.model.ids import TaskId
 
 LEASE_S = 30.0
-"""The default and longest lease. A task outlasts 15 s without a leader, and the reconnection or election after it."""
+"""The default and longest lease. It lets a task survive 15 s without a leader, plus the election that follows."""
 LEASE_MIN_S = 8.0
-"""Leaves 3 s for a renewal before the task begins to stop, enough for an election on a local network."""
+"""The shortest lease. It leaves 3 s for a renewal before the task begins to stop, enough for an election on a LAN."""
 KILL_S = 1.0
 """Time allowed for the guard and the kernel to kill a task. The guard polls four times a second."""
 STOP_AHEAD_S = 3.5
@@ -32,13 +32,16 @@ EXPIRY_GRACE_S = 2.0
 """Time between the stop signal and SIGKILL when a lease expires, regardless of the task's grace period."""
 RENEWALS_PER_LEASE = 15
 RENEW_TIMEOUT_S = 4.0
-"""Within this time a request is repeated as soon as its connection breaks or the leader changes."""
+"""The time limit of one renewal. Within it, the request is repeated if its connection breaks or the leader changes."""
 LEADER_WAIT_FACTOR = 1.1
 """The margin for clock drift: at least (1 + DRIFT_MAX) / (1 - DRIFT_MAX)."""
 DRIFT_MAX = 0.047
 """Maximum tolerated clock drift rate. Quartz clocks drift less than 0.0002."""
 STOPPING_SLACK_S = 30.0
-"""A stopping task gets leases for its grace period plus this time. After that the leader stops waiting for its node."""
+"""A stopping task's lease is renewed for its grace period plus this time.
+
+Then the leader stops waiting for its node.
+"""
 
 
 class ExclusiveTaskLeases(Struct, frozen=True):

@@ -15,7 +15,7 @@ ModelT_co = TypeVar("ModelT_co", covariant=True)
 
 
 class FieldOf(Protocol[ModelT_co]):
-    """The annotation for `**fields` that name fields of a model. `tools/mypy_fields.py` checks the callers."""
+    """A type annotation for `**kwargs` whose names must be fields of a model. `tools/mypy_fields.py` checks this."""
 
 
 class CheckedModel(BaseModel):
@@ -49,7 +49,7 @@ class FrozenModel(CheckedModel):
 
 
 class StoredModel(FrozenModel):
-    """An object in the replicated store, whose key is a template filled with its fields."""
+    """An object in the replicated store. A subclass gives a format string for its key, like `key="tasks/{id}"`."""
 
     _key: ClassVar[str]
 

@@ -1,4 +1,4 @@
-"""Stacks that follow a Git branch, their keys, and the last deploy of each branch and pull request."""
+"""Records of the stacks that are deployed automatically from ("follow") a Git branch, and of their deploys."""
 
 from enum import StrEnum
 from typing import Annotated
@@ -40,7 +40,7 @@ class PreviewOptions(FrozenModel):
 
     count_max: int = Field(default=5, ge=1, le=50)
     ttl_s: float = Field(default=7 * 86_400.0, ge=1, le=365 * 86_400.0)
-    """Counted from the last push."""
+    """How long a preview is kept after the last push to its pull request."""
     data_from: PublicName | None = Field(default=None, pattern=NAME_PATTERN)
     """The stack whose data, secrets and variables are copied. By default volumes are empty."""
     sanitizer: tuple[Text, ...] = Field(default=(), max_length=64)
@@ -83,11 +83,14 @@ class GitSource(StoredModel, key=GIT_SOURCES + "{stack}"):
     """The SSH server's keys when the stack began to follow it."""
     author: PublicName
     changed_at: float
-    """When it was last configured or resumed, which deploys the branch again."""
+    """When the source was last configured or resumed. A change of this time deploys the branch again."""
     since_revision: int = 0
-    """The stack's revision at that time. Only a later rollback pauses it."""
+    """The stack's revision number at `changed_at`. A rollback after that revision pauses the automatic deploys."""
     data_from_created: int = 0
-    """The store revision that created the stack `data_from`, which tells it from a later stack of the same name."""
+    """The store revision that created the stack `PreviewOptions.data_from`.
+
+    It distinguishes that stack from a later one of the same name.
+    """
     paused: EncryptedText = ""
     """Why nothing is deployed; empty if it is not paused."""
     approved: tuple[PublicName, ...] = ()
@@ -97,7 +100,7 @@ class GitSource(StoredModel, key=GIT_SOURCES + "{stack}"):
     drift: EncryptedText = ""
     """How the stack differs from the last deployed commit."""
     waiting: dict[PublicName, EncryptedText] = Field(default_factory=dict)
-    """Why the newest commit is not being deployed, by the stack or preview."""
+    """Why the newest commit is not being deployed, keyed by the name of the stack or preview."""
 
 
 class PrivateGitKeys(FrozenModel):
@@ -138,23 +141,24 @@ class GitRun(StoredModel, key=GIT_RUNS + "{stack}"):
     ref: PublicName
     commit: PublicName
     inputs: EncryptedText
-    """Stands for the options, the stored variables and the approval that it was deployed with."""
+    """Identifies the options, stored variables and approval that this deploy used, to detect when they change."""
     state: GitRunState = GitRunState.RUNNING
     credential: PublicName = ""
-    """The name of its API token while it runs. Deleting that token fences it."""
+    """The name of the API token that the running deploy uses. Deleting that token stops it from changing anything."""
     started_at: float
     ended_at: float = 0.0
     attempt: int = 1
     retry_at: float | None = None
     summary: EncryptedText = ""
-    """Every reader of the stack sees it, so it quotes no file."""
+    """A short result. Everyone who may read the stack sees it, so it never quotes a file."""
     output: EncryptedText = Field(default="", repr=False)
     """The end of the deploy's output."""
     url: PublicLocation = ""
     fingerprint: PublicKeyMaterial = ""
-    """A keyed hash of all that the last successful run has sent, which made the revision `fingerprint_revision`."""
+    """A keyed hash of everything that the last successful deploy sent."""
     fingerprint_revision: int = 0
+    """The number of the stack revision that resulted from that deploy."""
     deployed_at: float = 0.0
     """When image tags were last resolved."""
     reported: GitRunState | None = None
-    """The state that the forge has been told."""
+    """The state that was last reported to the Git server as the commit's status."""

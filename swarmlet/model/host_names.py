@@ -9,11 +9,11 @@ import re
 
 LABEL_CHARS_MAX = 63
 SERVICE_LABEL_CHARS_MAX = 47
-"""Leaves room for a suffix."""
+"""The longest service part of a host name, which leaves room for the replica number or node name."""
 
 
 def replica_host_name(service: str, slot: int, node_name: str) -> str:
-    """Return the lasting host name of a replica, given its service's name within the stack."""
+    """Return the permanent host name of a replica. A global service has slot 0, so the node's name is used."""
     return to_dns_label(f"{host_name_prefix(service)}{slot or node_name}")
 
 
@@ -34,8 +34,8 @@ def to_dns_label(text: str, length_max: int = LABEL_CHARS_MAX) -> str:
         label = f"x-{label}".rstrip("-")
     if len(label) <= length_max:
         return label
-    prefix = label[: length_max - 7].rstrip("-")
-    return f"{prefix}-{short_hash(text)}"
+    suffix = f"-{short_hash(text)}"
+    return label[: length_max - len(suffix)].rstrip("-") + suffix
 
 
 def short_hash(text: str) -> str:

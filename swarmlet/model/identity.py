@@ -29,7 +29,7 @@ class PublicKeys(FrozenModel):
     signing: PublicKeyMaterial
     """ECDSA P-256, as a compressed point. It is also the key of the node's certificate."""
     wrapping: PublicKeyMaterial
-    """X25519."""
+    """An X25519 key, to which other nodes encrypt the keys that they share with this node."""
 
 
 class NodeIdentity(StoredModel, key=IDENTITIES + "{node}"):

@@ -102,16 +102,20 @@ class Address(NamedTuple):
 
 
 NO_ADDRESS = Address("", 0)
-"""In place of the address of a node that cannot be dialled."""
+"""A placeholder for the address of a node to which no connection can be made."""
 
 
 def is_peer_address(address: Address) -> bool:
-    """Return whether an address that another node reports could be a peer port, with the data plane's above it."""
+    """Return whether an address that another node reports is a valid IP address and peer port.
+
+    Port 65535 is invalid, because the data plane listens on the next higher port.
+    """
     return is_ip_address(address.host) and 0 < address.port < 65_535
 
 
 TEST_COPY_PREFIX = "restore-test--"
 TEST_COPY_STEM_MAX = 40
+"""How much of the original stack's name appears in the name of its test copy, `restore-test--STACK-DIGEST`."""
 
 
 def is_test_copy(stack: str) -> bool:
@@ -120,7 +124,10 @@ def is_test_copy(stack: str) -> bool:
 
 
 def identify_original(stack: str) -> str:
-    """Return a key that a stack shares with its test copies: the part of its name that theirs contain."""
+    """Return the part of the name that a stack has in common with the copies in which its backups are tested.
+
+    Given such a copy, it returns the same value as for the original stack.
+    """
     name = stack.removeprefix(TEST_COPY_PREFIX).rpartition("-")[0] if is_test_copy(stack) else stack
     return name[:TEST_COPY_STEM_MAX]
 
@@ -129,7 +136,7 @@ REHEARSAL_PREFIX = "rehearsal--"
 
 
 def is_rehearsal(stack: str) -> bool:
-    """Return whether a stack is the temporary clone of a rehearsal, named `rehearsal--PARENT-TOKEN`."""
+    """Return whether a stack is a temporary clone on which a release is tried, named `rehearsal--PARENT-TOKEN`."""
     return stack.startswith(REHEARSAL_PREFIX)
 
 

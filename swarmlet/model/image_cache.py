@@ -8,9 +8,9 @@ import hashlib
 from collections.abc import Iterable
 
 KEYS_MAX = 200
-"""Any further images are not advertised."""
+"""The most images that a node lists in its gossip record."""
 KEY_BYTES = 6
-_PREFIXES = ("docker.io/library/", "docker.io/", "localhost/")
+_DEFAULT_PREFIXES = ("docker.io/library/", "docker.io/", "localhost/")
 """Prefixes that container engines add to names without a registry."""
 LOOPBACK_REPOSITORY = "swarmlet-pull"
 """The repository under which Podman pulls from its agent. The image is then renamed."""
@@ -18,7 +18,7 @@ _DIGEST_TAG = ":swarmlet-sha256-"
 
 
 def digest_tag_name(repository: str, digest: str) -> str:
-    """Return the name under which Podman has `REPOSITORY@DIGEST`. Only a tag can add an image to a repository."""
+    """Return the tag that stands for `REPOSITORY@DIGEST` in Podman, which can name a local image only by a tag."""
     return repository + _DIGEST_TAG + digest.removeprefix("sha256:")
 
 
@@ -29,28 +29,31 @@ def is_digest_tag(tag: str) -> bool:
 
 def image_name_hash(name: str) -> str:
     """Return a short hash that is the same for all spellings of an image name."""
-    for prefix in _PREFIXES:
+    for prefix in _DEFAULT_PREFIXES:
         name = name.removeprefix(prefix)
     name, at_sign, digest = name.replace(_DIGEST_TAG, "@sha256:").partition("@")
-    tagged_name = _with_tag(name)
+    tagged_name = _add_default_tag(name)
     if not at_sign:
-        return _key(tagged_name)
+        return _hash_name(tagged_name)
     # With a digest, the tag does not matter.
     repository = tagged_name.rpartition(":")[0]
-    return _key(f"{repository}@{digest}")
+    return _hash_name(f"{repository}@{digest}")
 
 
 def repository_hash(name: str) -> str:
     """Return a short hash that is the same for all tags and digests of an image."""
-    return image_name_hash(_with_tag(name.partition("@")[0]).rpartition(":")[0])
+    without_digest = name.partition("@")[0]
+    repository = _add_default_tag(without_digest).rpartition(":")[0]
+    return image_name_hash(repository)
 
 
 def pin_image_digest(name: str, digest: str) -> str:
     """Append a digest to an image name, unless the digest is empty or the name already has one."""
-    return f"{_with_tag(name)}@{digest}" if digest and "@" not in name else name
+    return f"{_add_default_tag(name)}@{digest}" if digest and "@" not in name else name
 
 
-def _with_tag(name: str) -> str:
+def _add_default_tag(name: str) -> str:
+    """Append `:latest` to an image name that has neither a tag nor a digest."""
     return name if "@" in name or ":" in name.rpartition("/")[2] else f"{name}:latest"
 
 
@@ -59,5 +62,5 @@ def sort_and_limit_keys(keys: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(set(keys))[:KEYS_MAX])
 
 
-def _key(name: str) -> str:
+def _hash_name(name: str) -> str:
     return base64.urlsafe_b64encode(hashlib.sha256(name.encode()).digest()[:KEY_BYTES]).decode()

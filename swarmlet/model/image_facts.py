@@ -16,7 +16,10 @@ class ImageFacts(Struct, frozen=True):
     health_check: HealthCheck | None = None
     volumes: tuple[str, ...] = ()
     missing_volumes: frozenset[str] = frozenset()
-    """The VOLUMEs for which it has no directory. An init container cannot tell, because the runtime creates them."""
+    """The declared VOLUMEs whose directory does not exist in the image.
+
+    An init container could not detect this, because the runtime creates the directories.
+    """
     users: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     """The UID and GID, by name and by UID."""
     groups: Mapping[str, int] = field(default_factory=dict)
@@ -24,7 +27,10 @@ class ImageFacts(Struct, frozen=True):
     """The file names in /bin and /usr/bin."""
 
     def resolve_user(self, user: str) -> tuple[str, str]:
-        """Convert `USER[:GROUP]` to numbers. An unknown name is returned as it is, and an unknown default as ""."""
+        """Convert `USER[:GROUP]` to a UID and a GID. An unknown name is returned unchanged.
+
+        If no group is given and the user is unknown, the GID is empty.
+        """
         name, _, group = user.partition(":")
         uid, gid = self.users.get(name, (name, ""))
         return str(uid), str(self.groups.get(group, group or gid))

@@ -70,7 +70,7 @@ class ImageReference(Struct, frozen=True):
 
 
 def qualify_as_docker(name: str) -> str:
-    """Return the one full spelling of a name, in which a short name is on Docker Hub. An invalid name is unchanged."""
+    """Return an image's fully qualified name, assuming Docker Hub for a short name. An invalid name is unchanged."""
     image = ImageReference.parse(name)
     if image and not image.registry:
         image = ImageReference.parse(f"{DOCKER_HUB}/{name}")

@@ -36,9 +36,12 @@ CLUSTER_REGISTRY = "swarmlet.internal"
 SYSTEM_NAMESPACE = f"{CLUSTER_REGISTRY}/swarmlet.system"
 """Holds the cluster's own artifacts. No stack name contains a dot."""
 UNBUILT_DIGEST = "sha256:" + "0" * 64
-"""In a plan, stands for the digest of an image that the deploy would build."""
+"""In a dry run, a placeholder for the digest of an image that the real deploy would build."""
 LOAD_REPOSITORY = f"{SYSTEM_NAMESPACE}/load"
-"""Receives the files of an archive's upstream images, since clients cannot write to upstream repositories."""
+"""The repository to which a client uploads the blobs of an image archive.
+
+The images may have upstream names, but clients cannot write to upstream repositories.
+"""
 DOCKER_MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
 DOCKER_CONFIG = "application/vnd.docker.container.image.v1+json"
 DOCKER_LAYER = "application/vnd.docker.image.rootfs.diff.tar.gzip"
@@ -56,11 +59,21 @@ class ImageBlob(StoredModel, key=IMAGE_BLOBS + "{digest}"):
     holders: tuple[NodeId, ...] = ()
     """The nodes that have verified and synced a copy, and must keep it. Other nodes may cache one."""
     uploads: dict[PublicLocation, float] = Field(default_factory=dict)
-    """When it was uploaded or mounted, by repository. This links it until a manifest of the repository does."""
+    """When the blob was uploaded or mounted, by repository.
+
+    This makes it readable through that repository until a manifest there refers to it.
+    """
     copies: int = PUSHED_COPIES
-    """How many holders it should have: one if it was never pushed, since the upstream registry has it too."""
+    """How many nodes should hold it.
+
+    A blob that was never pushed needs only one, since the upstream registry has it.
+    """
     is_upstream: bool = False
-    """Whether an upstream registry has delivered it. Until then it is private, whatever upstream manifests name it."""
+    """Whether an upstream registry has delivered this blob.
+
+    Until then it stays private to the repositories that it was pushed to, even if an upstream manifest names its
+    digest.
+    """
 
 
 class ImageDescriptor(FrozenModel):
@@ -102,11 +115,11 @@ class ImageManifest(StoredModel, key=IMAGE_MANIFESTS + "{repository}@{digest}"):
     signatures: tuple[ImageSignature, ...] = ()
     """The signatures that admission has accepted. Each node verifies them again."""
     was_loaded: bool = False
-    """It has an upstream name, but came from an archive. It is backed up even after its tag has moved."""
+    """The image was loaded from an archive under an upstream name. It is backed up even after its tag has moved."""
 
     @property
     def links(self) -> frozenset[tuple[str, str]]:
-        """Its repository, paired with the digest of each file that it names, including its own content."""
+        """A (repository, digest) pair for the manifest itself and for each blob and child manifest that it names."""
         digests = (self.digest, *(part.digest for part in (*self.blobs, *self.children)))
         return frozenset((self.repository, digest) for digest in digests)
 
@@ -119,7 +132,7 @@ class ImageTag(StoredModel, key=IMAGE_TAGS + "{repository}:{tag}"):
     digest: Digest
     updated_at: float
     is_loaded: bool = False
-    """It has an upstream name, but came from an archive. Like a pushed image, it is kept, replicated and backed up."""
+    """The tag was loaded from an archive under an upstream name. It is kept and backed up like a pushed image."""
 
 
 class ImageRoots(StoredModel, key=IMAGE_ROOTS + "lock"):

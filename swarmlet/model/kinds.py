@@ -72,6 +72,7 @@ from swarmlet.model.stack_variables import STACK_VARIABLES, StackVariables
 from swarmlet.model.volumes import VOLUME_OPERATIONS, VOLUMES, Volume, VolumeOperation
 
 EVERY_KEY = "*"
+"""As the last step of a `DeduplicatedField.path`, selects every value of a mapping."""
 
 
 class AllowedWriter(Enum):
@@ -88,11 +89,11 @@ class FieldIndex(Struct, frozen=True):
 
     field: str
     by: str = ""
-    """The field that identifies objects with the same indexed value. Empty uses the object name."""
+    """The field that serves as the secondary key among objects with the same indexed value. Empty uses the name."""
     is_multivalued: bool = False
     """The field is a set, and the object is indexed under each of its members."""
 
-    def list_places(self, name: str, value: Any) -> list[tuple[Any, Any]]:
+    def list_entries(self, name: str, value: Any) -> list[tuple[Any, Any]]:
         """Return an object's pairs of (indexed value, secondary key) in this index."""
         indexed = getattr(value, self.field)
         key = getattr(value, self.by) if self.by else name
@@ -119,11 +120,11 @@ class DeduplicatedField(Struct, frozen=True):
 
 
 class StackField(Struct, frozen=True):
-    """The field that tells against which stack's limit an object counts."""
+    """The field from which an object's stack is derived, to count the object against that stack's storage limit."""
 
     field: str
     parse: Callable[[str], str | None] = lambda name: name.partition(".")[0]
-    """Returns the stack for the field's text, or None for the cluster. The default reads a stack or a service id."""
+    """Maps the field's value to a stack name, or to None for the cluster. The default accepts a stack or service id."""
 
     def find(self, value: FrozenModel) -> str:
         """Return an object's stack, or an empty string if it has none."""
@@ -139,8 +140,12 @@ class ObjectKind(Struct, frozen=True):
     indexes: tuple[FieldIndex, ...] = ()
     owners: tuple[OwnerReference, ...] = ()
     parts: tuple[DeduplicatedField, ...] = ()
+    """The nested values that are stored separately, and shared with other objects that have equal values."""
     outlives_owners: bool = False
-    """Its own controller deletes it when that is safe, instead of the garbage collector."""
+    """The garbage collector does not delete these objects with their owner.
+
+    Their controller does, when that is safe.
+    """
     writer: AllowedWriter = AllowedWriter.PEERS
     since: int = FIRST_LEVEL
     """The feature level that introduced this kind (`model.releases.versions`)."""
@@ -149,8 +154,12 @@ class ObjectKind(Struct, frozen=True):
     is_node_bound: bool = False
     """Only meaningful with the cluster's current nodes, so it is omitted when a backup is restored."""
     stack: StackField | None = None
+    """How to find the stack that an object belongs to. None if the objects count against no stack's limit."""
     is_user_data: bool = False
-    """Keeping services running never needs a new one, so creating one may not use the store's reserve."""
+    """Users create these objects, and running services never need a new one.
+
+    So creating one may not use the space that the store reserves for keeping services running.
+    """
 
     @property
     def all_indexes(self) -> Mapping[str, FieldIndex]:
@@ -165,6 +174,7 @@ OWNED_BY_JOB = OwnerReference(objects.SERVICES, "service", needs=lambda service:
 OWNED_BY_AUTOSCALED_SERVICE = OwnerReference(
     objects.SERVICES, "service", needs=lambda service: get_autoscale_settings(service.spec) is not None
 )
+# The ways to find an object's stack. A secret's id is `KIND/NAME`, and its name starts with the stack.
 OF_STACK = StackField("stack")
 OF_SERVICE = StackField("service")
 OF_REPOSITORY = StackField("repository", images.owning_stack)
@@ -203,7 +213,8 @@ KINDS: Mapping[str, ObjectKind] = {
             is_node_bound=True,
         ),
         ObjectKind(objects.NODES, objects.Node, is_node_bound=True),
-        # A restored cluster must know its volumes, or it would start their services on empty ones.
+        # Volumes are not node-bound: a cluster that is restored from a backup must know them, or it would start their
+        # services on new, empty volumes.
         ObjectKind(
             VOLUMES, Volume, tuple(map(FieldIndex, ("node", "stack", "service", "is_awaiting_restore"))), stack=OF_STACK
         ),
@@ -228,11 +239,11 @@ KINDS: Mapping[str, ObjectKind] = {
         ),
         ObjectKind(images.IMAGE_ROOTS, images.ImageRoots),
         ObjectKind(images.REGISTRY_LOGINS, images.RegistryLogin, encrypted="password"),
-        # A restored cluster scans again, because backups lack the reports and the database.
+        # Scans are omitted on restore and repeated, because backups lack the reports and the vulnerability database.
         ObjectKind(scans.IMAGE_SCANS, scans.ImageScan, is_node_bound=True),
         ObjectKind(scans.SCANNER, scans.ScannerState, is_node_bound=True),
         ObjectKind(RELEASES, ClusterReleases, is_node_bound=True),  # backups lack the archives
-        # A cluster restored from a backup must neither buy servers nor delete those of the original.
+        # Node pools are omitted on restore, so that a restored cluster neither buys servers nor deletes the original's.
         ObjectKind(SERVER_TAGS, ServerTag, is_node_bound=True),
         ObjectKind(NODE_POOLS, NodePool, encrypted="credentials", is_node_bound=True),
         ObjectKind(NODE_POOL_HISTORIES, NodePoolHistory, is_node_bound=True),
@@ -254,11 +265,11 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(POLICIES, SecurityPolicy),
         ObjectKind(JOBS, Job, owners=(OWNED_BY_JOB,)),
         ObjectKind(JOB_RUNS, JobRun, owners=(OWNED_BY_JOB,), stack=OF_SERVICE, is_user_data=True),
-        # A restored backup must not run a command again.
+        # One-off runs are omitted on restore, so that their commands do not run again.
         ObjectKind(
             ONE_OFF_RUNS, OneOffRun, owners=(OWNED_BY_SERVICE,), is_node_bound=True, stack=OF_SERVICE, is_user_data=True
         ),
-        # A restored backup must not revive what was revoked since.
+        # Credentials are omitted on restore, so that those revoked after the backup do not become valid again.
         ObjectKind(CREDENTIALS, Credential, (FieldIndex("digest"), FieldIndex("root")), is_node_bound=True),
         ObjectKind(REGISTRATION_LOCK, RegistrationLock),
         ObjectKind(IDENTITIES, NodeIdentity, is_node_bound=True),
@@ -299,6 +310,7 @@ def _collect_shared_prefixes() -> frozenset[str]:
 
 
 SHARED_PREFIXES = _collect_shared_prefixes()
+"""The key prefixes of the objects that are stored once and referenced by others, such as task templates."""
 
 
 def kind_of(key: str) -> ObjectKind | None:

@@ -79,7 +79,7 @@ class NodePool(StoredModel, key=NODE_POOLS + "{name}"):
     is_dry_run: bool = False
     """Whether the autoscaler only explains its decisions for this pool."""
     is_removed: bool = False
-    """Its machines are being retired. The autoscaler deletes the record after the last one."""
+    """The user has removed the pool. The autoscaler deletes its machines, and then this record."""
 
 
 class PurchaseFailure(FrozenModel):
@@ -95,14 +95,17 @@ class NodePoolHistory(StoredModel, key=NODE_POOL_HISTORIES + "{name}"):
 
     name: PoolName
     pool_revision: int = 0
-    """The store revision of the pool to which the failures apply. Saving the pool resets them."""
+    """The store revision of the `NodePool` when these failures occurred. Changing the pool thus resets them."""
     failure: PurchaseFailure | None = None
     offer_failures: dict[PublicName, PurchaseFailure] = Field(default_factory=dict)
     """Keyed by size and location."""
     unsatisfied: dict[PublicName, EncryptedText] = Field(default_factory=dict)
-    """Why a new node refused the tasks that it was bought for, by a hash of its size and their requirements."""
+    """Why a newly bought node could not run the tasks that it was bought for.
+
+    The key is a hash of the server size and the tasks' requirements.
+    """
     retired: tuple[PublicName, ...] = ()
-    """The IDs of the latest former machines, oldest first. A server that turns up with one of them is deleted."""
+    """The IDs of the most recently removed machines, oldest first. A server that appears later with one is deleted."""
 
 
 class MachineState(StrEnum):

@@ -1,7 +1,7 @@
 """The parts of a volume's `driver_opts` that are stored encrypted: all values in `o`, such as an SMB password.
 
-The names and flags stay readable, because policies and the scheduler judge a mount by them. The values belong to the
-share and not to a stack, because stacks that mount one volume compare and copy its options.
+Option names and flags stay readable, because admission policies and the scheduler need them. A ciphertext is bound to
+the network share rather than to a stack, because several stacks can mount one volume, and compare and copy its options.
 """
 
 import re
@@ -9,13 +9,14 @@ from collections.abc import Callable, Mapping
 from hashlib import sha256
 
 _ASSIGNMENT = re.compile(r'=((?:"[^"]*"|,,|[^,])+)')
-"""As in mount(8) and mount.cifs(8), a comma within quotes or a doubled comma does not end a value."""
+"""Matches `=VALUE`. As in mount(8) and mount.cifs(8), a comma within quotes or a doubled comma does not end a value."""
 _QUOTING = re.compile(r"""["'\\,]""")
 _QUOTED_CIPHERTEXT = re.compile(r'"(\0[^"]*)"')
+"""Matches an encrypted value in quotes. An encrypted value starts with NUL (`encrypted_fields.TEXT_MARK`)."""
 
 
 def identify_share(options: Mapping[str, str]) -> str:
-    """Return the name to which the encrypted values are bound. No stack can have it."""
+    """Return a name for the network share, to which its encrypted values are bound. No stack can have this name."""
     share = repr((options.get("type"), options.get("device")))
     return f"share.{sha256(share.encode()).hexdigest()[:16]}"
 
@@ -30,7 +31,8 @@ def convert_option_values(options: Mapping[str, str], convert: Callable[[str], s
 
     def convert_assignment(match: re.Match[str]) -> str:
         converted = convert(_unquote_ciphertext(match[1]))
-        # Policies distrust a value that could hide further options, so its ciphertext must look like one too.
+        # Admission policies refuse a value with quotes or commas, which could hide further options. So the ciphertext
+        # of such a value is put in quotes, to be refused as well.
         if converted.startswith("\0") and _QUOTING.search(match[1]):
             return f'="{converted}"'
         return f"={converted}"

@@ -54,11 +54,14 @@ class Service(StoredModel, key=SERVICES + "{id}"):
     is_stopped: bool = False
     """It runs no tasks, whatever its spec says, until it is started or deployed (see `stacks.stopping`)."""
     incarnation: int = 0
-    """How often it was stopped or restarted. Tasks of earlier incarnations must stop, unless they have completed."""
+    """A counter of the service's stops and restarts. Tasks with a lower value must stop, unless they have completed."""
     hold: PublicPhrase = ""
-    """Why no task of its revision may start yet. Tasks of earlier revisions keep running."""
+    """Why no task of the current revision may start yet; empty if they may. Tasks of earlier revisions keep running."""
     is_skipped: bool = False
-    """Its revision runs once and has done so on this data, before a rollback or in a clone's parent. It has no task."""
+    """The service runs to completion, like a migration, and this revision has already run on the current data.
+
+    That happened before a rollback or in a clone's parent, so no task is started.
+    """
 
     @property
     def networks(self) -> dict[str, tuple[str, ...]]:
@@ -81,9 +84,9 @@ class StopCode(StrEnum):
     STOP_FIRST = "stop-first"
     """A stop-first rollout made room for its successor."""
     VOLUME = "volume"
-    """It had to release a volume."""
+    """The task had to release a volume."""
     UNKNOWN_EXIT = "unknown-exit"
-    """Its exit status was lost, so it runs again."""
+    """The task's exit status was lost, so its work is run again."""
 
 
 class Task(StoredModel, key=TASKS + "{id}"):
@@ -115,10 +118,10 @@ class Task(StoredModel, key=TASKS + "{id}"):
     relocate_to: NodeId = NodeId("")
     """The node for the replacement. Empty lets the scheduler choose."""
     final_exit_code: int | None = None
-    """The final exit status.
+    """The exit status, once the task has ended for good.
 
-    A success is committed, and so is the failure of an init service, because observed state is lost with the node (see
-    `controllers.dependencies.record_exit_codes`).
+    The leader commits it for a successful task and for a failed init service, because the gossiped status is lost with
+    the node (see `controllers.dependencies.record_exit_codes`).
     """
     run: RunId = RunId("")
     """The job run that the task belongs to; empty for service tasks. In a job, `slot` is the completion index."""
@@ -126,9 +129,10 @@ class Task(StoredModel, key=TASKS + "{id}"):
     """Whether `run` is a `OneOffRun`. Such a task has its service's identity and permissions but is not a replica."""
     outcome: TaskOutcome = TaskOutcome.NONE
     devices: dict[PublicName, tuple[PublicName, ...]] = Field(default_factory=dict)
-    """IDs of the node's devices assigned to this task, by kind.
+    """IDs of the node's devices, such as GPUs, that are assigned to this task, by kind.
 
-    A reserved kind is absent if it is only counted or had no IDs at placement time; the node then chooses.
+    A reserved kind is absent if the node only counts such devices, or listed no IDs when the task was placed. The node
+    then chooses the devices.
     """
     volumes: dict[PublicLocation, VolumeRef] = Field(default_factory=dict)
     """The volumes that the task mounts, by path in the container."""
@@ -140,7 +144,8 @@ class Task(StoredModel, key=TASKS + "{id}"):
 
         A name without a digest usually exists only on the nodes, so there is nothing to pull.
         """
-        return self.may_start and not self.run and "@" in successor.image and successor.image != self.template.image
+        is_service_task = self.may_start and not self.run
+        return is_service_task and "@" in successor.image and successor.image != self.template.image
 
     @property
     def may_start(self) -> bool:
@@ -155,7 +160,7 @@ class NodeStatus(StrEnum):
 
     UP = "up"
     DOWN = "down"
-    """A majority of voters finds it silent. Its tasks get no traffic, and are replaced unless it returns soon."""
+    """A majority of voters cannot reach the node. Its tasks get no traffic, and are replaced unless it returns soon."""
     LEFT = "left"
     """Its agent shut down gracefully. Its tasks are replaced unless it returns within a grace period."""
 
@@ -207,7 +212,7 @@ class PortClaimLock(StoredModel, key=PORTS + "taken"):
     """An optimistic lock for ports, routes and volumes: of two concurrent claims, one conflicts and is retried."""
 
     by: ServiceId
-    """The service that last claimed one."""
+    """The service that last claimed a port, route or volume."""
 
 
 class ServiceIp(StoredModel, key=ADDRESSES + "{address}"):

@@ -54,7 +54,7 @@ ZONE_LABEL = "zone"
 VERDICT_CHARS_MAX = 120
 OTHER_ADDRESSES_MAX = 7
 DISTANT_MS = 5
-"""The round-trip time from which a node is distant. The data centres of one region are nearer."""
+"""The round-trip time from which another node counts as distant. Data centres within one region stay below it."""
 
 
 class Liveness(StrEnum):
@@ -125,7 +125,10 @@ class TaskStatus(FrozenModel):
     health: Health = Health.UNKNOWN
     """A task without a health check is HEALTHY once it has run steadily for a short time."""
     is_provisional: bool = False
-    """Healthy before Docker would have run the first check. It receives connections, but its dependents still wait."""
+    """The task passed a health check earlier than Docker would have run the first one.
+
+    It already receives connections, but services that depend on it still wait.
+    """
     unready: bool = False
     """Its readiness probe is not passing. It receives no connections but is not restarted."""
     endpoints: tuple[Endpoint, ...] = ()
@@ -142,7 +145,7 @@ class TaskStatus(FrozenModel):
     crash_looping: bool = False
     """It has exited several times in a row and has not stayed healthy since."""
     parked: bool = False
-    """It has failed so often that it is only rarely retried; `message` gives the reason."""
+    """The task has failed so often that it is now only rarely retried; `message` gives the reason."""
     exit_code: int | None = None
     """Status of the last exit; None if it never exited."""
     last_crash: LastCrash | None = None
@@ -151,17 +154,17 @@ class TaskStatus(FrozenModel):
     image_digest: PublicName = ""
     """Registry digest of the image. Empty if the image was already on the node or was requested by digest."""
     pull_s: int = Field(default=0, ge=0, le=2**32)
-    """Time spent on its finished pulls, which does not count against a rollout's deadline."""
+    """The time spent on the task's completed image pulls, which does not count against a rollout's deadline."""
     missing_image: PublicName = ""
     """The image's key (`image_cache.image_name_hash`) if the last pull failed."""
     never_ready: bool = False
     """The node has observed the task's whole life, and it was never ready."""
     in_observation: bool = False
-    """Its node has not yet seen it stay ready through its observation window (`node.tasks.observation`)."""
+    """The task has not yet stayed ready for the period that proves a new task stable (`node.tasks.observation`)."""
     early_crashes: int = 0
-    """How often it has become ready and then exited within that window."""
+    """How often the task has become ready and then exited within that period."""
     is_unobserved: bool = False
-    """The engine has not reported on it since the agent started, so it may be running and serving."""
+    """The container engine has not reported on the task since the agent started, so it may be running and serving."""
     changed_at: float = 0.0
     """Unix time of the last change of phase, health or readiness."""
 
@@ -173,12 +176,14 @@ class TaskStatus(FrozenModel):
     @property
     def failure_summary(self) -> str:
         """A one-line cause of the task's failure; empty if it is not failing or the cause is unknown."""
+        # In these phases a task that has crashed before, and is not ready, has not recovered from that crash.
         has_failed = self.phase in (Phase.STARTING, Phase.RUNNING, Phase.BACKOFF) or self.never_ready
         if self.phase is Phase.EXITED:
             has_failed = self.exit_code != 0
         if self.last_crash is None or self.ready or not has_failed:
             return ""
-        return " ".join(strip_terminal_escapes(self.last_crash.verdict[:VERDICT_CHARS_MAX]).split())
+        verdict = strip_terminal_escapes(self.last_crash.verdict[:VERDICT_CHARS_MAX])
+        return " ".join(verdict.split())
 
     @property
     def is_awaiting_container(self) -> bool:
@@ -207,7 +212,7 @@ class ServiceProblem(FrozenModel):
     """Why each node was rejected, by node name. Empty unless it is a placement problem."""
     unplaceable: tuple[UnplaceableTasks, ...] = ()
     awaited: tuple[PublicName, ...] = ()
-    """The names in its `depends_on` that it waits for."""
+    """The names of the services in its `depends_on` that the service is still waiting for."""
 
 
 class PoolDecision(FrozenModel):
@@ -233,6 +238,7 @@ class FloatingIpStatus(FrozenModel):
     """A node's status for a floating IP. Informational only: the lease decides which node holds the address."""
 
     is_held: bool = False
+    """The node currently has the floating IP."""
     problem: PublicReport = ""
     """Why the node can't hold it."""
 
@@ -269,9 +275,9 @@ class NodeFacts(FrozenModel):
     vips: dict[PublicLocation, FloatingIpStatus] = Field(default_factory=dict)
     """Keyed by floating IP (`ingress.vip`)."""
     configured_vips: tuple[PublicLocation, ...] = ()
-    """Its `ingress.vip`, even if it serves no ingress."""
+    """The floating IPs in the node's configuration (`ingress.vip`), even if it serves no ingress."""
     api_listen: PublicAddress | None = None
-    """Its `api.listen`, for Prometheus's service discovery."""
+    """The address of the node's API (`api.listen`), for Prometheus's service discovery."""
 
     def self_declared_labels(self, *, is_worker: bool) -> dict[str, str]:
         """Return the node's self-declared labels, including its zone.
@@ -323,16 +329,17 @@ class HostPorts(FrozenModel):
     """Host ports in use by programs other than services."""
 
     agent: tuple[int, ...] = ()
+    """Ports on which the swarmlet agent itself listens."""
     others: tuple[int, ...] = ()
     """Ports of programs unrelated to the cluster."""
     foreign: tuple[int, ...] = ()
     """TCP and UDP ports, published or not, on which a program other than the data plane listens beyond loopback."""
     ipv6_addresses: tuple[PublicLocation, ...] = ()
-    """The host's lasting IPv6 addresses, at which its ports are open too. Unverified."""
+    """The host's permanent IPv6 addresses, on which those ports are open too. Other nodes do not verify them."""
 
 
 class HostPathReport(FrozenModel):
-    """Whether each of the host paths that have no node yet has content on this node."""
+    """For each bind-mounted host path that is not assigned to a node yet, whether it has content on this node."""
 
     has_content: dict[PublicLocation, bool] = Field(default_factory=dict)
 
@@ -342,11 +349,11 @@ class NodeConnectivity(FrozenModel):
 
     other_addresses: tuple[PublicAddress, ...] = Field(default=(), max_length=OTHER_ADDRESSES_MAX)
     is_outbound_only: bool = False
-    """Whether a voter cannot connect to it, as behind a home router. It then opens connections for its peers."""
+    """Whether voters cannot connect to the node, as behind a home router. It then opens the connections itself."""
     relay_processes: int = Field(default=0, ge=0, le=64)
     """The number of processes that share its data plane's port. 0 until it needs a data plane."""
     lacks_log: bool = False
-    """Whether it does not receive the Raft log, and so would not learn of new tasks."""
+    """Whether the node does not receive the Raft log, and so would not learn of new tasks."""
 
 
 class NodeDistances(FrozenModel):
@@ -421,7 +428,8 @@ class NodeUsage(FrozenModel):
         values = self.tasks.get(task)
         if values is None:
             return None
-        return TaskUsage(values[0], values[1] * 1024, self.metrics.get(task, {}), self.problems.get(task, ""))
+        cpu_milli, memory_kib = values
+        return TaskUsage(cpu_milli, memory_kib * 1024, self.metrics.get(task, {}), self.problems.get(task, ""))
 
 
 class StateHash(FrozenModel):
@@ -467,11 +475,11 @@ class ObservedNode(Struct, frozen=True):
     """The round-trip times to the peers that it has found to be distant."""
     connectivity: NodeConnectivity = field(default_factory=NodeConnectivity)
     verified_address: Address | None = None
-    """The address that the local node uses instead of `address`, if any. Unlike the rest, it is not gossiped."""
+    """The address at which the local node reaches this node, if that is not `address`. This field is not gossiped."""
 
     @property
     def route(self) -> Address:
-        """The address at which the local node dials it, or `NO_ADDRESS` if it cannot."""
+        """The address at which the local node connects to this node, or `NO_ADDRESS` if it cannot."""
         return self.verified_address or self.address
 
     def find_pull(self, image: str) -> PullProgress | None:

@@ -28,4 +28,9 @@ def build_task_variables(task: str, service: str, slot: int, node: str, node_nam
 
 def expand_placeholders(value: str, variables: Mapping[str, str]) -> str:
     """Expand the placeholders in a value. Unknown ones are left for the program."""
-    return PLACEHOLDER.sub(lambda placeholder: variables.get(VARIABLES.get(placeholder[1], ""), placeholder[0]), value)
+
+    def expand(placeholder: re.Match[str]) -> str:
+        variable_name = VARIABLES.get(placeholder[1], "")
+        return variables.get(variable_name, placeholder[0])
+
+    return PLACEHOLDER.sub(expand, value)

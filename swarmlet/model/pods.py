@@ -41,9 +41,11 @@ def find_pod_problems(services: Iterable[ServiceSpec]) -> Iterator[PodProblem]:
 
 
 _Problems = Iterator[tuple[ServiceSpec, str]]
+"""Pairs of a pod member and a message about it."""
 
 
 def _check_member_options(services: Sequence[ServiceSpec]) -> _Problems:
+    """Yield the settings that a service cannot have while it shares a network namespace."""
     for service in services:
         name = service.name
         options = service.template.options
@@ -63,6 +65,7 @@ def _check_member_options(services: Sequence[ServiceSpec]) -> _Problems:
 
 
 def _check_replicas(services: Sequence[ServiceSpec]) -> _Problems:
+    """Yield the members whose mode or replica count differs from the first member's."""
     first = services[0]
     for other in services[1:]:
         if other.mode is not first.mode:
@@ -76,6 +79,7 @@ def _check_replicas(services: Sequence[ServiceSpec]) -> _Problems:
 
 
 def _check_platforms(services: Sequence[ServiceSpec]) -> _Problems:
+    """Yield the members that require a platform which an earlier member excludes."""
     for first, other in combinations(services, 2):
         first_platform = first.placement.platform
         other_platform = other.placement.platform
@@ -85,6 +89,7 @@ def _check_platforms(services: Sequence[ServiceSpec]) -> _Problems:
 
 
 def _check_ports(services: Sequence[ServiceSpec]) -> _Problems:
+    """Yield the members that listen on the same port as an earlier member."""
     first_listeners: dict[tuple[int, str], str] = {}
     for service in services:
         ports = {(port.target, port.protocol) for port in service.template.ports}

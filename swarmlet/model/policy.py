@@ -120,7 +120,7 @@ class SecurityPolicy(StoredModel, key=POLICIES + "{scope}"):
     """The limits of each stack in the scope: on its tasks, its objects in the store, and its pushed images."""
 
 
-def describe_exceeded_limit(stack: str, use: str, limit: str, option: str) -> str:
+def describe_exceeded_limit(stack: str, usage: str, limit: str, option: str) -> str:
     """Return the error for a stack that would exceed a limit, given the option of `policy set` that raises it."""
     command = f"swarmlet policy set --stack {stack}"
-    return f"stack '{stack}' {use}, and its limit is {limit}. An admin can raise it: {command} {option}"
+    return f"stack '{stack}' {usage}, and its limit is {limit}. An admin can raise it: {command} {option}"

@@ -21,7 +21,7 @@ _DURATION = re.compile(rf"(?:(?:{_NUMBER})(?:ns|us|µs|μs|ms|s|m|h))+")
 _DURATION_PART = re.compile(rf"({_NUMBER})(ns|us|µs|μs|ms|s|m|h)")
 _SIZE = re.compile(rf"({_NUMBER}) ?([kmgtp]?)(?:i?b)?", re.IGNORECASE)
 # Decimal avoids accumulating rounding errors; the sum is rounded once.
-_SECONDS_OF = {
+_SECONDS_BY_UNIT = {
     "ns": Decimal("1e-9"),
     "us": Decimal("1e-6"),
     "µs": Decimal("1e-6"),
@@ -31,7 +31,7 @@ _SECONDS_OF = {
     "m": Decimal(60),
     "h": Decimal(3600),
 }
-_POWER_OF = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
+_EXPONENT_BY_UNIT = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 _SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
 
@@ -45,11 +45,12 @@ def parse_duration_s(text: str) -> float:
         return 0.0
     # The length limit bounds the regular expression's running time.
     if len(text) > 100 or not _DURATION.fullmatch(text):
+        # If the user has only forgotten the unit, suggest the same number in seconds.
         example = f"{text}s" if text.isascii() and text.isdigit() and len(text) < 10 else "1m30s"
         raise BadQuantity(
             f"{quote_for_message(text)} is not a valid duration, use a number with ms, s, m or h, like {example}"
         )
-    seconds = sum(Decimal(number) * _SECONDS_OF[unit] for number, unit in _DURATION_PART.findall(text))
+    seconds = sum(Decimal(number) * _SECONDS_BY_UNIT[unit] for number, unit in _DURATION_PART.findall(text))
     if seconds > DURATION_S_MAX:
         raise BadQuantity(f"{quote_for_message(text)} is longer than a year, use less than 8760h")
     return float(seconds)
@@ -61,7 +62,7 @@ def parse_size_bytes(text: str) -> int:
     if matched is None:
         raise BadQuantity(f"{quote_for_message(text)} is not a valid size, use an integer with b, k, m or g, like 512m")
     number, unit = matched.groups()
-    size = Decimal(number) * 1024 ** _POWER_OF[unit.lower()]
+    size = Decimal(number) * 1024 ** _EXPONENT_BY_UNIT[unit.lower()]
     if size > SIZE_BYTES_MAX:
         raise BadQuantity(f"{quote_for_message(text)} is more than any host has, use a smaller size")
     return int(size)
@@ -69,7 +70,9 @@ def parse_size_bytes(text: str) -> int:
 
 def format_size(size_bytes: float) -> str:
     """Format a byte count with up to three significant digits, such as `512 MiB` or `1.25 GiB`."""
-    power = min(max(int(size_bytes).bit_length() - 1, 0) // 10, 5)
+    # Each unit is 2**10 times the previous one, so the number of bits selects the unit.
+    highest_bit = max(int(size_bytes).bit_length() - 1, 0)
+    power = min(highest_bit // 10, len(_SIZE_UNITS) - 1)
     number = size_bytes / 1024**power
     if number >= 100 or power == 0:
         decimals = 0
@@ -85,7 +88,8 @@ def format_duration(duration_s: float) -> str:
     for unit, unit_s in (("days", 86_400), ("h", 3_600), ("min", 60)):
         if duration_s >= 2 * unit_s:
             return f"{duration_s / unit_s:.0f} {unit}"
-    return f"{round(max(duration_s, 0), 1 if duration_s < 10 else 0):g} s"
+    decimals = 1 if duration_s < 10 else 0
+    return f"{round(max(duration_s, 0), decimals):g} s"
 
 
 def format_time(at: float, precision: Literal["day", "minute", "second"] = "minute", *, is_local: bool = False) -> str:

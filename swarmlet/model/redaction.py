@@ -33,62 +33,84 @@ SOUNDS_SECRET = re.compile(
 )
 """Matches part of the name of a variable or label whose value is probably a credential."""
 SECRET_CHARS_MIN = 4
-"""Shorter texts occur by chance, so a line or a spelling of a value is searched for only from this length."""
+"""The shortest line or encoding of a secret that is searched for. Shorter strings would match by chance."""
 BASE64_CHARS_MIN = 8
-SHARED_CHARS_MIN = 12
+"""The shortest base64 encoding of a secret that is searched for."""
+FRAGMENT_CHARS = 12
+"""A word counts as a partial quote of a secret if it has this many consecutive characters in common with it."""
 NAME_CHARS_MAX = 64
 WHOLE_FILE_CHARS_MAX = 16_384
-"""Encoding a longer file is slow and adds little, because the spellings of its lines cover it."""
+"""A longer multi-line secret is not searched for in encoded form as a whole.
+
+That would be slow and add little, because the encodings of its single lines are searched for anyway.
+"""
 CONTEXT_CHARS_MAX = 256
 """How far the search looks back from a `://` for the scheme, and from a `@tcp(` for the user."""
 
-_ORDINARY = re.compile(r".{0,7}|[a-z]{,12}|[\d.]{,15}")
+_ORDINARY_WORD = re.compile(r".{0,7}|[a-z]{,12}|[\d.]{,15}")
+"""Matches a value that is too common to hide everywhere: a short one, a lower-case word, or a number or IP address."""
 _NO_CREDENTIAL = re.compile(
     rf"(\$\{{\w+\}}|{re.escape(HIDDEN)}|\.\.\.|/run/secrets/[\w./-]+|true|false|null|undefined)[\]}})]*"
 )
 """Matches a value that only refers to a credential, or says that there is none."""
 _INTERPOLATION = re.compile(r"(\$|\$\$?[A-Za-z_]\w*|\$\$?\{\w+(:?-)?\}|\$\{\w+:?\?[^}]*\}?|\$\$\(\w+)[\]})]*")
-"""Matches a variable without a default value, or a command substitution. In output, it may be a password."""
-_GO_JSON_ESCAPES = {ord(char): f"\\u{ord(char):04x}" for char in "&<>"}
-_UNENCODED_CHARACTERS = ("/", "!*'()", "$&+,;=")
-"""The characters that percent-encoding may leave alone: in a path, in JavaScript, and in a password in Go."""
+"""Matches a variable without a default value, or a command substitution.
 
-# JSON may escape the slashes. A URL ends at a space, at the end of a quoted string, or where the next URL begins.
+In a configuration file that only refers to a credential. In a program's output, the same text could be a password.
+"""
+_GO_JSON_ESCAPES = {ord(char): f"\\u{ord(char):04x}" for char in "&<>"}
+"""The additional characters that Go's JSON encoder escapes."""
+_UNENCODED_CHARACTERS = ("/", "!*'()", "$&+,;=")
+"""The characters that percent-encoders leave unescaped: in a path, in JavaScript, and in a password in Go."""
+
+# Matches `://` and the rest of a URL. JSON may escape the slashes. A URL ends at a space, at the end of a quoted
+# string, or where the next URL begins.
 _URL_TAIL = re.compile(r""":\\?/\\?/((?:[^\s":]+|"(?![\s,:}\]>])|:(?!\\?/\\?/))*)""")
 _AUTHORITY = re.compile(r"[^/?#]*")
 _HOST_AND_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?P<port>:(\d{1,5}|\$\{?\w+\}?))?\\?")
 _AT_SIGN = re.compile(r"@(?!sha\d+:)")
-"""Matches an `@` that may end a login. That of an image's digest does not."""
+"""Matches an `@` that may end the `user:password` of a URL, but not the `@` before an image digest."""
 _SSH_SCHEMES = ("ssh", "sftp", "scp")
 _WEB_SCHEMES = ("http", "https", "ws", "wss")
 _GO_DSN_ADDRESS = re.compile(r"@(?:tcp|unix)\(")
 
-# A value ends at a separator only if another name follows, because passwords contain separators too.
+# Matches the value after a name: in double quotes, in single quotes, or bare. A bare value ends at `,`, `;` or `&` only
+# if another `name=` follows, because passwords contain these characters too.
 _VALUE = (
     r"""(?:\\?"(?![\s,}\]])(?P<double>(?:[^"\\\n]|\\[^"\n]|\\"(?![,}\]]))*)|'(?![\s,}\]])(?P<single>[^'\n]*+)"""
     r"""|(?P<bare>(?:[^\s"',;&]+|[,;&](?![\w .-]{1,40}=|\s|$))+))"""
 )
-_FORMS = (
+_CREDENTIAL_FORMS = (
     (
+        # password=VALUE, "api_key": "VALUE" and the like
         ("pass", "pwd", "secret", "token", "key"),
         r"(?:pass(?:word2?|wd|phrase)?|pwd|secret|token|(?:api|access|account|secret|private)[_-]?key)"
         rf"""(?:=|\\?["']: ?(?=\\?["'])){_VALUE}""",
     ),
+    # A key or signature in a URL's query
     (("?", "&"), rf"[?&](?:key|auth|jwt|sig|(?:x-[a-z]{{1,9}}-)?(?:signature|credential))={_VALUE}"),
+    # Redis's password setting
     (("requirepass",), rf"requirepass {_VALUE}"),
+    # HTTP authorization headers and bearer tokens
     (("authorization",), r"""authorization\\?["']?[:=][ "'\[\\]{0,5}(?:basic|bearer|token) ([\w.~+/=-]++)"""),
     (("bearer",), r"bearer (?![a-z]{1,14}\b)([\w.~+/=-]{8,}+)"),
+    # jdbc:oracle:DRIVER:USER/PASSWORD@HOST
     (("jdbc:oracle",), r"jdbc:oracle:\w{1,9}:\w{1,128}+/([^\s@]{1,128}+)@"),
+    # swarmlet's own tokens
     ((API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX), rf"""((?:{API_TOKEN_PREFIX}|{JOIN_TOKEN_PREFIX})[^\s/"']{{16,}}+)"""),
+    # JSON Web Tokens
     (("eyj",), r"(eyj(?<![\w-]eyj)[\w.-]{16,}+)"),
+    # bcrypt and Apache password hashes
     (("$2", "$apr1"), r"(\$(?<!\$\$)\$*+(?:2[abxy]|apr1)\$[\w./$]++)"),
 )
-"""Patterns for text in lower case, whose last group is a credential, each with words of which a match contains one.
+"""Pairs of keywords and a pattern for lower-case text. The pattern's last group is the credential.
 
-Searching for the words is many times faster, and spares most patterns for most of a task's log.
+Every match contains one of the keywords. Searching for those first is many times faster, and lets most of a task's log
+skip most patterns.
 """
-_FORM_PATTERNS = tuple((words, re.compile(pattern)) for words, pattern in _FORMS)
+_FORM_PATTERNS = tuple((words, re.compile(pattern)) for words, pattern in _CREDENTIAL_FORMS)
 
+# The name in `name: value` or `name=value`, and in `--name value`.
 _SETTING_NAMES = (
     re.compile(r"""(?<![\w.-])([\w.-]++)(?:["']: *|: +|["']?(?:=| = ))"""),
     re.compile(r"""(?<![\w-])(--[\w-]++)["']?,? +"""),
@@ -102,7 +124,7 @@ class _Span(NamedTuple):
     start: int
     end: int
     placeholder: str = ""
-    """Empty for the redactor's default."""
+    """The text that replaces the credential. Empty uses the redactor's default."""
 
 
 class Redactor:
@@ -131,76 +153,88 @@ class Redactor:
         self._placeholder = placeholder
         self._reads_settings = reads_settings
 
-        labelled = secrets if isinstance(secrets, Mapping) else dict.fromkeys(secrets, "")
+        # Collect the values to search for: each secret, its lines, and the passwords within it.
+        placeholders_by_secret = secrets if isinstance(secrets, Mapping) else dict.fromkeys(secrets, "")
         values: dict[str, str] = {}
         self.is_complete = True
         """False if there are more values than `values_max`, so that the result may still contain some."""
-        for value, label in _list_values(labelled):
+        for value, label in _list_values(placeholders_by_secret):
             if value not in values and len(values) == values_max:
                 self.is_complete = False
                 break
             values.setdefault(value, label)
 
-        self._spellings = {value.replace("\n", ""): label for value, label in values.items()}
+        # A "spelling" is one way in which a value can appear: verbatim, escaped, percent-encoded or in base64.
+        self._placeholders_by_spelling = {value.replace("\n", ""): label for value, label in values.items()}
         for value, label in values.items():
             if "\n" in value and len(value) > WHOLE_FILE_CHARS_MAX:
                 continue
             for spelling in _list_spellings(value):
-                self._spellings.setdefault(spelling, label)
+                self._placeholders_by_spelling.setdefault(spelling, label)
 
-        self._shared_runs: set[str] = set()
+        self._secret_fragments: set[str] = set()
         for text in quoted_in_part:
             for spelling in (text, *_list_base64_spellings(text)):
-                self._shared_runs.update(_list_runs(spelling))
+                self._secret_fragments.update(_list_fragments(spelling))
 
     def redact(self, text: str) -> str:
-        """Return a text without its credentials. A line loses its colours only if they split a credential."""
-        redacted = self._replace(text, self._find(text))
+        """Return a text with its credentials replaced.
+
+        A line keeps its terminal colours unless they hide a credential.
+        """
+        redacted = self._replace(text, self._find_credentials(text))
         plain = strip_terminal_escapes(text)
         if plain == text:
             return redacted
 
-        plain_lines = self._replace(plain, self._find(plain)).split("\n")
+        # An escape sequence in the middle of a credential hides it from the search. So redact the text without escapes
+        # too, and use that version of each line for which the results differ.
+        plain_lines = self._replace(plain, self._find_credentials(plain)).split("\n")
         lines = []
         for line, plain_line in zip(redacted.split("\n"), plain_lines, strict=True):
             lines.append(line if strip_terminal_escapes(line) == plain_line else plain_line)
         return "\n".join(lines)
 
     def redact_start(self, text: str, chars_max: int, *, is_lower_case: bool = False) -> str:
-        """Return the start of a text, without credentials and terminal escapes. The cut leaves no part of a secret.
+        """Return the first `chars_max` characters of a text, without credentials and terminal escapes.
+
+        A secret that the cut divides is still hidden.
 
         Args:
-            is_lower_case: Whether the text has lost its capitals, as a DNS name has.
+            is_lower_case: Whether the text has been converted to lower case, as DNS names are.
         """
-        longest = max(map(len, self._spellings), default=0)
-        plain = strip_terminal_escapes(text[: 4 * chars_max + longest])
-        spans = [span for span in self._find(plain, is_lower_case=is_lower_case) if span.start < chars_max]
+        # Search beyond the cut, with room for escape sequences and for the longest secret that starts before it.
+        longest_secret_chars = max(map(len, self._placeholders_by_spelling), default=0)
+        plain = strip_terminal_escapes(text[: 4 * chars_max + longest_secret_chars])
+        spans = [span for span in self._find_credentials(plain, is_lower_case=is_lower_case) if span.start < chars_max]
         return self._replace(plain[:chars_max], spans)[:chars_max]
 
-    def _find(self, text: str, *, is_lower_case: bool = False) -> list[_Span]:
+    def _find_credentials(self, text: str, *, is_lower_case: bool = False) -> list[_Span]:
         """Return the credentials in a text. Known values come first, so that their placeholders win a tie."""
-        suspects = list(_find_by_form(text))
+        spans_by_form = list(_find_by_form(text))
         if self._reads_settings:
-            suspects = [span for span in suspects if not is_reference(text[span.start : span.end])]
-            suspects += _find_settings(text)
-        spans = [*self._find_known_values(text, is_lower_case), *suspects]
-        if self._shared_runs:
+            spans_by_form = [span for span in spans_by_form if not is_reference(text[span.start : span.end])]
+            spans_by_form += _find_settings(text)
+        spans = [*self._find_known_values(text, is_lower_case), *spans_by_form]
+        if self._secret_fragments:
             spans += self._find_quoted_parts(text)
         return spans
 
     def _find_quoted_parts(self, text: str) -> Iterator[_Span]:
+        """Yield the words that contain a fragment of one of the texts in `quoted_in_part`."""
         for word in re.finditer(r"\S+", text):
-            if not self._shared_runs.isdisjoint(_list_runs(word[0])):
+            if not self._secret_fragments.isdisjoint(_list_fragments(word[0])):
                 yield _Span(*word.span())
 
     def _find_known_values(self, text: str, is_lower_case: bool) -> Iterator[_Span]:
-        if not self._spellings:
+        """Yield each occurrence of any spelling of a known secret."""
+        if not self._placeholders_by_spelling:
             return
         # Line breaks are ignored, because `base64` wraps its output and the engine splits long lines.
         lines = text.split("\n")
         joined = "".join(lines)
         line_ends = list(accumulate(map(len, lines)))
-        for spelling, label in self._spellings.items():
+        for spelling, label in self._placeholders_by_spelling.items():
             needle = spelling.lower() if is_lower_case else spelling
             start = joined.find(needle)
             while start >= 0:
@@ -210,6 +244,7 @@ class Redactor:
                 start = joined.find(needle, end)
 
     def _replace(self, text: str, spans: Iterable[_Span]) -> str:
+        """Return the text with each span replaced by its placeholder. Overlapping spans are merged first."""
         merged: list[_Span] = []
         for span in sorted(spans, key=lambda span: (span.start, -span.end)):
             if not merged or span.start >= merged[-1].end:
@@ -230,7 +265,7 @@ class Redactor:
 
 
 class LineBuffer:
-    """Collects the chunks of a stream into lines. A redactor would miss a secret that two chunks share."""
+    """Splits a stream of chunks into whole lines, so that a secret that spans two chunks is still redacted."""
 
     def __init__(self) -> None:
         self._unfinished = bytearray()
@@ -265,8 +300,9 @@ def list_credentials(text: str) -> list[str]:
     credentials = []
     for span in _find_by_form(text):
         part = text[span.start : span.end]
-        # A URL's user may be a token, but hiding the word 'postgres' everywhere would garble messages.
-        is_plain_user = text.endswith("//", 0, span.start) and _ORDINARY.fullmatch(part)
+        # The user name in a URL may be a token. But if it is an ordinary word like 'postgres', hiding that word
+        # everywhere would garble messages.
+        is_plain_user = text.endswith("//", 0, span.start) and _ORDINARY_WORD.fullmatch(part)
         if not is_plain_user:
             credentials.append(part)
     return credentials
@@ -289,7 +325,7 @@ def label_variables(variables: Iterable[tuple[str, str]]) -> dict[str, str]:
         label = "${" + name[:NAME_CHARS_MAX].replace("\n", " ") + "}"
         texts = [value.strip()]
         if not SOUNDS_SECRET.search(name):
-            texts = [line for line in _split_lines(value) if not _ORDINARY.fullmatch(line)]
+            texts = [line for line in _split_lines(value) if not _ORDINARY_WORD.fullmatch(line)]
         for text in texts:
             if len(text) >= SECRET_CHARS_MIN:
                 labels[text] = label
@@ -315,7 +351,8 @@ def _list_values(secrets: Mapping[str, str]) -> Iterator[tuple[str, str]]:
 
 
 def _list_spellings(value: str) -> list[str]:
-    """Return the other ways in which programs print a value, without line breaks."""
+    """Return the escaped and encoded forms in which programs may print a value, without line breaks."""
+    # `[1:-1]` removes the surrounding quotes.
     in_json = json.dumps(value)[1:-1]
     in_unicode_json = json.dumps(value, ensure_ascii=False)[1:-1]
     in_php_json = in_json.replace("/", "\\/")
@@ -332,6 +369,7 @@ def _list_spellings(value: str) -> list[str]:
 
 
 def _list_url_spellings(value: str) -> list[str]:
+    """Return a value as different libraries percent-encode it, and percent-decoded."""
     strict = quote(value.encode(errors="replace"), safe="")
     spellings = [strict, strict.replace("%20", "+"), unquote(value)]
     for characters in _UNENCODED_CHARACTERS:
@@ -348,7 +386,8 @@ def _list_base64_spellings(value: str) -> list[str]:
     spellings = [b64encode(raw).decode()]
     for offset_bytes in range(3):
         encoded = b64encode(bytes(offset_bytes) + raw).decode()
-        # A character holds 6 bits. Those at the edges also depend on the neighbouring bytes.
+        # A base64 character holds 6 bits, so the first and last characters also depend on the neighbouring bytes. Keep
+        # only the characters that depend on the value alone.
         first = (offset_bytes * 8 + 5) // 6
         end = (offset_bytes + len(raw)) * 8 // 6
         spellings.append(encoded[first:end])
@@ -356,9 +395,10 @@ def _list_base64_spellings(value: str) -> list[str]:
     return [spelling for spelling in (*spellings, *url_safe) if len(spelling) >= BASE64_CHARS_MIN]
 
 
-def _list_runs(text: str) -> Iterator[str]:
-    for start in range(len(text) - SHARED_CHARS_MIN + 1):
-        yield text[start : start + SHARED_CHARS_MIN]
+def _list_fragments(text: str) -> Iterator[str]:
+    """Yield every substring of `FRAGMENT_CHARS` characters."""
+    for start in range(len(text) - FRAGMENT_CHARS + 1):
+        yield text[start : start + FRAGMENT_CHARS]
 
 
 def _find_by_form(text: str) -> Iterator[_Span]:
@@ -373,6 +413,7 @@ def _find_by_form(text: str) -> Iterator[_Span]:
 
 
 def _find_by_patterns(text: str) -> list[_Span]:
+    """Return the credentials that match one of `_CREDENTIAL_FORMS`."""
     # The dotted capital I is the only letter whose lower case is longer, which would shift all later positions.
     lower_case = text.replace("\N{LATIN CAPITAL LETTER I WITH DOT ABOVE}", "i").lower()
     spans = []
@@ -383,6 +424,7 @@ def _find_by_patterns(text: str) -> list[_Span]:
 
 
 def _find_url_logins(text: str) -> Iterator[_Span]:
+    """Yield the secret parts of the `user:password@` in each URL."""
     for url in _URL_TAIL.finditer(text):
         if "@" not in url[1]:
             continue
@@ -392,9 +434,14 @@ def _find_url_logins(text: str) -> Iterator[_Span]:
 
 
 def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
-    """Yield the secret parts of a URL's login, given text that ends with its scheme, and the text after `://`.
+    """Yield the start and end in `tail` of each secret part of a URL's `user:password@`.
 
-    People do not encode the `/`, `?` and `@` in a password, so a URL can have two readings. Both are hidden.
+    People often do not encode the `/`, `?` and `@` in a password, so the login may end at more than one `@`. The
+    password is hidden under both readings.
+
+    Args:
+        scheme: The text before `://`, which ends with the URL's scheme.
+        tail: The text after `://`.
     """
     at_signs = [match.start() for match in _AT_SIGN.finditer(tail)]
     if not at_signs:
@@ -403,14 +450,18 @@ def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
     is_web = scheme.endswith(_WEB_SCHEMES)
     authority = _AUTHORITY.match(tail)
     assert authority is not None, "the pattern matches empty text"
+    # By the standard, the login ends at the last `@` before the path. The list is empty if there is no such `@`.
     login_ends = [position for position in at_signs if position < authority.end()][-1:]
     address = None if login_ends else _HOST_AND_PORT.fullmatch(authority[0])
-    # In `db://a:12/b@c`, '12/b' is probably a password. On the web or in a query, an `@` is common after a port.
+    # If the text before the path is a valid host and port, a later `@` is usually just part of the path or query. The
+    # exception is a URL like `db://a:12/b@c`, which is no web URL and where '12/b' is probably a password.
     if address and (is_web or not address["port"] or "=" in tail[: at_signs[0]]):
         return
 
-    user, colon, _ = tail[: (login_ends or at_signs)[0]].partition(":")
+    first_login_end = login_ends[0] if login_ends else at_signs[0]
+    user, colon, _ = tail[:first_login_end].partition(":")
     if colon:
+        # A password with unencoded characters may reach up to the last `@` of the whole URL.
         login_ends.append(at_signs[-1])
     for end in login_ends:
         has_password = end > len(user) + 1
@@ -418,7 +469,8 @@ def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
             yield len(user) + 1, end
         if scheme.endswith(_SSH_SCHEMES):
             continue  # SSH never takes a credential as the user
-        # Web services also take a token as the user, with a fixed word as the password.
+        # The user name is secret too if there is no password, or in a web URL: many web services take a token as the
+        # user name, with a fixed word as the password.
         if is_web or not has_password:
             yield 0, len(user)
 
@@ -435,13 +487,16 @@ def _find_go_dsn_passwords(text: str) -> Iterator[_Span]:
 
 
 def _find_settings(text: str) -> Iterator[_Span]:
-    """Yield the value after each name that sounds secret. Other values are searched too: they may hold settings."""
+    """Yield the value after each name that suggests a credential, as in `db_password: x`.
+
+    Names are also searched for within the values of other settings, which may contain settings themselves.
+    """
     for pattern in _SETTING_NAMES:
-        end = 0
+        previous_value_end = 0
         for name in pattern.finditer(text):
-            if name.start() < end or not SOUNDS_SECRET.search(name[1]):
+            if name.start() < previous_value_end or not SOUNDS_SECRET.search(name[1]):
                 continue  # reading every value would take quadratic time for 'a=a=a=…'
             value = _SETTING_VALUE.match(text, name.end())
             if value and not is_reference(value[0]):
                 yield _Span(*value.span())
-                end = value.end()
+                previous_value_end = value.end()

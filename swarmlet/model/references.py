@@ -4,9 +4,9 @@
   objects, and `deduplicate_templates` inserts the references before they enter the Raft log.
 - A shared object's name is a digest of its content. Names are public; a template includes a random salt, so the name
   reveals nothing about it.
-- Unreferenced shared objects are garbage-collected (`changes.garbage_collection`). To avoid racing with the collector,
-  a transaction that adds a reference either compares an existing referrer or rewrites the shared object, which makes
-  the collector's own comparison fail.
+- Unreferenced shared objects are garbage-collected (`changes.garbage_collection`), which could race with a transaction
+  that adds a reference. So such a transaction either requires an existing referrer to be unchanged, or writes the
+  shared object again, which makes the collector's precondition fail.
 """
 
 from collections.abc import Iterator
@@ -26,20 +26,20 @@ DIGEST_CHARS = 32
 
 def deduplicate_templates(transaction: Transaction, state: ClusterState) -> Transaction:
     """Rewrite a transaction so that embedded task templates become references to shared objects."""
-    shared = _ReferenceBuilder(state, transaction)
-    operations = tuple(map(shared.rewrite, transaction.operations))
-    compares = (*transaction.compares, *shared.compares)
-    return replace(transaction, compares=compares, operations=(*shared.puts.values(), *operations))
+    builder = _ReferenceBuilder(state, transaction)
+    operations = tuple(map(builder.rewrite, transaction.operations))
+    compares = (*transaction.compares, *builder.compares)
+    return replace(transaction, compares=compares, operations=(*builder.puts.values(), *operations))
 
 
 class _ReferenceBuilder:
-    """Collects the extra writes and comparisons that a transaction's references require."""
+    """Replaces embedded objects with references, and collects the writes and preconditions that this requires."""
 
     def __init__(self, state: ClusterState, transaction: Transaction) -> None:
         self.puts: dict[str, Put] = {}
         self.compares: list[RevisionPrecondition] = []
         self._state = state
-        self._compared = {compare.key for compare in transaction.compares}
+        self._guarded_keys = {compare.key for compare in transaction.compares}
 
     def rewrite(self, operation: Operation) -> Operation:
         """Return the operation with its shared parts replaced by references."""
@@ -51,27 +51,33 @@ class _ReferenceBuilder:
         return Put(operation.key, msgpack.packb(plain))
 
     def _extract_parts(self, kind: ObjectKind, plain: Any) -> None:
-        """Replace an object's shared parts with references, and write the parts that may not exist."""
+        """Replace the shared parts of a decoded object with references, in place, and write the parts that are new."""
         for prefix, parent, field_name in _locate_parts(kind, plain):
             part = parent[field_name]
+            # The part is already a reference, so it only has to be protected from garbage collection.
             if isinstance(part, msgpack.ExtType):
-                self._retain_existing(part.data.decode())
+                self._guard_existing(part.data.decode())
                 continue
+            # A part can have shared parts itself, as a spec has a template.
             self._extract_parts(KINDS[prefix], part)
             encoded = msgpack.packb(part)
             key = prefix + sha256(encoded).hexdigest()[:DIGEST_CHARS]
             parent[field_name] = msgpack.ExtType(REFERENCE_EXT_TYPE, key.encode())
-            if not self._retain_existing(key):
+            if not self._guard_existing(key):
                 self.puts[key] = Put(key, encoded)
 
-    def _retain_existing(self, key: str) -> bool:
-        """Return whether a shared object is guaranteed to exist at commit, adding a comparison if that ensures it."""
+    def _guard_existing(self, key: str) -> bool:
+        """Return whether a shared object is certain to exist when the transaction commits.
+
+        The garbage collector keeps an object while another refers to it. So if there is a referrer, this adds the
+        precondition that the referrer is unchanged, unless the transaction has such a precondition already.
+        """
         referrers = self._state.references.referrers_of(key)
-        if key in self.puts or not self._compared.isdisjoint(referrers):
+        if key in self.puts or not self._guarded_keys.isdisjoint(referrers):
             return True
         if referrers:
             referrer = min(referrers)
-            self._compared.add(referrer)
+            self._guarded_keys.add(referrer)
             self.compares.append(RevisionPrecondition(referrer, self._state.revision_of(referrer)))
         return bool(referrers)
 

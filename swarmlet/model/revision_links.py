@@ -1,9 +1,10 @@
 """Links the revisions of dependent services, so that updating one service restarts or reruns another.
 
-- An init service runs once before each new revision of a service that waits for its completion. Its template therefore
-  includes the revisions of its dependents. It is always updated stop-first.
-- A service with `restart: true` includes the revision of its dependency in the same way.
-- Links use the revision of the declared template, without that template's own links, so they form no chains or cycles.
+- An init service, such as a migration, runs once before each new revision of a service that waits for its completion.
+  Its template therefore includes the revisions of those services. It is always updated stop-first.
+- A service whose `depends_on` has `restart: true` includes the revision of that dependency in the same way.
+- A link uses the revision of the declared template, without that template's own links, so links form no chains or
+  cycles.
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,18 +22,21 @@ def link_service_revisions(spec: StackSpec) -> StackSpec:
     """
     declared_revisions = {name: declared_revision(service.template) for name, service in spec.services.items()}
     links: dict[str, dict[str, RevisionHash]] = {name: {} for name in spec.services}
-    awaited: set[str] = set()
+    init_services: set[str] = set()
     for name, service in spec.services.items():
         for dependency in init_dependencies(service):
             links[dependency][name] = declared_revisions[name]
-            awaited.add(dependency)
+            init_services.add(dependency)
         for dependency in service.restarts_with:
             links[name][dependency] = declared_revisions[dependency]
-    services = {name: _with_links(service, links[name], name in awaited) for name, service in spec.services.items()}
+    services = {
+        name: _with_links(service, links[name], name in init_services) for name, service in spec.services.items()
+    }
     return spec.model_copy(update={"services": services})
 
 
-def _with_links(service: ServiceSpec, bonds: Mapping[str, RevisionHash], is_init: bool) -> ServiceSpec:
+def _with_links(service: ServiceSpec, linked_revisions: Mapping[str, RevisionHash], is_init: bool) -> ServiceSpec:
+    """Return a service with its linked revisions, and with the rollout order that an init service or a pod needs."""
     rollout = service.rollout
     template = service.template
     if is_init:
@@ -40,8 +44,8 @@ def _with_links(service: ServiceSpec, bonds: Mapping[str, RevisionHash], is_init
         rollout = RolloutPolicy(update=policy)
     if template.pod:
         rollout = rollout.with_stop_first_order()  # two instances of a member would share one network namespace
-    if bonds:
-        template = template.model_copy(update={"linked_revisions": dict(bonds)})
+    if linked_revisions:
+        template = template.model_copy(update={"linked_revisions": dict(linked_revisions)})
     return service.model_copy(update={"rollout": rollout, "template": template})
 
 
@@ -57,6 +61,7 @@ def init_dependencies(service: ServiceSpec) -> list[str]:
 
 def is_init_service(service: ServiceSpec) -> bool:
     """Return whether other services wait for this one to complete. Its revisions must already be linked."""
+    # A link comes either from the service's own `restart: true`, or from a service that waits for its completion.
     return bool(service.template.linked_revisions.keys() - set(service.restarts_with))
 
 
@@ -65,7 +70,8 @@ def find_dependency_cycle(depends_on: Mapping[str, Iterable[str]]) -> tuple[str,
     try:
         TopologicalSorter(depends_on).prepare()
     except CycleError as error:
-        # graphlib names each node before the one that depends on it, and the first again at the end.
+        # graphlib lists each service before its dependent, and repeats the first at the end. Reverse the list and drop
+        # that repetition.
         cycle: list[str] = error.args[1][:0:-1]
         start = cycle.index(next(name for name in depends_on if name in cycle))
         return (*cycle[start:], *cycle[: start + 1])

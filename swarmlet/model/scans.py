@@ -16,10 +16,10 @@ from swarmlet.model.texts import EncryptedText, PublicLocation, PublicName
 IMAGE_SCANS = "image-scans/"
 SCANNER = "scanner/"
 DATABASE_AGE_MAX_S = 5 * 86_400
-"""grype's own limit."""
+"""The age at which a vulnerability database is too old to use. The scanner, grype, has the same limit."""
 DATABASE_CHECK_INTERVAL_S = 6 * 3600
 SCAN_PENDING = "scan-pending"
-"""The rule of an admission refusal that a scan may lift. Its object is the key of the `ImageScan`."""
+"""The rule name of an admission refusal that only awaits a scan. The refusal's object is the key of the `ImageScan`."""
 REASON_SEPARATOR = "; also, "
 """Joins the reasons why an image is unknown: first the database's problem, then the scan's."""
 IMPORT_HINT = "import one with 'swarmlet image db import FILE'"
@@ -34,7 +34,7 @@ class Severity(StrEnum):
     HIGH = "high"
     CRITICAL = "critical"
     UNRATED = "unrated"
-    """The database has no rating. It may be critical, so it reaches every threshold."""
+    """The database has no rating. The vulnerability may be critical, so it counts as above every threshold."""
 
     @property
     def rank(self) -> int:
@@ -47,7 +47,7 @@ class ScanStatus(StrEnum):
 
     PENDING = "pending"
     UNKNOWN = "unknown"
-    """It may have vulnerabilities besides those that were found."""
+    """The image may have more vulnerabilities than were found."""
     VULNERABLE = "vulnerable"
     CLEAN = "clean"
 
@@ -81,7 +81,7 @@ class FindingGroup(FrozenModel):
     severity: Severity
     is_fixable: bool
     vulnerabilities: PublicName
-    """`ID[/ALIAS…]`, separated by spaces. An image may have thousands, and every node keeps them in memory."""
+    """`ID[/ALIAS…]` entries, separated by spaces. One string is compact, and every node keeps thousands in memory."""
 
 
 class ScanFailure(FrozenModel):
@@ -93,7 +93,7 @@ class ScanFailure(FrozenModel):
 
 
 class PlatformScan(FrozenModel):
-    """The referrers of one image manifest, by their manifests' digests."""
+    """The digests of one platform's image manifest, and of the SBOM and scan report that are attached to it."""
 
     subject: PublicName
     platform: PublicName
@@ -113,7 +113,7 @@ class ImageScan(StoredModel, key=IMAGE_SCANS + "{repository}@{digest}"):
     database: PublicName = ""
     """The digest of the database that was used. Empty if there was none."""
     architectures: tuple[PublicName, ...] = ()
-    """The architectures that the nodes had."""
+    """The CPU architectures of the cluster's nodes at the time of the scan."""
     platforms: tuple[PlatformScan, ...] = ()
     groups: tuple[FindingGroup, ...] = ()
     """The most severe first."""
@@ -127,9 +127,9 @@ class VulnerabilityDatabase(FrozenModel):
     """An archive of grype's database in the registry."""
 
     digest: PublicName
-    """Of the artifact's manifest. Its layers, concatenated, are the archive."""
+    """The digest of the artifact's manifest. Its layers, concatenated, are the archive."""
     built_at: float = 0.0
-    """Known once grype has accepted it."""
+    """When the database was built. It is 0 until grype has accepted the database."""
 
 
 class ScannerState(StoredModel, key=SCANNER + "state"):
@@ -145,7 +145,7 @@ class ScannerState(StoredModel, key=SCANNER + "state"):
     node: NodeId | None = None
     """The voter that scans, and holds the unpacked database."""
     shortages: dict[NodeId, EncryptedText] = Field(default_factory=dict)
-    """What each voter lacked when it last tried to scan."""
+    """For each voter that could not run a scan, the resource that it lacked."""
     grype_image: PublicLocation = ""
     version_problem: EncryptedText = ""
     """Why `grype_image` is too old for the last database that it was given."""

@@ -63,7 +63,10 @@ class StateKey(StoredModel, key=STATE_KEYS + "{id}"):
     id: PublicName
     secret: Ciphertext
     first_encrypted_by: DataKeyId
-    """The data key that first encrypted it. If that has been replaced, a former voter may know this key."""
+    """The data key that first encrypted this key.
+
+    If that data key has been replaced, a former voter may know this one.
+    """
 
 
 class SecretKind(StrEnum):
@@ -80,8 +83,8 @@ def secret_id(kind: SecretKind, name: str) -> str:
 
 def secret_owner_stack(name: str) -> str | None:
     """Return the stack whose Compose file defines a secret, or None for an external secret."""
-    stack, mark, _ = name.partition(OWNER_SEPARATOR)
-    return stack if mark else None
+    stack, separator, _ = name.partition(OWNER_SEPARATOR)
+    return stack if separator else None
 
 
 class Secret(StoredModel, key=SECRETS + "{kind}/{name}"):

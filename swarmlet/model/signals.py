@@ -9,7 +9,7 @@ import signal
 
 SIGNAL_MAX = 64
 _RTMIN = 34
-_REAL_TIME = re.compile(r"SIGRT(?:MIN\+|(MAX)-)([0-9]{1,2})")
+_REAL_TIME = re.compile(r"SIGRT(?:MIN\+|(?P<from_max>MAX)-)(?P<offset>[0-9]{1,2})")
 
 
 def signal_number(written: str) -> int | None:
@@ -18,8 +18,8 @@ def signal_number(written: str) -> int | None:
     if re.fullmatch("[0-9]{1,9}", written):
         number = int(written)
     elif real_time := _REAL_TIME.fullmatch(name):
-        offset = int(real_time.group(2))
-        number = SIGNAL_MAX - offset if real_time.group(1) else _RTMIN + offset
+        offset = int(real_time["offset"])
+        number = SIGNAL_MAX - offset if real_time["from_max"] else _RTMIN + offset
     else:
         number = int(signal.Signals.__members__.get(name, 0))
     return number if 1 <= number <= SIGNAL_MAX else None

@@ -79,6 +79,7 @@ class PublishedPort(FrozenModel):
             return False
         address = self.host_address
         other_address = other.host_address
+        # An empty address means the node's configured proxy address, which could be any address.
         if address == other_address or not address or not other_address:
             return True
         is_same_family = (":" in address) == (":" in other_address)
@@ -136,25 +137,25 @@ class Mount(FrozenModel):
     is_external: bool = False
     """volume only: it must already exist in the cluster and is never created by a deploy."""
     needs_lease: bool = False
-    """volume only: another node may take the volume over, so the task runs only while it holds a lease."""
+    """volume only: another node may take the volume over, so the task runs only while the leader renews its lease."""
     seed: PublicName = ""
-    """volume only: the name of the config with the files of a relative directory (`workloads.seeds`)."""
+    """volume only: the name of the stored files of a project directory that fill the volume (`workloads.seeds`)."""
     seed_value: PublicName = ""
-    """The id of that config's value, so that a change in the directory is a new revision. Empty if none was sent."""
+    """The version of those files, so that a change in the directory makes a new revision. Empty if none were sent."""
     no_copy: bool = False
     """volume only: an empty volume does not get the files that the image has at the target."""
 
     @property
     def copies_from_image(self) -> bool:
-        """Whether an empty volume gets the image's files. Docker copies nothing into a mounted directory."""
+        """Whether an empty volume is filled with the image's files. As in Docker, a project directory is not."""
         return not (self.no_copy or self.seed)
 
     @property
     def volume_class(self) -> VolumeClass | None:
-        """The class of the data behind the mount, before replication is considered; None if it has no data.
+        """How the data behind the mount is stored, ignoring replication; None if the mount has no persistent data.
 
-        That is the case for tmpfs, read-only host paths and system paths. `volume_claims.claims_of` decides which
-        mounts of a replica are cluster volumes.
+        A tmpfs, a read-only host path and a system path have none. `volume_claims.claims_of` decides which mounts of a
+        replica the cluster manages as volumes.
         """
         if self.kind is not MountKind.VOLUME:
             return VolumeClass.HOST if self.is_writable_host_path else None
@@ -175,7 +176,10 @@ class Mount(FrozenModel):
         return self.driver_options.get("type") in NETWORK_FILE_SYSTEMS
 
     def has_overlapping_writes(self, replicas: int) -> bool:
-        """Return whether a task and its replacement would write to the same files that other replicas do not share."""
+        """Return whether a task and its replacement must not run at once, because both would write to this mount.
+
+        A network share that several replicas use is exempt: it already has concurrent writers.
+        """
         if self.read_only or self.kind is MountKind.TMPFS or (self.is_shared and replicas > 1):
             return False
         return not self.is_system_path
@@ -183,7 +187,7 @@ class Mount(FrozenModel):
     @property
     def is_writable_host_path(self) -> bool:
         """Whether this is a writable bind mount of a non-system host path."""
-        return self.kind is MountKind.BIND and self.has_overlapping_writes(1)
+        return self.kind is MountKind.BIND and self.has_overlapping_writes(replicas=1)
 
     @property
     def may_create_source_directory(self) -> bool:
@@ -275,7 +279,7 @@ _TIMINGS = {
     "StartPeriod": "start_period_s",
     "StartInterval": "start_interval_s",
 }
-"""HEALTHCHECK timing fields. Values are in nanoseconds, and 0 means unset."""
+"""Maps the timing keys of an image's HEALTHCHECK to our fields. The image has nanoseconds, and 0 means unset."""
 
 
 def parse_declared_health_check(declared: Mapping[str, Any]) -> HealthCheck | None:
@@ -315,6 +319,7 @@ class CrashLoopAction(StrEnum):
     """The action taken when a task is in a crash loop."""
 
     PARK = "park"
+    """Retry the task only rarely ("park" it)."""
     PAGE = "page"
     """Keep restarting the task without parking it, and raise a critical alert."""
     ROLLBACK = "rollback"
@@ -325,7 +330,10 @@ class RestartPolicy(FrozenModel):
     """Settings for restarting a task's container after it exits."""
 
     condition: RestartCondition = RestartCondition.ON_FAILURE
-    """Exit status 0 is final, as in Compose. Unlike there, a failure is restarted, so that servers survive a reboot."""
+    """As in Compose, a task that exits with status 0 is not restarted by default.
+
+    Unlike in Compose, a failed task is, so that servers survive a reboot.
+    """
     attempts_max: int = Field(default=0, ge=0)
     """0 means unlimited. The count resets when the task has been healthy for long enough."""
     on_crash_loop: CrashLoopAction = CrashLoopAction.PARK
@@ -351,16 +359,16 @@ class Resources(FrozenModel):
 def sum_resources(reservations: Sequence[Resources]) -> Resources:
     """Sum resource reservations. `ALL_DEVICES` absorbs any other count of the same device kind."""
     devices = dict[str, int]()
-    ids = defaultdict[str, tuple[str, ...]](tuple)
+    device_ids = defaultdict[str, tuple[str, ...]](tuple)
     for reservation in reservations:
         for kind, count in reservation.devices.items():
-            before = devices.get(kind, 0)
-            devices[kind] = ALL_DEVICES if ALL_DEVICES in (before, count) else before + count
+            count_so_far = devices.get(kind, 0)
+            devices[kind] = ALL_DEVICES if ALL_DEVICES in (count_so_far, count) else count_so_far + count
         for kind, reserved_ids in reservation.device_ids.items():
-            ids[kind] += reserved_ids
+            device_ids[kind] += reserved_ids
     cpus = sum(reservation.cpus for reservation in reservations)
     memory_bytes = sum(reservation.memory_bytes for reservation in reservations)
-    return Resources(cpus=cpus, memory_bytes=memory_bytes, devices=devices, device_ids=ids).canonical()
+    return Resources(cpus=cpus, memory_bytes=memory_bytes, devices=devices, device_ids=device_ids).canonical()
 
 
 class TaskTemplate(FrozenModel):
@@ -374,7 +382,10 @@ class TaskTemplate(FrozenModel):
     command: tuple[MovedText, ...] | None = None
     environment: dict[PublicName, MovedText] = Field(default_factory=dict)
     encrypted_environment: CiphertextBase64 = Field(default="", repr=False)
-    """The encrypted value in base64, as are the next three fields (`workloads.encryption.templates`)."""
+    """The ciphertext of `environment`, in base64.
+
+    The next three fields are alike (`workloads.encryption.templates`).
+    """
     encrypted_entrypoint: CiphertextBase64 = Field(default="", repr=False)
     encrypted_command: CiphertextBase64 = Field(default="", repr=False)
     encrypted_labels: CiphertextBase64 = Field(default="", repr=False)
@@ -415,15 +426,21 @@ class TaskTemplate(FrozenModel):
     Set on deploy (see `model.revision_links`).
     """
     exclusive: bool = False
-    """Run only while the node holds a lease, so that no two tasks of the service overlap (see `exclusive`)."""
+    """Two tasks of the service must never run at once, so a task runs only while the leader renews its lease.
+
+    See `model.exclusive`.
+    """
     lease_s: float = Field(default=LEASE_S, ge=LEASE_MIN_S, le=LEASE_S)
-    """The length of its lease, if it needs one: the shortest that the service or a volume that it writes declares."""
+    """The duration of the task's lease, if it needs one: the shortest that the service or its volumes declare."""
     salt: PublicKeyMaterial = ""
     """Random, so that the public revision hash reveals nothing about secrets in the template (see `stacks.deploy`)."""
 
     @property
     def forbids_new_privileges(self) -> bool:
-        """Whether setuid programs gain nothing. Dropping all capabilities implies it, which `restricted` relies on."""
+        """Whether the container runs with no-new-privileges, so that setuid programs gain nothing.
+
+        Dropping all capabilities implies this, which the security level `restricted` relies on.
+        """
         security = self.options.security
         is_implied = "ALL" in self.cap_drop and not (security.allow_privilege_escalation or self.options.privileged)
         return security.no_new_privileges or is_implied
@@ -485,7 +502,9 @@ class MaxUnavailable(FrozenModel):
 
     def count_for(self, desired: int) -> int:
         """Return the number of tasks that may be unavailable out of `desired` replicas."""
-        return -(-desired * self.percent // 100) if self.percent else self.count
+        if not self.percent:
+            return self.count
+        return (desired * self.percent + 99) // 100  # rounded up
 
 
 def default_network_name(stack: str) -> str:
@@ -518,7 +537,10 @@ class ServiceSpec(FrozenModel):
     networks: dict[PublicName, tuple[PublicName, ...]] = Field(default_factory=dict)
     """Aliases by full network name. Empty means only the stack's default network (`default_network_name`)."""
     unlisted_networks: tuple[PublicName, ...] = ()
-    """Networks in which other services do not find it by name, because the name is its parent's (`clones`)."""
+    """In a clone: the networks shared with other stacks.
+
+    The service is not in DNS there, as its parent has the name.
+    """
     links: dict[PublicName, PublicName] = Field(default_factory=dict)
     """Aliases that its tasks use for other services of the stack."""
     isolated: bool = False
@@ -545,7 +567,7 @@ class ServiceSpec(FrozenModel):
     replace_after_s: float | None = Field(default=None, ge=0)
     """How long a task's node may be silent before the task is replaced. None uses the cluster's setting."""
     pin_to_data: bool = True
-    """False lets tasks start away from their data, because it is disposable or the same on every node."""
+    """Whether tasks must run on the node that has their data. False suits data that is disposable or on every node."""
     volume_mode: VolumeMode | None = None
     """Required if several replicas would write to a volume."""
     volume_options: dict[PublicName, VolumeOptions] = Field(default_factory=dict)

@@ -24,11 +24,11 @@ class PendingStep(StrEnum):
 
     NONE = ""
     SNAPSHOT = "snapshot"
-    """The changed services are held until the volumes have a snapshot."""
+    """The changed services may not start until the volumes have a snapshot."""
     RESTORE = "restore"
-    """The revision is not current yet. It becomes so in the transaction that commits the restored volumes."""
+    """The data is being restored. The revision becomes current in the transaction that commits the restored volumes."""
     STOP = "stop"
-    """All services are held until the tasks that ran before the restore have stopped."""
+    """No service may start until the tasks that ran before the restore have stopped."""
 
 
 class SnapshotRef(FrozenModel):
@@ -44,11 +44,11 @@ class StackRevision(StoredModel, key=STACK_REVISIONS + "{stack}/{number}"):
     stack: StackName
     number: int = Field(ge=1)
     services: dict[PublicName, ServiceSpec]
-    """With pinned images, and as they last ran: scaling and the rotation of secrets are included."""
+    """The specs with pinned images, as they last ran: later scaling and secret rotations are included."""
     source: CiphertextBase64 = Field(default="", repr=False)
     """The encrypted Compose files and variables (`workloads.encryption.sources`). Empty if they are not known."""
     author: PublicName = ""
-    """Empty if the cluster has made it."""
+    """Who deployed it. Empty if the cluster created the revision itself."""
     commit: PublicName = ""
     """The Git commit of its files, if the deploy has named one."""
     is_edit: bool = False
@@ -57,16 +57,16 @@ class StackRevision(StoredModel, key=STACK_REVISIONS + "{stack}/{number}"):
     applied_at: float = 0.0
     """When its services were allowed to start; 0 until then."""
     ended_at: float = 0.0
-    """When it got its outcome."""
+    """When `outcome` was decided."""
     outcome: RevisionOutcome = RevisionOutcome.ROLLING
     reason: EncryptedText = ""
     """Why it has failed."""
     changed: dict[PublicName, RevisionHash] = Field(default_factory=dict)
-    """The services that it gives new tasks, with their revisions."""
+    """The services whose tasks this revision replaces, each with its new service revision."""
     inherited: tuple[PublicName, ...] = ()
-    """Those of `changed` whose rollout an earlier revision has begun, and not completed."""
+    """The services in `changed` whose rollout an earlier stack revision began but did not complete."""
     data_writers: tuple[PublicName, ...] = ()
-    """The changed services that may convert data: those that run once, and new images that write to a volume."""
+    """The changed services that may migrate data: services that run once, and new images that write to a volume."""
     completed: tuple[PublicName, ...] = ()
     """The services that have run to completion, which a rollback to this revision does not run again."""
     snapshots: dict[PublicName, SnapshotRef] = Field(default_factory=dict)
@@ -79,4 +79,4 @@ class StackRevision(StoredModel, key=STACK_REVISIONS + "{stack}/{number}"):
     data_at: float = 0.0
     """For a rollback with data, the time of the restored data."""
     notes: tuple[EncryptedText, ...] = ()
-    """For a rollback, what it does not undo."""
+    """For a rollback, messages about the changes that it does not undo."""

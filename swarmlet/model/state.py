@@ -61,9 +61,13 @@ class ClusterState:
         self.local_node_name = local_node_name
         """The node that holds this copy. It is not replicated."""
         self.text_keys: TextKeys = NoTextKeys()
+        """The keys with which this node decrypts the encrypted strings in stored objects (`stored_texts`)."""
         self._load_text_keys: Callable[[ClusterState], TextKeys] = lambda _: NoTextKeys()
         self._undecrypted: dict[str, bytes] = {}
-        """The stored form of each object that has placeholders for texts, since their key may arrive later."""
+        """The raw bytes, by store key, of each object that has strings which this node cannot decrypt yet.
+
+        Such an object is decoded again when a new key arrives.
+        """
         self.revision = 0
         self.unreadable = {}
         self.references = ReferenceIndex()
@@ -123,6 +127,7 @@ class ClusterState:
         if table is None:
             return False
 
+        # Decode the object, resolving its references to shared objects and decrypting its strings.
         referenced_keys: list[str] = []
         self._undecrypted.pop(key, None)
         resolve = partial(self._resolve_and_record, key, value, referenced_keys)
@@ -134,7 +139,8 @@ class ClusterState:
                 created = existing.created if existing else revision
             table.put(name, Versioned(decoded.value, revision, created))
 
-        # A problem with a shared part is reported in preference to one of the object itself.
+        # The object is unreadable if it, or a shared object that it refers to, could not be fully decoded. The shared
+        # object's error takes precedence.
         problem = next(filter(None, map(self._reference_problem, referenced_keys)), decoded.problem)
         if problem:
             self.unreadable[key] = UnreadableObject(problem, _service_of(table.kind, name, value))
@@ -146,11 +152,12 @@ class ClusterState:
         return True
 
     def use_text_keys(self, load: Callable[["ClusterState"], TextKeys]) -> None:
-        """Decrypt stored texts (`stored_texts`) with the keys that `load` finds, now and whenever a key is written."""
+        """Set the function that loads this node's decryption keys. It is called now, and whenever a key is written."""
         self._load_text_keys = load
         self._reload_text_keys()
 
     def _reload_text_keys(self) -> None:
+        """Load the decryption keys again. If there is a new one, decode the objects that could not be decrypted."""
         former_ids = self.text_keys.ids
         self.text_keys = self._load_text_keys(self)
         if self.text_keys.ids <= former_ids:
@@ -177,12 +184,13 @@ class ClusterState:
         return shared.value if shared else None
 
     def resolve_extension(self, key: str, code: int, data: bytes) -> object:
-        """Resolve a reference or an encrypted text in the stored object with a key."""
+        """Decode a msgpack extension value in the object stored at `key`: an encrypted string or a reference."""
         if code == TEXT_EXT_TYPE:
             return self.text_keys.decrypt(key, data) or UNREADABLE_TEXT
         return self.resolve_reference(code, data)
 
     def _resolve_and_record(self, key: str, value: bytes, referenced_keys: list[str], code: int, data: bytes) -> object:
+        """Resolve a msgpack extension value, and record the object's references and whether it lacks a key."""
         resolved = self.resolve_extension(key, code, data)
         if code == REFERENCE_EXT_TYPE:
             referenced_keys.append(data.decode())
@@ -197,6 +205,7 @@ class ClusterState:
         return "" if self._find(key) else f"{key} does not exist"
 
     def _find(self, key: str) -> Versioned[Any] | None:
+        """Return the object with a store key, or None."""
         prefix, name = _split_key(key)
         table = self.tables.get(prefix)
         return table.objects.get(name) if table else None
@@ -210,9 +219,15 @@ class ClusterState:
     def from_entries(cls, objects: Iterable[tuple[str, bytes, int]], revision: int) -> "ClusterState":
         """Build a state from all (key, value, modification revision) entries of a store."""
         state = cls()
-        order = {prefix: place for place, prefix in enumerate(KINDS)}
-        for key, value, modified in sorted(objects, key=lambda entry: order.get(_split_key(entry[0])[0], len(order))):
-            state.put(key, value, modified)
+        # Load in the order of `KINDS`, so that shared objects exist before the objects that refer to them.
+        positions = {prefix: position for position, prefix in enumerate(KINDS)}
+
+        def position_of(entry: tuple[str, bytes, int]) -> int:
+            prefix, _ = _split_key(entry[0])
+            return positions.get(prefix, len(positions))
+
+        for key, value, modified_revision in sorted(objects, key=position_of):
+            state.put(key, value, modified_revision)
         state.revision = revision
         return state
 
@@ -220,11 +235,14 @@ class ClusterState:
         """Return the state that a transaction would lead to, at the same revision."""
         state = self.copy()
         for key, value in transaction.final_values().items():
-            _ = state.delete(key, state.revision) if value is None else state.put(key, value, state.revision)
+            if value is None:
+                state.delete(key, state.revision)
+            else:
+                state.put(key, value, state.revision)
         return state
 
     def create_empty(self) -> "ClusterState":
-        """Return a state of the same node, with its means to decrypt, but without objects."""
+        """Return a state without objects that has the same node name and decryption keys."""
         other = ClusterState(self.local_node_name)
         other._load_text_keys = self._load_text_keys
         other.text_keys = self.text_keys
@@ -281,7 +299,7 @@ class ClusterState:
         return [task.value for task in self.tables[objects.TASKS].by["node"].get(node, {}).values()]
 
     def volumes_on(self, node: NodeId) -> list[Volume]:
-        """Return the volumes whose primary is a node."""
+        """Return the volumes whose writable copy is on a node."""
         return [volume.value for volume in self.tables[VOLUMES].by["node"].get(node, {}).values()]
 
     def volumes_of_stack(self, stack: str) -> list[Volume]:
@@ -289,16 +307,19 @@ class ClusterState:
         return [volume.value for volume in self.tables[VOLUMES].by["stack"].get(stack, {}).values()]
 
     def is_copy(self, stack: str) -> bool:
-        """Return whether a stack is a clone or a test restore. Its failures are not those of production."""
+        """Return whether a stack is a clone or a test restore, rather than a production stack."""
         return stack in self.clones or is_test_copy(stack)
 
     def find_parent(self, clone: Clone) -> StackName | None:
-        """Return the stack that a clone was made from, or None if it was removed, even if another has its name."""
+        """Return the stack that a clone was made from, or None if that stack has been removed.
+
+        A later stack with the same name does not count.
+        """
         stored = self.stacks.get(clone.parent)
         return clone.parent if stored is not None and stored.created == clone.parent_created else None
 
     def find_unsanitized_clone(self, stack: str) -> Clone | None:
-        """Return a stack's record if it is a clone whose sanitizer has not succeeded."""
+        """Return a stack's `Clone` record if the command that removes its personal data has not succeeded yet."""
         stored = self.clones.get(stack)
         return stored.value if stored is not None and stored.value.is_unsanitized else None
 
@@ -352,17 +373,22 @@ class ClusterState:
         stored = self.services.get(service)
         if asleep is None or stored is None:
             return False
-        when_idled = asleep.value.revision, asleep.value.replicas
-        return stored.value.spec.idle_s > 0 and when_idled == (stored.value.revision, stored.value.spec.replicas)
+        # The marker records the revision and replica count of its time, and is void once either has changed.
+        current = stored.value
+        is_marker_valid = (asleep.value.revision, asleep.value.replicas) == (current.revision, current.spec.replicas)
+        return current.spec.idle_s > 0 and is_marker_valid
 
     def desired_replicas_of(self, service: objects.Service) -> int:
         """Return the current desired task count of a replicated service, which is 0 while it is idle or stopped."""
-        is_idle = service.is_stopped or service.is_skipped or self.is_scaled_to_zero(service.id)
-        return 0 if is_idle else service.spec.replicas
+        has_no_tasks = service.is_stopped or service.is_skipped or self.is_scaled_to_zero(service.id)
+        return 0 if has_no_tasks else service.spec.replicas
 
-    def last_healthy_revision(self, service: ServiceId, but: RevisionHash) -> Revision | None:
-        """Return a service's newest healthy revision other than `but`, skipping templates that have failed since."""
-        excluded = {but}
+    def last_healthy_revision(self, service: ServiceId, excluded_revision: RevisionHash) -> Revision | None:
+        """Return a service's newest healthy revision other than `excluded_revision`, as the target of a rollback.
+
+        A revision is skipped if a later rollout of the same template has failed.
+        """
+        excluded = {excluded_revision}
         for _, entry in sorted(self.history.get(service, {}).items(), reverse=True):
             if entry.value.outcome is RevisionOutcome.FAILED:
                 excluded.add(entry.value.revision)

@@ -32,28 +32,29 @@ class ObjectTable:
         self.by = {indexed: {} for indexed in kind.all_indexes}
         self._indexes = tuple(kind.all_indexes.values())
 
-    def put(self, name: str, after: Versioned[Any]) -> None:
+    def put(self, name: str, stored: Versioned[Any]) -> None:
         """Insert or replace an object and update the indexes."""
-        before = self.objects.get(name)
-        self.objects[name] = after
+        previous = self.objects.get(name)
+        self.objects[name] = stored
         for index in self._indexes:
-            places = index.list_places(name, after.value)
-            if before is not None:
-                former_places = index.list_places(name, before.value)
-                if former_places != places:
-                    self._remove_from_index(index, former_places)
-            for value, key in places:
-                self.by[index.field].setdefault(value, {})[key] = after
+            entries = index.list_entries(name, stored.value)
+            if previous is not None:
+                previous_entries = index.list_entries(name, previous.value)
+                if previous_entries != entries:
+                    self._remove_from_index(index, previous_entries)
+            for value, key in entries:
+                self.by[index.field].setdefault(value, {})[key] = stored
 
     def delete(self, name: str) -> None:
         """Remove an object from the table and its indexes, if it exists."""
-        before = self.objects.pop(name, None)
-        if before is not None:
+        removed = self.objects.pop(name, None)
+        if removed is not None:
             for index in self._indexes:
-                self._remove_from_index(index, index.list_places(name, before.value))
+                self._remove_from_index(index, index.list_entries(name, removed.value))
 
-    def _remove_from_index(self, index: FieldIndex, places: list[tuple[Any, Any]]) -> None:
-        for value, key in places:
+    def _remove_from_index(self, index: FieldIndex, entries: list[tuple[Any, Any]]) -> None:
+        """Remove (indexed value, secondary key) entries from an index, and drop the buckets that become empty."""
+        for value, key in entries:
             bucket = self.by[index.field][value]
             del bucket[key]
             if not bucket:
@@ -70,8 +71,9 @@ class ReferenceIndex(Struct):
     """A two-way index of which objects refer to which shared objects, by key."""
 
     _referrers: dict[str, set[str]] = field(default_factory=dict)
-    """No set is empty."""
-    _refers: dict[str, frozenset[str]] = field(default_factory=dict)
+    """For each shared object, the keys of the objects that refer to it. No set is empty."""
+    _references: dict[str, frozenset[str]] = field(default_factory=dict)
+    """For each object that has references, the keys of the shared objects that it refers to."""
 
     def referrers_of(self, key: str) -> Set[str]:
         """Return the keys of the objects that refer to a shared object."""
@@ -79,20 +81,20 @@ class ReferenceIndex(Struct):
 
     def references_of(self, key: str) -> Set[str]:
         """Return the keys of the shared objects that an object refers to."""
-        return self._refers.get(key, frozenset())
+        return self._references.get(key, frozenset())
 
-    def set_references(self, key: str, refers: Collection[str]) -> None:
+    def set_references(self, key: str, shared_keys: Collection[str]) -> None:
         """Replace the set of shared objects that an object refers to."""
-        for former in self._refers.pop(key, ()):
-            self._referrers[former].discard(key)
-            if not self._referrers[former]:
-                del self._referrers[former]
-        if refers:
-            self._refers[key] = frozenset(refers)
-        for part in refers:
-            self._referrers.setdefault(part, set()).add(key)
+        for former_key in self._references.pop(key, ()):
+            self._referrers[former_key].discard(key)
+            if not self._referrers[former_key]:
+                del self._referrers[former_key]
+        if shared_keys:
+            self._references[key] = frozenset(shared_keys)
+        for shared_key in shared_keys:
+            self._referrers.setdefault(shared_key, set()).add(key)
 
     def copy_from(self, other: "ReferenceIndex") -> None:
         """Copy all entries from another index."""
-        self._refers.update(other._refers)
+        self._references.update(other._references)
         self._referrers.update({key: set(referrers) for key, referrers in other._referrers.items()})

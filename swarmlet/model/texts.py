@@ -1,6 +1,6 @@
-"""The declarations of which stored texts are encrypted, and why the others are public.
+"""String types that declare whether a stored field is encrypted or, if it is not, why it may be public.
 
-Every node has the whole Raft log on its disk, and only voters have keys. So the type of each stored text says how it
+Every node has the whole Raft log on its disk, and only voters have keys. So the type of each stored string says how it
 is protected: write `error: EncryptedText` or `name: PublicName` instead of `str`, also for the keys and values of a
 mapping. A `NewType` of `str` is an id, and public. A plain `str` is encrypted, and fails `tests/model/test_texts.py`.
 """
@@ -29,15 +29,18 @@ class Encrypted(Enum):
     """The step that encrypts a text."""
 
     AT_COMMIT = auto()
-    """Code reads and writes plaintext (`model.stored_texts`). Workers see a placeholder, so they must not need it."""
+    """The string is encrypted when its transaction is submitted, and decrypted on load (`model.stored_texts`).
+
+    Code therefore sees plaintext. Workers have no key and see a placeholder, so they must not need the value.
+    """
     BY_DEPLOY = auto()
-    """It stays encrypted in the spec, and a voter decrypts it for a node that needs it (`model.encrypted_fields`)."""
+    """The deploy encrypts the string in the spec, and a voter decrypts it on request (`model.encrypted_fields`)."""
     AS_MOUNT_OPTIONS = auto()
     """Like `BY_DEPLOY`, but only the values within the option `o` (`model.mount_options`)."""
     ELSEWHERE = auto()
-    """A deploy moves it to another, encrypted field, and leaves a placeholder or nothing."""
+    """The deploy moves the value to another, encrypted field, and leaves a placeholder or nothing in this one."""
     ALREADY = auto()
-    """It is a ciphertext."""
+    """The string is already a ciphertext."""
 
 
 Protection = Public | Encrypted

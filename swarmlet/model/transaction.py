@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmlet.model.frozen import FieldOf, FrozenModel, ModelT, encode
 
 STATUS_CHANGE_BYTES = 256
-"""An object may always grow by this much. Stopping, scaling down and cancelling add a field or two."""
+"""The growth of an existing object that size limits always allow, because stopping or cancelling adds a few fields."""
 
 
 class RevisionPrecondition(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -1,4 +1,4 @@
-"""The mapping from a replica's mounts to cluster volumes, and from a volume to its users and its placement group.
+"""Maps each mount of a service's replica to the cluster volume behind it (a "claim"), and each volume to its users.
 
 Volume names (`~` cannot occur in a Compose name, so derived names never collide with declared ones):
 
@@ -36,15 +36,18 @@ class VolumeClaim(Struct, frozen=True):
 
     name: str
     mount: Mount
-    """For an image's VOLUME, the equivalent anonymous mount."""
+    """The mount in the service's template. For a VOLUME that the image declares, an equivalent anonymous mount."""
     slot: int = 0
     """The replica index if each replica has its own volume, otherwise 0."""
     first_copy: str = ""
-    """For a global service: the name to use instead of `name` while no node has a copy."""
+    """For a global service whose volume does not exist on any node yet: the plain name, which the first node gets.
+
+    All other nodes use `name`, which ends in `~node-ID`.
+    """
 
     @property
     def is_anonymous(self) -> bool:
-        """Whether the volume belongs to one service."""
+        """Whether the mount names no volume, so that the volume belongs to this service alone."""
         return not self.mount.source
 
     @property
@@ -53,7 +56,7 @@ class VolumeClaim(Struct, frozen=True):
         return host_path_of(self.mount, self.slot)
 
     def as_first_copy(self) -> "VolumeClaim":
-        """Return the claim under the name of the first copy, if a global service may still take that."""
+        """Return the claim under the volume's plain name, if no node of a global service has taken that name yet."""
         return VolumeClaim(self.first_copy, self.mount) if self.first_copy else self
 
 
@@ -100,12 +103,15 @@ def claims_of(
         template: The template of an existing task, if it may differ from the service's.
     """
     mounts = (template or service.spec.template).mounts
-    claims = [_claim(state, service, mount, slot, node) for mount in mounts if _is_claimed(state, service, mount)]
+    claims = [_build_claim(state, service, mount, slot, node) for mount in mounts if _is_claimed(state, service, mount)]
 
-    # An image's VOLUME is claimed only where the service mounts nothing itself.
-    registered = state.tables[VOLUMES].by["service"].get(service.id)
-    if registered and keeps_anonymous_volumes(service):
-        targets = {volume.value.target for volume in registered.values()} - {normpath(mount.target) for mount in mounts}
+    # Add the VOLUMEs that the image declares, which nodes have registered as anonymous volumes of the service. A path
+    # at which the service mounts something itself is skipped.
+    anonymous_volumes = state.tables[VOLUMES].by["service"].get(service.id)
+    if anonymous_volumes and keeps_anonymous_volumes(service):
+        targets = {volume.value.target for volume in anonymous_volumes.values()} - {
+            normpath(mount.target) for mount in mounts
+        }
         anonymous_claims = (anonymous_claim(state, service, target, slot, node) for target in sorted(targets))
         claims += [claim for claim in anonymous_claims if claim.name in state.volumes]
     return claims
@@ -127,11 +133,11 @@ def list_written_volumes(state: ClusterState, service: Service) -> set[str]:
 
 def anonymous_claim(state: ClusterState, service: Service, target: str, slot: int, node: NodeId) -> VolumeClaim:
     """Return a replica's claim for a VOLUME that its image declares."""
-    return _claim(state, service, Mount(kind=MountKind.VOLUME, target=normpath(target)), slot, node)
+    return _build_claim(state, service, Mount(kind=MountKind.VOLUME, target=normpath(target)), slot, node)
 
 
 def keeps_anonymous_volumes(service: Service) -> bool:
-    """Return whether a service's anonymous volumes are cluster volumes. Otherwise they end with each task."""
+    """Return whether a service's anonymous volumes persist. Otherwise they are deleted with each task."""
     return service.spec.pin_to_data and service.spec.job is None
 
 
@@ -152,6 +158,7 @@ def volume_problem(state: ClusterState, task: Task) -> str:
         stored = state.volumes.get(ref.name)
         if stored is None or stored.value.id != ref.id:
             return f"volume {ref.name} was removed or reassigned"
+        # The epoch rises whenever a volume moves to another node or its content is replaced.
         if stored.value.epoch != ref.epoch or not stored.value.is_mountable_on(task.node):
             return f"volume {ref.name} was moved or restored"
     return ""
@@ -167,6 +174,7 @@ def blocking_operation(state: ClusterState, names: Iterable[str]) -> str:
         volume = stored.value
         if volume.lock:
             return f"volume {name} is locked by a migration (see 'swarmlet stack unlock --help')"
+        # While any volume of a stack awaits its restore, no task may use any of the stack's volumes.
         unrestored_names = [other for other in awaiting_restore if awaiting_restore[other].value.stack == volume.stack]
         if unrestored_names:
             return f"volume {min(unrestored_names)} is not restored yet (see 'swarmlet volume backup ls')"
@@ -184,14 +192,16 @@ class VolumeUsage:
         self.claims: dict[Replica, list[VolumeClaim]] = {}
         """The claims of every replica that has any. A service that is scaled to 0 counts with its first replica."""
         self._claimants: dict[str, list[tuple[Replica, VolumeClaim]]] = defaultdict(list)
+        """For each volume name, the replicas that mount it, each with its claim."""
         self._pods: dict[tuple[StackName, str], list[ServiceId]] = defaultdict(list)
-        with_anonymous_volumes = state.tables[VOLUMES].by["service"]
+        """The member services of each pod, by stack and pod name."""
+        anonymous_volumes_by_service = state.tables[VOLUMES].by["service"]
         for id_, stored in sorted(state.services.items()):
             service = stored.value
             template = service.spec.template
             if template.pod and service.spec.job is None:
                 self._pods[service.stack, template.pod].append(id_)
-            if not template.mounts and id_ not in with_anonymous_volumes:
+            if not template.mounts and id_ not in anonymous_volumes_by_service:
                 continue
             for replica in list_replicas(state, service):
                 for claim in claims_of(state, service, replica.slot, replica.node):
@@ -202,7 +212,8 @@ class VolumeUsage:
         """Return the services that mount a volume, or would mount it again if they were scaled up."""
         ids = {replica.service for replica, _ in self._claimants.get(volume.name, ())}
         services = self._state.services
-        # Every service has a first replica, so only the volume of a later slot can have lost its claimant.
+        # The volume of replica 2 or higher has no claimant while its service is scaled down. So check which services
+        # would claim it if they had that replica again.
         if volume.slot > 1:
             other_ids = {replica.service for replica in self.claims} - ids
             for id_ in other_ids:
@@ -212,32 +223,39 @@ class VolumeUsage:
         return [services[id_].value for id_ in sorted(ids)]
 
     def group_of(self, volumes: Iterable[str] = (), replicas: Iterable[Replica] = ()) -> PlacementGroup:
-        """Return the placement group that contains the given volumes and replicas."""
-        names = set(volumes)
+        """Return all volumes and replicas that must be on the same node as the given ones.
+
+        A replica must be with its node-local volumes and its pod, and a volume with the replicas that mount it.
+        """
+        volume_names = set(volumes)
         pending = list(replicas)
-        for name in names:
-            pending += self._tied_to(name)
+        for name in volume_names:
+            pending += self._list_pinned_replicas(name)
 
         members: set[Replica] = set()
-        while pending:  # each replica and each volume adds to it at most once
+        # This ends, because each replica and each volume is expanded at most once.
+        while pending:
             replica = pending.pop()
             if replica in members:
                 continue
             members.add(replica)
             local_names = {claim.name for claim in self.claims.get(replica, ()) if is_node_local(self._state, claim)}
-            for name in local_names - names:
-                pending += self._tied_to(name)
-            pending += self._pod_of(replica)
-            names |= local_names
-        return PlacementGroup(tuple(sorted(names)), tuple(sorted(members)))
+            for name in local_names - volume_names:
+                pending += self._list_pinned_replicas(name)
+            pending += self._list_pod_members(replica)
+            volume_names |= local_names
+        return PlacementGroup(tuple(sorted(volume_names)), tuple(sorted(members)))
 
-    def _tied_to(self, name: str) -> Iterator[Replica]:
-        """Yield the replicas that must be where a volume is. A global reader is on every node anyway."""
+    def _list_pinned_replicas(self, name: str) -> Iterator[Replica]:
+        """Yield the replicas that must run on the node that has the named volume."""
         for replica, claim in self._claimants.get(name, ()):
-            if is_node_local(self._state, claim) and not (replica.node and claim.mount.read_only):
+            # A global service that only reads the volume runs on every node anyway, so it is not pinned.
+            is_global_reader = replica.node and claim.mount.read_only
+            if is_node_local(self._state, claim) and not is_global_reader:
                 yield replica
 
-    def _pod_of(self, replica: Replica) -> list[Replica]:
+    def _list_pod_members(self, replica: Replica) -> list[Replica]:
+        """Return the replicas in the same pod as a replica, including itself; empty if it is in no pod."""
         stored = self._state.services.get(replica.service)
         if not stored:
             return []
@@ -253,7 +271,7 @@ def users_of(state: ClusterState, volume: Volume) -> VolumeUsers:
 
 
 def tasks_using(state: ClusterState, names: Iterable[str]) -> list[Task]:
-    """Return the stored tasks that were created with any of the named volumes, at any epoch."""
+    """Return the stored tasks that were created with any of the named volumes, even if it has since been moved."""
     volume_names = frozenset(names)
     tasks = []
     for stored in state.tasks.values():
@@ -280,8 +298,8 @@ def find_initializing_volumes(state: ClusterState) -> set[VolumeId]:
         task = stored.value
         if not task.volumes:
             continue
-        is_server = task.may_start and not task.run and task.final_exit_code is None
-        if not is_server:
+        is_active_service_task = task.may_start and not task.run and task.final_exit_code is None
+        if not is_active_service_task:
             continue
         for ref in task.volumes.values():
             if ref.id in uninitialized_ids and writes_to(task, ref.id):
@@ -295,15 +313,19 @@ def placement_group(state: ClusterState, volume: Volume) -> PlacementGroup:
 
 
 def is_node_local(state: ClusterState, claim: VolumeClaim) -> bool:
-    """Return whether a claim ties its replica to one node, as all volumes but network shares do."""
+    """Return whether a claim's volume is stored on one node, as all volumes but network shares are."""
     stored = state.volumes.get(claim.name)
     return (stored.value.volume_class if stored else claim.mount.volume_class) is not VolumeClass.NETWORK
 
 
 def unassigned_host_paths(state: ClusterState) -> frozenset[str]:
-    """Return the host paths that nodes must report on (`ObservedNode.host_paths`) before the leader picks a node."""
+    """Return the bind-mounted host paths that no node has been chosen for yet.
+
+    Nodes report whether they have content at these paths (`ObservedNode.host_paths`) before the leader chooses.
+    """
     paths = set()
     for replica, claims in VolumeUsage(state).claims.items():
+        # A global service uses the path on every node, so there is nothing to choose.
         if replica.node:
             continue
         for claim in claims:
@@ -328,24 +350,26 @@ def list_replicas(state: ClusterState, service: Service) -> list[Replica]:
 
 
 def _is_claimed(state: ClusterState, service: Service, mount: Mount) -> bool:
-    """Return whether a mount is backed by a cluster volume, rather than by the engine or by nothing."""
+    """Return whether the cluster manages a mount's data as a volume, rather than leaving it to the container engine."""
     if mount.kind is MountKind.BIND:
         if not service.spec.pin_to_data or mount.is_system_path:
             return False
+        # A read-only host path counts only if it is another service's data.
         return not mount.read_only or _has_volume(state, service, mount)
     if mount.volume_class is None:
         return False
     if not mount.source:
         return keeps_anonymous_volumes(service)
     if mount.seed:
-        return True  # the engine cannot seed a volume
-    # A service with disposable data creates no volume, but it never gets a second one beside an existing one.
+        return True  # only the cluster can fill a volume with the files of a project directory
+    # A service with disposable data (`pin_to_data: false`) creates no cluster volume. But if a volume of that name
+    # exists, the service uses it, rather than getting a second one from the engine.
     return service.spec.pin_to_data or mount.is_external or _has_volume(state, service, mount)
 
 
 def _has_volume(state: ClusterState, service: Service, mount: Mount) -> bool:
     """Return whether a mount's volume exists, or will be created for another service of the stack."""
-    return _base_name(service, mount, 1) in state.volumes or any(_writers_in_stack(state, service, mount))
+    return _base_name(service, mount, slot=1) in state.volumes or any(_writers_in_stack(state, service, mount))
 
 
 def _writers_in_stack(state: ClusterState, service: Service, mount: Mount) -> Iterator[Service]:
@@ -360,9 +384,10 @@ def _writers_in_stack(state: ClusterState, service: Service, mount: Mount) -> It
                 yield stored.value
 
 
-def _claim(state: ClusterState, service: Service, mount: Mount, slot: int, node: NodeId) -> VolumeClaim:
+def _build_claim(state: ClusterState, service: Service, mount: Mount, slot: int, node: NodeId) -> VolumeClaim:
+    """Return the claim for one mount of a replica, with the name of the volume that this replica uses."""
     if service.spec.mode is ServiceMode.GLOBAL:
-        return _claim_on_node(state, service, mount, node)
+        return _build_global_claim(state, service, mount, node)
     name = _base_name(service, mount, slot)
     if SLOT_PLACEHOLDER.search(mount.source):
         return VolumeClaim(name, mount, slot)
@@ -371,8 +396,12 @@ def _claim(state: ClusterState, service: Service, mount: Mount, slot: int, node:
     return VolumeClaim(name if slot <= 1 else f"{name}~{slot}", mount, slot)
 
 
-def _claim_on_node(state: ClusterState, service: Service, mount: Mount, node: NodeId) -> VolumeClaim:
-    name = _base_name(service, mount, 0)
+def _build_global_claim(state: ClusterState, service: Service, mount: Mount, node: NodeId) -> VolumeClaim:
+    """Return the claim for one mount of a global service's task on a node.
+
+    Each node has its own copy of the volume. The first copy has the plain name, and the others end in `~node-ID`.
+    """
+    name = _base_name(service, mount, slot=0)
     if mount.is_external or mount.is_shared:
         return VolumeClaim(name, mount)
     first_copy = state.volumes.get(name)
@@ -380,22 +409,24 @@ def _claim_on_node(state: ClusterState, service: Service, mount: Mount, node: No
     is_first_copy_here = first_copy is not None and first_copy.value.node == node
     if is_first_copy_here and (mount.read_only or per_node_name not in state.volumes):
         return VolumeClaim(name, mount)
-    is_first = first_copy is None and per_node_name not in state.volumes and not mount.read_only
-    return VolumeClaim(per_node_name, mount, first_copy=name if is_first else "")
+    may_become_first_copy = first_copy is None and per_node_name not in state.volumes and not mount.read_only
+    return VolumeClaim(per_node_name, mount, first_copy=name if may_become_first_copy else "")
 
 
 def _is_per_replica(state: ClusterState, service: Service, mount: Mount) -> bool:
+    """Return whether each replica has its own volume for a mount, which is always so for an anonymous volume."""
     if not mount.source:
         return True
     if service.spec.volume_mode is not VolumeMode.PER_REPLICA or mount.is_shared:
         return False
     if not mount.read_only:
         return True
-    # A copy that nothing writes would be empty.
+    # A read-only mount is per replica only if a writer in the stack is too. Otherwise the copies would stay empty.
     return any(other.spec.volume_mode is VolumeMode.PER_REPLICA for other in _writers_in_stack(state, service, mount))
 
 
 def _base_name(service: Service, mount: Mount, slot: int) -> str:
+    """Return the name of a mount's volume, without the suffix for a further replica or node."""
     if mount.kind is MountKind.BIND:
         return f"{service.stack}~host-{path_label(host_path_of(mount, slot))}"
     if mount.source:

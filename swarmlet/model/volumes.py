@@ -1,7 +1,8 @@
 """Volumes: the cluster's record of where data is, the operations that change it, and what nodes report about it.
 
 Invariants:
-- A volume has one primary node. Only an operation changes the node or replaces the content; it increments the epoch.
+- A volume has one primary node, which holds its writable copy. Only an operation changes that node or replaces the
+  content, and doing so increments the volume's epoch.
 - The copy on disk carries the volume's id and epoch. A node mounts it only if both match the committed record.
 - Once a volume is provisioned, a missing copy is an error. Nothing creates an empty one in its place.
 - A volume outlives its tasks, services, stack and node. Only an explicit request deletes it.
@@ -22,15 +23,16 @@ VOLUMES = "volumes/"
 VOLUME_OPERATIONS = "volume-operations/"
 VOLUME_COPIES_MAX = 3
 EXPORT_SNAPSHOT_PREFIX = "for-export-"
-"""Nodes delete a snapshot with this prefix if the client that exports it has not."""
+"""Names a snapshot that a client is exporting. The node deletes it if the client fails to."""
 CLONE_SNAPSHOT_PREFIX = "for-clone-"
 """Nodes take such a snapshot to fill a clone from it, and delete it afterwards."""
 DEPLOY_SNAPSHOT_PREFIX = "before-revision-"
 REPLACED_SNAPSHOT_PREFIX = "before-epoch-"
-"""The data that a restore has replaced. Its name ends with the new epoch."""
+"""Names a snapshot of the data that a restore has replaced. The name ends with the new epoch."""
 POINT_SNAPSHOT_PREFIX = "point-"
-"""A point in time: one of the periodic snapshots of a btrfs volume. Its name ends with its Unix time, rounded up."""
+"""Names one of the periodic snapshots ("points in time") of a btrfs volume. The name ends with its Unix time."""
 RESERVE_SHARE = 0.1
+"""The fraction of a disk that stays free for the services, within the two limits below."""
 RESERVE_BYTES_MIN = 32 << 20
 RESERVE_BYTES_MAX = 1 << 30
 CLUSTER_VOLUME_NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9_.~-]*$"
@@ -62,16 +64,16 @@ class VolumeOptions(FrozenModel):
     max_lag_s: float = Field(default=60.0, ge=0)
     """Failover is automatic only if it loses at most this many seconds of writes, which include the lease."""
     lease_s: float = Field(default=LEASE_S, ge=LEASE_MIN_S, le=LEASE_S)
-    """The longest lease of its writers, and thus the wait before a failover."""
+    """The longest that a writer may run without the leader's confirmation, and thus the wait before a failover."""
     backup: BackupPolicy | None = None
     is_left_out_of_backups: bool = False
-    """The backups of the other volumes of its services do not include it."""
+    """Leave this volume out when the other volumes of its services are backed up."""
     btrfs: bool = False
     size_bytes: int = 0
     """The btrfs quota of its data, without snapshots. 0 means none."""
     snapshot_interval_s: float = Field(default=60.0, ge=2)
     keep_snapshots_s: float = Field(default=24 * 3600.0, ge=0)
-    """For how long a btrfs volume keeps points in time. 0 takes none."""
+    """For how long a btrfs volume keeps its periodic snapshots. 0 takes none."""
 
     @property
     def volume_class(self) -> VolumeClass:
@@ -99,19 +101,19 @@ class Delivery(FrozenModel):
     """The result of merging a project's relative directory into its volume. The counts are of files and links."""
 
     value: PublicName = Field(max_length=64)
-    """The id of the seed's version."""
+    """The id of the uploaded version of the directory that was merged (`workloads.seeds`)."""
     added: int = 0
     updated: int = 0
     deleted: int = 0
     conflicts: tuple[Annotated[PublicLocation, Field(max_length=1024)], ...] = Field(default=(), max_length=100)
-    """The first paths that both sides have changed. The volume keeps the service's version."""
+    """The first paths that both the project and the service have changed. The volume keeps the service's version."""
     conflict_count: int = 0
     held_back: int = 0
-    """The files that were not deleted, because the directory lacks too many of them."""
+    """The number of files not deleted, for safety, because the directory lacks most of the files sent earlier."""
 
     @property
     def outcome(self) -> tuple[str, tuple[str, ...], int]:
-        """The part of the result that a repeated merge reproduces."""
+        """The part of the result that stays the same when the merge is repeated."""
         return self.value, self.conflicts, self.held_back
 
 
@@ -124,16 +126,20 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     stack: StackName
     volume_class: VolumeClass = VolumeClass.LOCAL
     node: NodeId
-    """The primary. It is kept when that node is removed, so that the volume is reported as lost, not as new.
+    """The primary: the node with the writable copy. A network volume has none.
 
-    A network volume has none.
+    It stays set when that node is removed, so that the volume is reported as lost instead of being created anew.
     """
     epoch: int = 1
+    """Rises whenever the primary changes or the content is replaced. Copies from earlier epochs are never mounted."""
     created_at: float
     is_provisioned: bool = False
     """The primary has created its copy. Until then there is no data, and the volume may be assigned elsewhere."""
     is_initialized: bool = False
-    """Its writers have been ready once. A database cannot recover from a copy that was taken during its first start."""
+    """The services that write to it have been ready at least once.
+
+    A database cannot recover from a copy that was taken before that, during its first start.
+    """
     service: ServiceId = ServiceId("")
     """The service that an anonymous volume belongs to; empty for all other volumes."""
     slot: int = 0
@@ -149,13 +155,14 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     operation: PublicName = ""
     """The id of the operation in progress. A volume takes part in at most one at a time."""
     is_awaiting_restore: bool = False
-    """Its stack is being restored and it still has its former content, so no task may use the stack's volumes."""
+    """The stack is being restored and this volume still has its old content, so no task may use the stack's volumes."""
     lock: EncryptedText = ""
     """The token of a migration that is copying the data elsewhere, or has done so. No task may use a locked volume."""
     last_loss: DataLoss | None = None
     delivery: Delivery | None = None
+    """The result of the last merge of a project directory into this volume."""
     is_external: bool = False
-    """It was last declared `external`, or was created by hand and not declared since. `volume prune` keeps it."""
+    """The volume was last declared `external`, or was created by hand and never declared. `volume prune` keeps it."""
 
     @property
     def ref(self) -> VolumeRef:
@@ -173,7 +180,7 @@ class OperationKind(StrEnum):
     MOVE = "move"
     """Copy the volumes to another node, or to another storage class on the same node, without losing a write."""
     FAILOVER = "failover"
-    """Fence the primary and promote a replica."""
+    """Make sure that the writers on the lost primary have stopped, then promote a replica."""
     RESTORE = "restore"
     """Create a volume, or replace its content, from a `RestoreSource`."""
     SNAPSHOT = "snapshot"
@@ -210,7 +217,7 @@ class RestoreSource(FrozenModel):
     names: dict[PublicName, PublicName] = Field(default_factory=dict)
     """By volume: the name of its snapshot, or the id of its backup."""
     records: dict[PublicName, PublicName] = Field(default_factory=dict)
-    """By volume: the name of the record that has its backup."""
+    """By volume: the name of the `VolumeBackups` record that lists its backup."""
     policies: dict[PublicName, BackupPolicy] = Field(default_factory=dict)
     """By volume, for a dump that is restored under another name: the policy that says how to load it."""
     is_compared: bool = False
@@ -218,7 +225,7 @@ class RestoreSource(FrozenModel):
     node: NodeId = NO_NODE
     """The node that holds the snapshots. Snapshots stay where they were taken when a volume moves."""
     origins: dict[PublicName, VolumeRef] = Field(default_factory=dict)
-    """By volume, for a clone: the volume on the same node that has its snapshot."""
+    """By volume, when a clone is filled: the parent's volume on the same node whose snapshot is copied."""
 
 
 class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):
@@ -238,9 +245,9 @@ class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):
     is_forced: bool = False
     """An operator requested this failover, and accepts any loss of writes."""
     is_joint: bool = False
-    """Its owner advances it in step with others, so that all of them succeed in one transaction, or none does."""
+    """The operation is advanced together with others by the code that started it, so that all commit or none does."""
     adopted: dict[PublicName, int] = Field(default_factory=dict)
-    """The volumes for which a failover takes the data that the target already has, and the epoch of that data."""
+    """The volumes for which a failover uses the data that the target node already has, each with that data's epoch."""
     reason: EncryptedText = ""
     error: EncryptedText = ""
     is_cancelled: bool = False
@@ -293,29 +300,29 @@ class CopyReport(FrozenModel):
     role: CopyRole
     epoch: int = 0
     has_data: bool = False
-    """It has files of that epoch that were once mounted, not only snapshots or a replica."""
+    """The node has files of that epoch that tasks have mounted, not only snapshots or a replica."""
     used_bytes: int | None = None
     """None until measured. Refreshed rarely, like `free_bytes`."""
     free_bytes: int | None = None
     """Free space of the file system that holds the copy."""
     capacity_bytes: int | None = None
     synced_at: float = 0.0
-    """For a replica: the Unix time at which the primary took the newest snapshot that it has of the whole group.
+    """For a replica: when the primary took the newest snapshot that this node has of all volumes in the group.
 
-    While replication works, this is refreshed only every third of `max_lag_s`.
+    While replication works, this Unix time is refreshed only every third of `max_lag_s`.
     """
     have_writers_started: bool = False
     """For the primary of a volume that is not initialized yet: its writers have become ready."""
     snapshots: tuple[SnapshotInfo, ...] = ()
     points: tuple[int, ...] = ()
-    """The Unix times of its points in time, which `snapshots` leaves out to keep the report small."""
+    """The Unix times of the periodic snapshots, which `snapshots` leaves out to keep the report small."""
     operation: PublicName = ""
     """The operation that the remaining fields describe."""
     completed_step: OperationStep | None = None
     copied_bytes: int = 0
     total_bytes: int = 0
     replica_age_s: float | None = None
-    """For the target of a failover: an upper bound on its replica's age when the primary was fenced, if known."""
+    """On the target of a failover: an upper bound on its replica's age when the old writers were stopped, if known."""
     error: PublicReport = ""
     """Why the node has given up the operation, or else why the copy is unusable or not replicated."""
 

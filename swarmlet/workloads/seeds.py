@@ -1,7 +1,7 @@
-"""Seeds: the bundles that deploys deliver into the volumes of a Compose project's relative directories.
+"""Seeds: the files that a deploy copies from a Compose project's directory into the volume that replaces it.
 
-A seed is stored like a config of its stack, under the name in `Mount.seed`. A version is kept while a template refers
-to it, or while it is the last one that its volume has received.
+A seed is a bundle of files (`model.bundles`), stored like a config of its stack under the name in `Mount.seed`. A
+version is kept while a task template refers to it, or while it is the last version that its volume has received.
 """
 
 from swarmlet.model.objects import TEMPLATES
@@ -16,10 +16,10 @@ def list_bundle_versions(state: ClusterState, name: str) -> dict[str, SecretValu
 
 
 def find_desired_seed(state: ClusterState, name: str) -> SecretValue | None:
-    """Return the version of a seed that its volume should have, or None if nothing was ever sent.
+    """Return the version of a seed that its volume should have, or None if no deploy has sent one.
 
-    That is the last one deployed, unless a service that mounts it has been rolled back. The services share one
-    directory, so the answer must not depend on which of them starts next.
+    That is the last version deployed. But if services that mount the seed have been rolled back, it is the newest of
+    their versions. All these services share one directory, so the answer must not depend on which of them starts next.
     """
     secret = state.tables[SECRETS].objects.get(secret_id(SecretKind.CONFIG, name))
     if secret is None:
@@ -38,7 +38,11 @@ def find_desired_seed(state: ClusterState, name: str) -> SecretValue | None:
 
 
 def find_seeds_in_use(state: ClusterState) -> set[str]:
-    """Return the ids of the versions that a service, a task, a rollback or a volume's next merge may need."""
+    """Return the ids of the seed versions that must not be garbage-collected.
+
+    A service, a task or a rollback may need the version in any stored template. A volume needs the version that it last
+    received, as the base for merging the next one.
+    """
     version_ids = set()
     for template in state.tables[TEMPLATES].objects.values():
         for mount in template.value.mounts:

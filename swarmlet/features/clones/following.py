@@ -31,8 +31,8 @@ from swarmlet.workloads.stack_isolation import (
     Isolation,
     close_service,
     collect_specs,
-    follow_restrictions,
     impose_restrictions,
+    update_recorded_restrictions,
 )
 
 log = structlog.get_logger()
@@ -101,7 +101,7 @@ def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, sto
         return CloneUpdate(stored, build(clone.restrictions))
     recorded = Isolation(state, parent, clone.name, clone=clone).record_restrictions(collect_specs(state, parent))
     present = decrypt_texts(recorded, parent, find)
-    transaction = build(follow_restrictions(clone.restrictions, present, moves_tasks=True))
+    transaction = build(update_recorded_restrictions(clone.restrictions, present, updates_constraints=True))
     excluded_node = _find_stranded_data(inputs, clone.name, transaction)
     if not excluded_node:
         return CloneUpdate(stored, transaction)
@@ -109,7 +109,9 @@ def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, sto
         f"the clone {clone.name} has data on {excluded_node}, which the placement constraints of {parent} now exclude: "
         f"remove it with 'swarmlet stack rm {clone.name}', and clone again"
     )
-    return CloneUpdate(stored, build(follow_restrictions(clone.restrictions, present, moves_tasks=False)), problem)
+    return CloneUpdate(
+        stored, build(update_recorded_restrictions(clone.restrictions, present, updates_constraints=False)), problem
+    )
 
 
 def _convert_routes(

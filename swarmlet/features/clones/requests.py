@@ -9,7 +9,7 @@ from swarmlet.features.revisions.core.saved_data import find_data_at
 from swarmlet.features.volumes.core.cluster import is_available, is_missing
 from swarmlet.model.backups import Backup
 from swarmlet.model.clones import CLONES, Clone, CloneStep
-from swarmlet.model.databases import owns_file_format
+from swarmlet.model.databases import looks_like_database
 from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy, stack_of
 from swarmlet.model.spec import FILE_NAME_PATTERN, ServiceSpec
 from swarmlet.model.state import ClusterState
@@ -69,7 +69,7 @@ def plan_clone(
             cause = "it has no backup" if request.from_backup else "it is a host path or a share"
             warnings.append(f"{volume.path or volume.name} is EMPTY in the clone, because {cause}")
             lacks_database |= bool(DATABASE_FILE_PATTERN.search(volume.path))
-            lacks_database |= any(owns_file_format(service.spec) for service in usage.services_of(volume))
+            lacks_database |= any(looks_like_database(service.spec) for service in usage.services_of(volume))
         elif not is_available(inputs, volume.node) or is_missing(inputs, volume):
             raise refuse(name, f"the data of volume {volume.name} is not available: wait, or pass --from-backup")
         else:
@@ -165,7 +165,7 @@ def _select_held(clone: StackName, specs: Mapping[str, ServiceSpec], sanitizer: 
         return bool(spec.template.ports or spec.unlisted_networks or spec.served_routes or spec.template.ingress_ports)
 
     needed = set[str]()
-    pending = [*specs[sanitizer[0]].depends_on, *(name for name, spec in specs.items() if owns_file_format(spec))]
+    pending = [*specs[sanitizer[0]].depends_on, *(name for name, spec in specs.items() if looks_like_database(spec))]
     while pending:
         if (name := pending.pop()) in specs.keys() - needed:
             needed.add(name)

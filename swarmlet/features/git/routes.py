@@ -45,7 +45,7 @@ from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_co
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.outbound.http import create_tls_client_context
-from swarmlet.workloads.admission.clones import check_follow_names
+from swarmlet.workloads.admission.clones import check_git_stack_names
 from swarmlet.workloads.admission.refusals import require_stack
 
 APPROVALS_MAX = 50
@@ -84,7 +84,7 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
     deploy_key, recipient, private = await asyncio.to_thread(generate_keys, stack)
 
     def build(state: ClusterState) -> Transaction:
-        check_follow_names(state, stack, has_previews=options.previews is not None)
+        check_git_stack_names(state, stack, has_previews=options.previews is not None)
         data_key, encrypt = vault.prepare_encryption(state)
         before, keys = state.tables[GIT_SOURCES].objects.get(stack), state.tables[GIT_KEYS].objects.get(stack)
         approved = before.value.approved if before else ()

@@ -31,18 +31,18 @@ class FeatureLevel(StoredModel, key=FEATURE_LEVEL):
 class NeedsUpgrade(SwarmletError):
     """A write uses a feature that some member's release does not support."""
 
-    def __init__(self, what: str, level: int, behind: Sequence[str] = ()) -> None:
-        who = f" ({', '.join(behind)})" if behind else ""
+    def __init__(self, what: str, level: int, outdated_nodes: Sequence[str] = ()) -> None:
+        node_list = f" ({', '.join(outdated_nodes)})" if outdated_nodes else ""
         super().__init__(
-            f"{what} can't be used before all nodes are upgraded{who}: an older node could not read it. "
+            f"{what} can't be used before all nodes are upgraded{node_list}: an older node could not read it. "
             "Upgrade them, or `swarmlet node forget` those that never return, then try again; or leave it out"
         )
         self.what = what
         self.level = level
 
-    def with_outdated_nodes(self, behind: Sequence[str]) -> "NeedsUpgrade":
+    def with_outdated_nodes(self, outdated_nodes: Sequence[str]) -> "NeedsUpgrade":
         """Return a copy of the error that lists the nodes still to be upgraded."""
-        return NeedsUpgrade(self.what, self.level, behind)
+        return NeedsUpgrade(self.what, self.level, outdated_nodes)
 
 
 def downgrade_to_level(value: ModelT, level: int, added: Mapping[str, VersionedFeature] = VERSIONED_FEATURES) -> ModelT:
@@ -52,41 +52,45 @@ def downgrade_to_level(value: ModelT, level: int, added: Mapping[str, VersionedF
     return downgraded
 
 
-def _downgrade(value: Any, newer: Mapping[str, VersionedFeature]) -> Any:
-    """Downgrade a value recursively. Return the same object if nothing changes."""
+def _downgrade(value: Any, newer_features: Mapping[str, VersionedFeature]) -> Any:
+    """Return a value without the features in `newer_features`, recursively. An unchanged value is not copied."""
     match value:
         case FrozenModel():
-            changes = {name: after for name, before, after in _fields(value, newer) if after is not before}
+            changes = {
+                name: after for name, before, after in _downgrade_fields(value, newer_features) if after is not before
+            }
             return value.model_copy(update=changes) if changes else value
-        case Enum() if (row := newer.get(f"{type(value).__name__}.{value.value}")) is not None:
-            return type(value)(_fallback_value(row, None))
+        case Enum() if (feature := newer_features.get(f"{type(value).__name__}.{value.value}")) is not None:
+            return type(value)(_fallback_value(feature, None))
         case tuple():
-            items = [_downgrade(item, newer) for item in value]
+            items = [_downgrade(item, newer_features) for item in value]
             is_unchanged = all(new_item is old_item for new_item, old_item in zip(items, value, strict=True))
             return value if is_unchanged else tuple(items)
         case dict():
-            entries = {key: _downgrade(item, newer) for key, item in value.items()}
+            entries = {key: _downgrade(item, newer_features) for key, item in value.items()}
             return value if all(entries[key] is item for key, item in value.items()) else entries
         case _:
             return value
 
 
-def _fields(value: FrozenModel, newer: Mapping[str, VersionedFeature]) -> list[tuple[str, Any, Any]]:
+def _downgrade_fields(value: FrozenModel, newer_features: Mapping[str, VersionedFeature]) -> list[tuple[str, Any, Any]]:
     """Return (name, current value, downgraded value) for each field."""
     fields = []
     for name, declared in type(value).model_fields.items():
         current = getattr(value, name)
-        feature = newer.get(f"{type(value).__name__}.{name}")
+        feature = newer_features.get(f"{type(value).__name__}.{name}")
         default = declared.get_default(call_default_factory=True)
+        # A new field counts as used if it differs from its default. An existing field has a test for new values.
         if feature is not None and (feature.is_new(current) if feature.is_new else current != default):
             downgraded = _fallback_value(feature, default)
         else:
-            downgraded = _downgrade(current, newer)
+            downgraded = _downgrade(current, newer_features)
         fields.append((name, current, downgraded))
     return fields
 
 
-def _fallback_value(row: VersionedFeature, default: Any) -> Any:
-    if row.instead is DowngradeAction.REFUSED:
-        raise NeedsUpgrade(row.what, row.level)
-    return default if row.instead is DowngradeAction.DEFAULT else row.instead
+def _fallback_value(feature: VersionedFeature, default: Any) -> Any:
+    """Return what to write in place of a feature that is too new. Raises `NeedsUpgrade` if it has no substitute."""
+    if feature.instead is DowngradeAction.REFUSED:
+        raise NeedsUpgrade(feature.what, feature.level)
+    return default if feature.instead is DowngradeAction.DEFAULT else feature.instead

@@ -33,14 +33,14 @@ ReferenceResolver = Callable[[int, bytes], Any]
 
 
 def decode_tolerantly(
-    kind: type[ModelT], data: bytes, refer: ReferenceResolver = msgpack.ExtType, faults_max: float = inf
+    kind: type[ModelT], data: bytes, resolve_reference: ReferenceResolver = msgpack.ExtType, faults_max: float = inf
 ) -> DecodeResult[ModelT]:
     """Decode a msgpack object, dropping the parts that this release does not understand.
 
     Set `faults_max` for untrusted data, because each validation error costs another pass over the object.
     """
     try:
-        plain = msgpack.unpackb(data, ext_hook=refer)
+        plain = msgpack.unpackb(data, ext_hook=resolve_reference)
     except (msgpack.UnpackException, ValueError) as error:
         return DecodeResult(None, str(error) or type(error).__name__)
     return validate_tolerantly(kind, plain, faults_max)
@@ -62,12 +62,17 @@ def validate_tolerantly(kind: type[ModelT], plain: Any, faults_max: float = inf)
     return DecodeResult(None, problem)
 
 
-def _remove_invalid_part(plain: Any, place: tuple[int | str, ...], *, is_missing: bool) -> bool:
-    """Remove the invalid part, or the parent of a missing field. Return False if that would be the whole object."""
+def _remove_invalid_part(plain: Any, error_path: tuple[int | str, ...], *, is_missing: bool) -> bool:
+    """Delete the value at a pydantic error's path, or the object that lacks a required field.
+
+    Return False if that would be the whole object.
+    """
+    # Follow the path, recording each (container, key) on the way.
     steps: list[tuple[Any, int | str]] = []
     current = plain
-    for part in place[:-1] if is_missing else place:
-        if _has(current, part):  # otherwise it names the union member that pydantic tried
+    for part in error_path[:-1] if is_missing else error_path:
+        # A step that is not in the data is the name of the union member that pydantic tried, and is skipped.
+        if _has_item(current, part):
             steps.append((current, part))
             current = current[part]
     if not steps:
@@ -77,7 +82,8 @@ def _remove_invalid_part(plain: Any, place: tuple[int | str, ...], *, is_missing
     return True
 
 
-def _has(plain: Any, part: int | str) -> bool:
+def _has_item(plain: Any, part: int | str) -> bool:
+    """Return whether a decoded dict has this key, or a decoded list has this index."""
     if isinstance(plain, dict):
         return part in plain
     return isinstance(plain, list) and isinstance(part, int) and part < len(plain)
@@ -94,23 +100,26 @@ def extract_string_field(data: bytes, name: str) -> str:
 
 
 def preserve_unknown_fields(
-    kind: type[ModelT], before: bytes, after: bytes, refer: ReferenceResolver = msgpack.ExtType
+    kind: type[ModelT], stored: bytes, updated: bytes, resolve_reference: ReferenceResolver = msgpack.ExtType
 ) -> bytes:
-    """Return `after` with the fields of `before` that this release does not understand copied into it."""
-    decoded = decode_tolerantly(kind, before, refer).value
+    """Return `updated` with the fields of `stored` that this release does not understand copied into it."""
+    decoded = decode_tolerantly(kind, stored, resolve_reference).value
     if decoded is None:
-        return after
-    plain = msgpack.unpackb(after)
-    _restore_unchanged(msgpack.unpackb(before), msgpack.unpackb(encode(decoded)), plain)
+        return updated
+    plain = msgpack.unpackb(updated)
+    _restore_unchanged_fields(msgpack.unpackb(stored), msgpack.unpackb(encode(decoded)), plain)
     return msgpack.packb(plain, use_bin_type=True)
 
 
-def _restore_unchanged(before: dict[str, Any], understood: dict[str, Any], after: dict[str, Any]) -> None:
-    """Restore the original value of each field that the writer did not change."""
-    for name, value in before.items():
-        read_as = understood.get(name)
-        written = after.get(name)
-        if written == read_as:
-            after[name] = value
-        elif isinstance(value, dict) and isinstance(read_as, dict) and isinstance(written, dict):
-            _restore_unchanged(value, read_as, written)
+def _restore_unchanged_fields(stored: dict[str, Any], understood: dict[str, Any], updated: dict[str, Any]) -> None:
+    """Put the stored value, with its unknown parts, back into each field of `updated` that the writer did not change.
+
+    `understood` is the stored object as this release decoded it, which is what the writer started from.
+    """
+    for name, stored_value in stored.items():
+        understood_value = understood.get(name)
+        updated_value = updated.get(name)
+        if updated_value == understood_value:
+            updated[name] = stored_value
+        elif isinstance(stored_value, dict) and isinstance(understood_value, dict) and isinstance(updated_value, dict):
+            _restore_unchanged_fields(stored_value, understood_value, updated_value)

@@ -26,10 +26,11 @@ class UpgradeOrder(StrEnum):
     """The leader's order to one node."""
 
     STAGE = "stage"
+    """Download and install the release, without running it yet."""
     SWITCH = "switch"
     """Run the release on trial: the node reverts by itself if the agent fails."""
     KEEP = "keep"
-    """End the trial."""
+    """End the trial, and keep the new release."""
     REVERT = "revert"
 
 

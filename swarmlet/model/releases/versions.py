@@ -64,7 +64,7 @@ class VersionedFeature(Struct, frozen=True):
     what: str
     """Human-readable feature name for error messages."""
     instead: Any = DowngradeAction.REFUSED
-    """What to write until the level is reached: an `DowngradeAction` member or a substitute value.
+    """What to write until the level is reached: a `DowngradeAction` member or a substitute value.
 
     Gossip writes cannot be refused.
     """

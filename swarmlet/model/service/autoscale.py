@@ -17,7 +17,7 @@ METRICS_MAX = 8
 POLICIES_MAX = 8
 STABILIZATION_S_MAX = 3_600.0
 PERIOD_S_MAX = 1_800.0
-"""Both as in Kubernetes."""
+"""This limit and `STABILIZATION_S_MAX` are the same as in Kubernetes."""
 
 AUTOSCALING = "autoscaling/"
 
@@ -66,6 +66,7 @@ class PrometheusMetric(FrozenModel):
     @property
     def key(self) -> str:
         """A short hash that identifies the metric in gossip."""
+        # The target is replaced by a constant, so that changing it does not change the metric's identity.
         normalized = PrometheusMetric(
             port=self.port, path=self.path, name=self.name, labels=dict(sorted(self.labels.items())), target_average=1.0
         )
@@ -117,7 +118,7 @@ class AutoscalerState(StoredModel, key=AUTOSCALING + "{service}"):
 
     service: ServiceId
     levels: tuple[ReplicaRecommendation, ...]
-    """Oldest first, covering the longest stabilization window."""
+    """The past recommendations, oldest first, covering the longest stabilization window."""
     seen_at: float = 0.0
     """Time of the last recorded evaluation. Written on each change, and periodically while a scale-down is pending."""
     moves: tuple[tuple[float, int], ...] = ()

@@ -25,7 +25,7 @@ DEFAULT_CAPABILITIES = frozenset({
 })  # fmt: skip
 """Docker's default capabilities, except `NET_RAW`."""
 NET_RAW = "NET_RAW"
-"""It lets a task forge its source address, by which network policy identifies it."""
+"""This capability lets a task forge its source address, which network policy uses to identify the task."""
 
 
 class PullPolicy(StrEnum):
@@ -90,7 +90,10 @@ class FileMount(FrozenModel):
     target: PublicLocation
     """Absolute path in the container."""
     content_base64: MovedText = Field(repr=False)
-    """As read from a Compose file. It is never stored: a deploy replaces it by a `value`."""
+    """The content as the Compose parser has read it.
+
+    It is never stored: a deploy encrypts it and sets `value` instead.
+    """
     uid: int = Field(default=0, ge=0)
     gid: int = Field(default=0, ge=0)
     mode: FileMode = 0o444
@@ -100,7 +103,10 @@ class FileMount(FrozenModel):
     value: PublicName = ""
     """The ID of its encrypted `SecretValue`."""
     path: PublicLocation = ""
-    """The relative path in the Compose project, if that is mounted. The value is then the index of its bundle."""
+    """Set if the mount is a file or directory of the Compose project: its relative path.
+
+    `value` then refers to the index of the uploaded files (`model.bundles`).
+    """
     is_directory: bool = False
 
     @property
@@ -191,6 +197,7 @@ def is_reserved_mount_target(target: str) -> bool:
     """Return whether a mount would replace files that the engine or OCI runtime trusts while it sets a container up."""
     path = normpath("/" + target.lstrip("/"))
     if path == "/etc":
-        return True  # Podman opens `passwd` and `group` of such a mount on the host, and follows links
+        # Podman opens `passwd` and `group` of such a mount on the host, and follows symbolic links in doing so.
+        return True
     is_device = path in ("/dev", "/dev/null", "/dev/console", "/dev/ptmx")
     return is_device or f"{path}/".startswith(("/dev/pts/", "/proc/"))

@@ -48,7 +48,10 @@ class ForwardAuth(FrozenModel):
     request_headers: tuple[PublicName, ...] = ()
     """The client's headers to send to the service. Empty sends all."""
     response_headers: tuple[PublicName, ...] = ()
-    """Headers to copy from an approval to the request, or `Set-Cookie` to the response. The client's are removed."""
+    """Headers to copy from the auth service's approval to the request; `Set-Cookie` goes to the response instead.
+
+    The client's own headers with these names are removed.
+    """
 
 
 class BackendTls(FrozenModel):
@@ -89,11 +92,11 @@ class HttpMiddleware(FrozenModel):
     body_bytes_max: int = Field(default=0, ge=0)
     """0: no limit."""
     regex_redirects: tuple[RegexRedirect, ...] = ()
-    """The first that changes the URL applies, before authentication."""
+    """The first redirect that changes the URL applies, before authentication."""
     users: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
     """Allowed users and their bcrypt password hashes. Empty disables authentication."""
     forward_auth: tuple[ForwardAuth, ...] = ()
-    """All must approve, in this order. They see the original path."""
+    """The auth services that must all approve a request, in this order. They see the path before any rewrite."""
     rewrites: tuple[PathRewrite, ...] = ()
     """Applied in this order, after authentication and `strips_path`."""
     request_headers: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
@@ -120,6 +123,7 @@ class HttpPolicy(HttpMiddleware):
     middlewares: tuple[PublicName, ...] = ()
     """Names of shared middlewares. The route denies all requests while one is undefined."""
     strips_path: bool = False
+    """Remove the route's path prefix from a request before forwarding it."""
     redirect: PublicLocation = ""
     """Redirect clients to this URL, with the rest of their path appended, instead of proxying."""
     plain: PlainHttpMode = PlainHttpMode.AUTO
@@ -157,4 +161,4 @@ class HttpRoute(FrozenModel):
     policy: HttpPolicy | None = None
     """None if nodes do not serve the route; it is then used only for exports."""
     source_host: PublicLocation | None = None
-    """In a copy of a stack: the host in the files, from which `host` was derived."""
+    """In a copy of a stack: the host name in the Compose file, from which the copy's `host` was derived."""

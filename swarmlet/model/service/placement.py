@@ -67,6 +67,7 @@ class Toleration(FrozenModel):
 
     def intersection(self, other: "Toleration") -> "Toleration | None":
         """Return the intersection of two tolerations, or None if no taint matches both."""
+        # An empty key, and None for a value or effect, match anything. Two different specific values match no taint.
         keys = {self.key, other.key} - {""}
         values = {self.value, other.value} - {None}
         effects = {self.effect, other.effect} - {None}
@@ -96,10 +97,10 @@ class Constraint(FrozenModel):
     value: PublicName
     equal: bool = True
 
-    def is_satisfied_by(self, found: str) -> bool:
+    def is_satisfied_by(self, node_value: str) -> bool:
         """Return whether a node's attribute value satisfies the constraint. Architectures use image naming."""
         expected = normalize_architecture(self.value) if self.attribute == ARCHITECTURE else self.value
-        return (found.casefold() == expected.casefold()) is self.equal
+        return (node_value.casefold() == expected.casefold()) is self.equal
 
     def __str__(self) -> str:
         return f"{self.attribute}{'==' if self.equal else '!='}{self.value}"

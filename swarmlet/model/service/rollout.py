@@ -114,14 +114,14 @@ class RolloutPolicy(FrozenModel):
 
     def with_stop_first_order(self) -> "RolloutPolicy":
         """Return a copy that uses stop-first order for both updates and rollbacks."""
-        desired = {"order": UpdateOrder.STOP_FIRST}
-        rollback = self.rollback.model_copy(update=desired) if self.rollback else None
-        return self.model_copy(update={"update": self.update.model_copy(update=desired), "rollback": rollback})
+        stop_first = {"order": UpdateOrder.STOP_FIRST}
+        rollback = self.rollback.model_copy(update=stop_first) if self.rollback else None
+        return self.model_copy(update={"update": self.update.model_copy(update=stop_first), "rollback": rollback})
 
 
 def compute_max_surge(policy: RolloutPolicy, desired: int, *, is_rollback: bool = False) -> int:
     """Return the maximum number of tasks above the desired count during a rollout."""
-    paced = policy.effective_update_policy(is_rollback)
+    update_policy = policy.effective_update_policy(is_rollback)
     if policy.blue_green:
         return max(1, desired)
-    return paced.max_parallel_updates(desired) if paced.order is UpdateOrder.START_FIRST else 0
+    return update_policy.max_parallel_updates(desired) if update_policy.order is UpdateOrder.START_FIRST else 0

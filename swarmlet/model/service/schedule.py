@@ -21,7 +21,7 @@ INTERVAL_MIN_S = 5
 MISSED_RUNS_MAX = 1_000
 """Missed runs are counted only up to this limit, to bound the work after a long outage."""
 EXPRESSION_CHARS_MAX = 200
-_TIES_MAX = 200
+_REPEATED_TIMES_MAX = 200
 """Maximum number of duplicate times that cronsim may yield in a repeated hour."""
 _MACROS = {
     "@yearly": "0 0 1 1 *",
@@ -32,7 +32,8 @@ _MACROS = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
-_REFERENCE = datetime(2024, 1, 1, tzinfo=UTC)
+_VALIDATION_START = datetime(2024, 1, 1, tzinfo=UTC)
+"""An arbitrary fixed time, from which an expression is evaluated to check that it ever fires."""
 
 
 class BadSchedule(SwarmletError):
@@ -50,6 +51,7 @@ class Schedule(Struct, frozen=True):
 
     def next_after(self, moment: float) -> float | None:
         """Return the first scheduled Unix time after the given one, or None if there is none within 50 years."""
+        # Start just before the current minute, which may still have a scheduled second left. If not, take the next.
         minute = self._next_minute(moment // 60 * 60 - 1)
         if minute is not None and minute + self.seconds[-1] <= moment:
             minute = self._next_minute(minute)
@@ -58,8 +60,10 @@ class Schedule(Struct, frozen=True):
         return next(minute + second for second in self.seconds if minute + second > moment)
 
     def _next_minute(self, timestamp: float) -> float | None:
+        """Return the start of the first scheduled minute after a Unix time, or None if there is none."""
         times = CronSim(self.minutes, datetime.fromtimestamp(timestamp, self.zone))
-        for _ in range(_TIES_MAX):
+        # When daylight saving time ends, an hour repeats, and cronsim may first yield times that have already passed.
+        for _ in range(_REPEATED_TIMES_MAX):
             candidate = next(times, None)
             if candidate is None:
                 return None
@@ -85,7 +89,7 @@ def parse_schedule(expression: str, zone: str) -> Schedule:
     if len(normalized) > EXPRESSION_CHARS_MAX:
         raise BadSchedule(f"is longer than {EXPRESSION_CHARS_MAX} characters, use five fields like '30 2 * * *'")
     try:
-        parsed = CronSim(normalized, _REFERENCE)
+        parsed = CronSim(normalized, _VALIDATION_START)
         ever_fires = next(parsed, None) is not None
     except CronSimError as error:
         cause = str(error)[:1].lower() + str(error)[1:]
@@ -95,18 +99,19 @@ def parse_schedule(expression: str, zone: str) -> Schedule:
     if not ever_fires:
         raise BadSchedule(f"'{expression}' never fires, use a day that exists, like '0 0 28 2 *'")
 
+    # Check the gaps between the scheduled seconds of a minute.
     seconds = sorted(parsed.seconds)
-    # The last gap reaches into the next minute.
-    following_seconds = [*seconds[1:], seconds[0] + 60]
+    following_seconds = [*seconds[1:], seconds[0] + 60]  # the last gap reaches into the next minute
     gaps = [later - earlier for earlier, later in zip(seconds, following_seconds, strict=True)]
     if min(gaps) < INTERVAL_MIN_S:
         raise BadSchedule(
             f"'{expression}' fires more often than every {INTERVAL_MIN_S} s, use at most '*/{INTERVAL_MIN_S} * * * * *'"
         )
-    return Schedule(" ".join(parsed.parts[1:]), tuple(seconds), _zone(zone))
+    five_fields = " ".join(parsed.parts[1:])  # cronsim's first part is always the seconds
+    return Schedule(five_fields, tuple(seconds), _load_zone(zone))
 
 
-def _zone(name: str) -> ZoneInfo:
+def _load_zone(name: str) -> ZoneInfo:
     try:
         return ZoneInfo(name)
     except (ValueError, OSError, LookupError) as error:

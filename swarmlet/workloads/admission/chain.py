@@ -1,9 +1,11 @@
 """The admission chain: apply defaults, then validation rules, then security policies.
 
-A rule is a small function from a review to one-line refusals; all are reported together. It checks only what the change
-introduces, so an existing problem never blocks scaling. Policies are stricter and check the whole of a service that
-changes or grows. The result is valid only while the state it read is unchanged, so `admit_change` returns transaction
-guards.
+A rule is a small function that takes an `AdmissionReview` and yields one-line refusals. The refusals of all rules are
+reported together. A rule checks only what the change introduces, so an existing problem never blocks scaling. Policies
+are stricter: they check the whole of each service that changes or grows.
+
+The verdict is valid only while the state that admission read is unchanged. So `admit_change` also returns guards:
+transaction preconditions that fail if one of those objects has been modified since.
 """
 
 import math
@@ -61,7 +63,7 @@ class AdmittedChange(NamedTuple):
 
     change: DesiredChange
     compares: tuple[RevisionPrecondition, ...]
-    """Guards on everything that admission read."""
+    """Preconditions that fail the transaction if an object that admission read has been modified since."""
     operations: tuple[Operation, ...]
     """Extra writes that make concurrent claims of ports, routes or volumes conflict."""
 
@@ -69,7 +71,7 @@ class AdmittedChange(NamedTuple):
 def admit_change(
     state: ClusterState,
     change: DesiredChange,
-    who: Initiator = Initiator.PERSON,
+    initiator: Initiator = Initiator.PERSON,
     context: AdmissionContext = EMPTY_ADMISSION_CONTEXT,
     now: float = math.inf,
 ) -> AdmittedChange:
@@ -77,14 +79,17 @@ def admit_change(
 
     `now` is wall-clock time. Without it, no policy exception applies.
     """
-    review = AdmissionReview(state, change, who, context, now)
+    review = AdmissionReview(state, change, initiator, context, now)
+    # Fill in the defaults first, so that the rules see the specs as they will be stored.
     review = replace(review, change=ports.allocate_dynamic_ports(review))
     review = replace(review, change=volumes.complete_mounts(review))
 
     _enforce(RULES, review)
+    # A copy of a stack has only services that already passed the policies, with fewer privileges.
     if not context.is_copy:
         _enforce(POLICIES, review)
 
+    # The caller commits the change with these preconditions, so it fails if the state has changed meanwhile.
     claim_guards, operations = _claim_guards(review)
     task_limit_guards = _task_limit_guards(review)
     policy_guards = _guard_keys(state, policy_store_keys(review))
@@ -102,22 +107,29 @@ def _enforce(rules: Iterable[Rule], review: AdmissionReview) -> None:
 
 
 def _claim_guards(review: AdmissionReview) -> tuple[tuple[RevisionPrecondition, ...], tuple[Operation, ...]]:
-    """Return the guard and write that serialize claims of ports, ingress routes and volumes across stacks."""
+    """Return the precondition and the write that serialize new claims of ports, ingress routes and volumes.
+
+    Every such claim rewrites one cluster-wide lock object, so that two stacks cannot take the same port concurrently.
+    """
     has_claims = bool(ingress.new_ingress_locations(review)) or volumes.has_new_written_volumes(review)
     if not has_claims and not ports.new_port_claims(review):
         return (), ()
     lock_write = build_write(PortClaimLock(by=min(review.change.services)), review.state.port_claim_lock)
-    # Reclaiming ports reserved for a rollback needs no write, so concurrent rollbacks do not conflict.
-    if has_claims or ports.new_port_claims(review, but_returned=True):
+    # A rollback that only takes back ports reserved for it checks the lock but does not rewrite it, so that concurrent
+    # rollbacks do not conflict with each other.
+    if has_claims or ports.new_port_claims(review, exclude_rollback_ports=True):
         return lock_write.compares, lock_write.operations
     return lock_write.compares, ()
 
 
 def _task_limit_guards(review: AdmissionReview) -> tuple[RevisionPrecondition, ...]:
-    """Guard the rest of a stack whose service a user scales up, so that concurrent requests cannot exceed its limit."""
+    """Return preconditions on the other services of a stack in which a user scales a service up.
+
+    Without them, two concurrent requests could each stay below the stack's task limit and exceed it together.
+    """
     state = review.state
     scaled_id = review.change.scales
-    if scaled_id is None or review.who is Initiator.CLUSTER:
+    if scaled_id is None or review.initiator is Initiator.CLUSTER:
         return ()
     current = state.services[scaled_id].value
     if review.change.services[scaled_id].replicas <= current.spec.replicas:
@@ -132,17 +144,17 @@ def _task_limit_guards(review: AdmissionReview) -> tuple[RevisionPrecondition, .
 
 
 def _read_guards(state: ClusterState, change: DesiredChange) -> list[RevisionPrecondition]:
-    """Guard the changed objects, the rest of a deployed stack and the other members of affected pods."""
-    pods = set()
+    """Return preconditions on the changed objects, on all of a deployed stack, and on all members of changed pods."""
+    changed_pods = set()
     for id_, spec in change.services.items():
         if spec.template.pod:
-            pods.add((stack_of(id_), spec.template.pod))
+            changed_pods.add((stack_of(id_), spec.template.pod))
 
     service_ids = set(change.services)
-    if pods or change.deployed_stack:
+    if changed_pods or change.deployed_stack:
         for id_, stored in state.services.items():
             service = stored.value
-            if service.stack == change.deployed_stack or (service.stack, service.spec.template.pod) in pods:
+            if service.stack == change.deployed_stack or (service.stack, service.spec.template.pod) in changed_pods:
                 service_ids.add(id_)
 
     keys = [SERVICES + id_ for id_ in service_ids]
@@ -153,4 +165,5 @@ def _read_guards(state: ClusterState, change: DesiredChange) -> list[RevisionPre
 
 
 def _guard_keys(state: ClusterState, keys: Iterable[str]) -> list[RevisionPrecondition]:
+    """Return, for each store key, a precondition that its object is still at the revision in `state`."""
     return [RevisionPrecondition(key, state.revision_of(key)) for key in sorted(keys)]

@@ -35,7 +35,7 @@ class DesiredChange(Struct, frozen=True):
     """The updated nodes; None deletes a node."""
     run: JobRun | None = None
     """A job run to start."""
-    beside: Sequence[RunId] = ()
+    active_runs: Sequence[RunId] = ()
     """Earlier runs of the same job that are still active."""
     deployed_stack: StackName | None = None
     """The stack being deployed as a whole. Its services that are not in `services` are removed."""
@@ -44,9 +44,9 @@ class DesiredChange(Struct, frozen=True):
     restarts: ServiceId | None = None
     """The service being restarted. It is in `services`."""
     rotates_to: str = ""
-    """The id of a new secret value written with this change, which alters nothing else."""
+    """For a secret rotation, the id of the new secret value. The change alters nothing else."""
     is_one_off: bool = False
-    """The spec in `services` is that of a one-off task, which runs beside the unchanged service."""
+    """The spec in `services` describes a one-off task (`swarmlet run`). The service itself stays unchanged."""
 
     @classmethod
     def for_stack_deploy(cls, spec: StackSpec) -> "DesiredChange":
@@ -69,51 +69,58 @@ class AdmissionContext(Struct, frozen=True):
 
     agent_ports: Mapping[int, Sequence[str]] = field(default_factory=dict)
     """By port, the names of the nodes whose agent listens on it."""
-    others: Mapping[int, Sequence[str]] = field(default_factory=dict)
+    foreign_ports: Mapping[int, Sequence[str]] = field(default_factory=dict)
     """By port, the names of the nodes where an unrelated program listens on it."""
-    nodes: int = 0
-    """The number of live nodes."""
-    free: range = DYNAMIC_PORT_RANGE
+    live_node_count: int = 0
+    dynamic_port_range: range = DYNAMIC_PORT_RANGE
     """The range from which unspecified published ports are allocated."""
     http_ports: Sequence[int] = HTTP_PORTS
     """The ports on which nodes serve the ingress."""
-    behind: Sequence[str] = ()
+    outdated_nodes: Sequence[str] = ()
     """The names of the nodes that must be upgraded before new features can be used."""
     unverified: Mapping[str, str] = field(default_factory=dict)
     """By image: why its signature could not be verified."""
     unbuilt: frozenset[str] = frozenset()
-    """In a plan: the images that the deploy would build, and that cannot be scanned until then."""
+    """In a dry run: the images that the real deploy would build, which therefore cannot be scanned yet."""
     addresses: frozenset[str] = frozenset()
     """The nodes' IP addresses, including floating IPs."""
     is_copy: bool = False
     """The change copies admitted services with fewer privileges and replicas, so policies are not applied again."""
     preview_of: str = ""
-    """The change creates the preview of a pull request for this stack."""
+    """If the change creates the preview of a pull request, the stack that follows the Git repository."""
 
     @classmethod
     def from_observed_state(
         cls,
         observed: ObservedState,
-        free: range,
+        dynamic_port_range: range,
         http_ports: Sequence[int] = HTTP_PORTS,
-        behind: Sequence[str] = (),
+        outdated_nodes: Sequence[str] = (),
     ) -> "AdmissionContext":
         """Build the context from the observed state of the nodes."""
-        agents: dict[int, list[str]] = defaultdict(list)
-        others: dict[int, list[str]] = defaultdict(list)
-        alive = [node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE]
-        for node in sorted(alive, key=lambda node: node.name):
+        agent_ports: dict[int, list[str]] = defaultdict(list)
+        foreign_ports: dict[int, list[str]] = defaultdict(list)
+        live_nodes = [node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE]
+        for node in sorted(live_nodes, key=lambda node: node.name):
             for port in node.ports.agent:
-                agents[port].append(node.name)
+                agent_ports[port].append(node.name)
             for port in node.ports.others:
-                others[port].append(node.name)
+                foreign_ports[port].append(node.name)
 
         addresses = set()
         for node in observed.nodes.values():
             addresses.add(node.address.host)
             if node.facts:
                 addresses.update(node.facts.vips, node.facts.configured_vips)
-        return cls(dict(agents), dict(others), len(alive), free, http_ports, behind, addresses=frozenset(addresses))
+        return cls(
+            agent_ports=dict(agent_ports),
+            foreign_ports=dict(foreign_ports),
+            live_node_count=len(live_nodes),
+            dynamic_port_range=dynamic_port_range,
+            http_ports=http_ports,
+            outdated_nodes=outdated_nodes,
+            addresses=frozenset(addresses),
+        )
 
 
 EMPTY_ADMISSION_CONTEXT = AdmissionContext()
@@ -124,6 +131,7 @@ class AdmissionReview(Struct, frozen=True):
 
     state: ClusterState
     change: DesiredChange
-    who: Initiator
+    initiator: Initiator
     context: AdmissionContext
     now: float
+    """Unix time, which decides whether a policy exception has expired."""

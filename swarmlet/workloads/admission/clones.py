@@ -1,8 +1,10 @@
-"""Admission rules that keep other stacks away from clones.
+"""Admission rules that keep other stacks from taking the names, hosts or data of clones (copies of a stack).
 
-- While a stack has previews, their stack names and host names are reserved, whether or not the pull request exists.
-  Reviewers trust the URL that the forge shows. A host name is reserved under any domain, since the domain can change.
-- No other stack uses a volume or network of a clone until its sanitizer has succeeded.
+- A preview is the clone that runs a pull request, such as `shop-pr-12`. While a stack has previews enabled, all stack
+  names and host names of that form are reserved, whether or not the pull request exists, because reviewers trust the
+  URL that the Git server shows. A host name is reserved under any domain, since the domain can change.
+- A clone's sanitizer is a command that removes personal data from it. No other stack may use a volume or network of the
+  clone until the sanitizer has succeeded.
 """
 
 import re
@@ -20,42 +22,53 @@ from swarmlet.workloads.admission.ports import INGRESS
 from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.volumes import find_volumes_named
 
-RESERVED = "preview-name"
+PREVIEW_NAME_RULE = "preview-name"
 
 
 def check_preview_names(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a new stack or route whose name is reserved for the previews of another stack."""
     state = review.state
-    deployed = review.change.deployed_stack
-    sources = _list_stacks_with_previews(state)
-    if not sources:
+    deployed_stack = review.change.deployed_stack
+    previewed_stacks = _list_stacks_with_previews(state)
+    if not previewed_stacks:
         return
     locations = new_ingress_locations(review)
-    for source in sources:
-        if source == review.context.preview_of:
+    for previewed_stack in previewed_stacks:
+        # The change that creates a preview may use the names that are reserved for it.
+        if previewed_stack == review.context.preview_of:
             continue
-        if deployed and deployed not in state.stacks and _is_preview_name(deployed, source):
-            message = f"the name {deployed} is reserved for a preview of {source}: choose another name"
-            yield AdmissionRefusal(RESERVED, STACKS + deployed, message, RefusalKind.CONFLICT)
+        if deployed_stack and deployed_stack not in state.stacks and _is_preview_name(deployed_stack, previewed_stack):
+            message = f"the name {deployed_stack} is reserved for a preview of {previewed_stack}: choose another name"
+            yield AdmissionRefusal(PREVIEW_NAME_RULE, STACKS + deployed_stack, message, RefusalKind.CONFLICT)
         for service, location in locations:
-            if _is_preview_host(location.host, source) and not _is_preview(state, stack_of(service), source):
+            is_reserved_host = _is_preview_host(location.host, previewed_stack)
+            if is_reserved_host and not _is_preview(state, stack_of(service), previewed_stack):
                 message = (
                     f"'{service}' cannot serve {location.host}, which is reserved for a preview: write another host"
                 )
-                yield AdmissionRefusal(RESERVED, SERVICES + service, message, RefusalKind.CONFLICT, key=INGRESS)
+                yield AdmissionRefusal(
+                    PREVIEW_NAME_RULE, SERVICES + service, message, RefusalKind.CONFLICT, key=INGRESS
+                )
 
 
-def check_follow_names(state: ClusterState, stack: StackName, *, has_previews: bool) -> None:
-    """Raise `AdmissionError` if a stack cannot follow a repository, because its or its previews' names are taken."""
-    for source in _list_stacks_with_previews(state):
-        if source == stack:
+def check_git_stack_names(state: ClusterState, stack: StackName, *, has_previews: bool) -> None:
+    """Raise `AdmissionError` if a name conflict keeps a stack from being deployed from a Git repository.
+
+    The stack must not be named like another stack's preview, and the hosts of its own previews must be free.
+    """
+    for other_stack in _list_stacks_with_previews(state):
+        if other_stack == stack:
             continue
-        if _is_preview_name(stack, source):
-            raise _refuse_follow(stack, f"its name is reserved for a preview of {source}: choose another name")
-        # The previews of `my_shop` and `my-shop` would have the same hosts.
-        shares_hosts = _is_preview_host(f"{stack}-pr-1", source) or _is_preview_host(f"{source}-pr-1", stack)
+        if _is_preview_name(stack, other_stack):
+            raise _refuse_follow(stack, f"its name is reserved for a preview of {other_stack}: choose another name")
+        # Host names have no underscores, so the previews of `my_shop` and `my-shop` would get the same hosts.
+        shares_hosts = _is_preview_host(f"{stack}-pr-1", other_stack) or _is_preview_host(f"{other_stack}-pr-1", stack)
         if has_previews and shares_hosts:
-            raise _refuse_follow(stack, f"its previews would have the hosts of those of {source}: choose another name")
+            raise _refuse_follow(
+                stack, f"its previews would have the hosts of those of {other_stack}: choose another name"
+            )
+
+    # No existing service, other than those of the stack's own previews, may serve a host that a preview would get.
     if not has_previews:
         return
     for stored in state.services.values():
@@ -68,47 +81,55 @@ def check_follow_names(state: ClusterState, stack: StackName, *, has_previews: b
 
 
 def check_unsanitized_clones(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
-    """Reject a service that would reach the data of a clone whose sanitizer has not succeeded."""
+    """Reject a service that would reach the data of a clone before its sanitizer has removed the personal data."""
     state = review.state
-    clones = {name for name, stored in state.clones.items() if stored.value.is_unsanitized}
-    if not clones:
+    unsanitized_clones = {name for name, stored in state.clones.items() if stored.value.is_unsanitized}
+    if not unsanitized_clones:
         return
+
+    # A clone owns its networks, except the `unlisted_networks`, which it shares with other stacks.
     owners_by_network: dict[str, str] = {}
     for stored in state.services.values():
-        if stored.value.stack in clones:
+        if stored.value.stack in unsanitized_clones:
             own_networks = stored.value.networks.keys() - stored.value.spec.unlisted_networks
             owners_by_network |= dict.fromkeys(own_networks, stored.value.stack)
+
+    # Find the stacks whose networks and volumes each changed service uses. A clone may use its own.
     for id_, spec in review.change.services.items():
-        owners = {owners_by_network[network] for network in spec.networks if network in owners_by_network}
+        reached_stacks = {owners_by_network[network] for network in spec.networks if network in owners_by_network}
         for mount in spec.template.mounts:
             if mount.kind is MountKind.VOLUME and mount.source:
-                owners.update(volume.stack for volume in find_volumes_named(state, mount.source))
-        for clone in sorted((owners & clones) - {stack_of(id_)}):
+                reached_stacks.update(volume.stack for volume in find_volumes_named(state, mount.source))
+        for clone in sorted((reached_stacks & unsanitized_clones) - {stack_of(id_)}):
             message = f"'{id_}' uses a volume or network of the clone {clone}: wait until its sanitizer has succeeded"
             yield AdmissionRefusal("unsanitized-clone", SERVICES + id_, message, RefusalKind.CONFLICT)
 
 
 def _list_stacks_with_previews(state: ClusterState) -> list[str]:
-    sources = state.tables[GIT_SOURCES].objects
-    return [stack for stack, stored in sources.items() if stored.value.options.previews is not None]
+    """Return the stacks that are deployed from Git and get a preview for each pull request."""
+    git_sources = state.tables[GIT_SOURCES].objects
+    return [stack for stack, stored in git_sources.items() if stored.value.options.previews is not None]
 
 
-def _is_preview(state: ClusterState, stack: str, source: str) -> bool:
-    return stack in state.clones and state.clones[stack].value.preview_of == source
+def _is_preview(state: ClusterState, stack: str, previewed_stack: str) -> bool:
+    """Return whether `stack` is an existing pull request preview of `previewed_stack`."""
+    return stack in state.clones and state.clones[stack].value.preview_of == previewed_stack
 
 
-def _is_preview_name(stack: str, source: str) -> bool:
-    number = stack.removeprefix(f"{source}-pr-")
+def _is_preview_name(stack: str, previewed_stack: str) -> bool:
+    """Return whether a stack name has the form of a preview's, like `shop-pr-12`."""
+    number = stack.removeprefix(f"{previewed_stack}-pr-")
     return number != stack and number.isdecimal()
 
 
-def _is_preview_host(host: str, source: str) -> bool:
+def _is_preview_host(host: str, previewed_stack: str) -> bool:
     """Return whether a host name begins like `shop-pr-12` or `shop-pr-12-api-shop-example`."""
     label = format_stack_label(host.partition(".")[0])
-    rest = label.removeprefix(f"{format_stack_label(source)}-pr-")
-    return rest != label and re.fullmatch(r"[0-9]+(-.*)?", rest) is not None
+    suffix = label.removeprefix(f"{format_stack_label(previewed_stack)}-pr-")
+    return suffix != label and re.fullmatch(r"[0-9]+(-.*)?", suffix) is not None
 
 
 def _refuse_follow(stack: StackName, why: str) -> AdmissionError:
+    """Build the error for a stack that cannot be deployed from a Git repository."""
     message = f"{stack} cannot follow a repository like that, because {why}"
-    return AdmissionError(AdmissionRefusal(RESERVED, GIT_SOURCES + stack, message, RefusalKind.CONFLICT))
+    return AdmissionError(AdmissionRefusal(PREVIEW_NAME_RULE, GIT_SOURCES + stack, message, RefusalKind.CONFLICT))

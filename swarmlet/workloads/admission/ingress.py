@@ -29,7 +29,7 @@ class IngressLocation(NamedTuple):
 class _Owner(NamedTuple):
     service: ServiceId
     for_rollback: bool
-    """Only the revision that a rollback would restore has the route."""
+    """The service's current spec lacks the route, but the revision that a rollback would restore has it."""
 
 
 def check_ingress_conflicts(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
@@ -38,10 +38,11 @@ def check_ingress_conflicts(review: AdmissionReview) -> Iterator[AdmissionRefusa
     if not new_locations:
         return
 
+    # The services that the change does not touch keep their routes.
     owners: dict[IngressLocation, _Owner] = {}
     unchanged_ids = review.change.unchanged_services(review.state)
     for id_, spec, for_rollback in current_and_rollback_specs(review.state, unchanged_ids):
-        for location in _locations(spec):
+        for location in _list_locations(spec):
             owners.setdefault(location, _Owner(id_, for_rollback))
 
     for id_, location in new_locations:
@@ -76,20 +77,23 @@ def check_middleware_conflicts(review: AdmissionReview) -> Iterator[AdmissionRef
 
 
 def new_ingress_locations(review: AdmissionReview) -> list[tuple[ServiceId, IngressLocation]]:
-    """Return the ingress routes that the change adds, excluding those reserved for a rollback."""
+    """Return the hosts and paths that the change adds to its services.
+
+    A location is not new if the service has it now, or in the revision that a rollback would restore.
+    """
     existing_ids = [id_ for id_ in review.change.services if id_ in review.state.services]
-    held_locations = set()
+    existing_locations = set()
     for id_, spec, _ in current_and_rollback_specs(review.state, existing_ids):
-        for location in _locations(spec):
-            held_locations.add((id_, location))
+        for location in _list_locations(spec):
+            existing_locations.add((id_, location))
 
     new_locations = []
     for id_, spec in review.change.services.items():
-        for location in _locations(spec):
-            if (id_, location) not in held_locations:
+        for location in _list_locations(spec):
+            if (id_, location) not in existing_locations:
                 new_locations.append((id_, location))
     return new_locations
 
 
-def _locations(spec: ServiceSpec) -> list[IngressLocation]:
+def _list_locations(spec: ServiceSpec) -> list[IngressLocation]:
     return [IngressLocation(route.host, route.path, policy.is_exact) for route, policy in spec.served_routes]

@@ -2,7 +2,8 @@
 
 - Only a user's request is refused, and only if it grows the stack. The cluster's own changes are never checked, so a
   stack that is over a limit still heals, rolls out and rolls back.
-- Tasks are therefore counted in advance, at the most that each service may have without a further request.
+- Tasks are therefore counted in advance: each service counts with the most tasks that it can reach without a further
+  request, such as the maximum of its autoscaling range.
 """
 
 from collections import Counter
@@ -44,13 +45,15 @@ def check_task_limit(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a request for more or larger tasks than the stack may have."""
     state = review.state
     change = review.change
-    if review.who is Initiator.CLUSTER or change.restarts or change.rotates_to or not change.services:
+    is_exempt = review.initiator is Initiator.CLUSTER or change.restarts or change.rotates_to
+    if is_exempt or not change.services:
         return
+    # All services of a change belong to one stack.
     stack = stack_of(min(change.services))
     service_ids = list(change.services)
     service_ids += [id_ for id_ in change.unchanged_services(state) if stack_of(id_) == stack]
 
-    # What the stack may have before the change.
+    # Count the most tasks, and the largest spec, that each service can reach before the change.
     task_counts = Counter[ServiceId]()
     spec_sizes = Counter[ServiceId]()
     existing_ids = [id_ for id_ in service_ids if id_ in state.services]
@@ -58,26 +61,29 @@ def check_task_limit(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
         task_counts[id_] = max(task_counts[id_], _count_tasks(state, spec), _count_tasks_of_runs(state, id_))
         spec_sizes[id_] = max(spec_sizes[id_], measure_spec(spec))
     one_off_counts = _count_active_one_offs(state, service_ids)
-    count_before, size_before = _add_up(task_counts + one_off_counts, spec_sizes)
+    count_before, size_before = _sum_tasks_and_sizes(task_counts + one_off_counts, spec_sizes)
 
-    # A changed service keeps its former count, since its rollout may be rolled back.
+    # Count again with the change. A service keeps its former count if that is higher, since its rollout may be rolled
+    # back.
     for id_, spec in change.services.items():
         if change.is_one_off:
             one_off_counts[id_] += 1
         else:
             task_counts[id_] = max(task_counts[id_], _count_tasks(state, spec))
         spec_sizes[id_] = max(spec_sizes[id_], measure_spec(spec))
-    count, size_bytes = _add_up(task_counts + one_off_counts, spec_sizes)
+    count, size_bytes = _sum_tasks_and_sizes(task_counts + one_off_counts, spec_sizes)
 
+    # A stack that is already over the limit may stay as large as it is. The limit also bounds the total size of the
+    # tasks' specs, at an average of `BYTES_PER_TASK` each.
     limit = effective_policy(state, stack).tasks_max
     assert limit is not None
     if count > max(limit, count_before):
-        use = f"would have up to {count:,} tasks"
-        yield _refusal(stack, describe_exceeded_limit(stack, use, f"{limit:,}", "--max-tasks N"))
+        usage = f"would have up to {count:,} tasks"
+        yield _refusal(stack, describe_exceeded_limit(stack, usage, f"{limit:,}", "--max-tasks N"))
     elif size_bytes > max(limit * BYTES_PER_TASK, size_before, count * BYTES_PER_TASK):
-        use = f"would have {count:,} tasks with {format_size(size_bytes)} of settings together"
+        usage = f"would have {count:,} tasks with {format_size(size_bytes)} of settings together"
         allowed = f"{limit:,} tasks of {format_size(BYTES_PER_TASK)}"
-        yield _refusal(stack, describe_exceeded_limit(stack, use, allowed, "--max-tasks N"))
+        yield _refusal(stack, describe_exceeded_limit(stack, usage, allowed, "--max-tasks N"))
 
 
 def check_stored_bytes(state: ClusterState, store: StoredSizes, transaction: Transaction) -> None:
@@ -85,13 +91,14 @@ def check_stored_bytes(state: ClusterState, store: StoredSizes, transaction: Tra
     for stack, growth_bytes in _measure_growth(state, transaction).items():
         limit = effective_policy(state, stack).state_bytes_max
         assert limit is not None
-        # Adding up a stack's objects takes time, and cannot matter while the whole store is below the limit.
+        # Skip objects without a stack, and stacks that do not grow. Also skip the slow measurement of a stack while the
+        # whole store is below the stack's limit.
         if not stack or growth_bytes <= 0 or store.size_bytes + growth_bytes <= limit:
             continue
         size_bytes = measure_stored_bytes(state, store, stack) + growth_bytes
         if size_bytes > limit:
-            use = f"would take {format_size(size_bytes)} of the cluster state"
-            message = describe_exceeded_limit(stack, use, format_size(limit), "--max-state SIZE")
+            usage = f"would take {format_size(size_bytes)} of the cluster state"
+            message = describe_exceeded_limit(stack, usage, format_size(limit), "--max-state SIZE")
             raise AdmissionError(_refusal(stack, message))
 
 
@@ -106,15 +113,17 @@ def measure_stored_bytes(state: ClusterState, store: StoredSizes, stack: str) ->
             if stack_field.find(stored.value) == stack:
                 keys.add(prefix + name)
 
+    # Specs and task templates are stored once and referenced by key. A shared spec in turn references a template.
     shared_keys = _find_references(state, keys)
-    shared_keys |= _find_references(state, shared_keys)  # the templates of specs
+    shared_keys |= _find_references(state, shared_keys)
     return sum(map(store.size_bytes_of, keys | shared_keys))
 
 
 def _measure_growth(state: ClusterState, transaction: Transaction) -> Counter[str]:
-    """Return by how much a transaction grows each stack, comparing whole objects with their templates.
+    """Return by how many bytes a transaction grows each stack, comparing whole objects with their templates.
 
-    A new revision of the same size thus adds nothing. The history that keeps the former one has a fixed length.
+    A new revision of the same size thus adds nothing. Revision histories are not counted, because their length is
+    fixed.
     """
     growth = Counter[str]()
     for key, value in transaction.final_values().items():
@@ -124,6 +133,7 @@ def _measure_growth(state: ClusterState, transaction: Transaction) -> Counter[st
         stored = state.tables[kind.prefix].objects.get(key.removeprefix(kind.prefix))
         if stored:
             old_stack = kind.stack.find(stored.value)
+            # An existing object may always grow a little, so that a full stack can still be stopped or scaled down.
             growth[old_stack] -= len(encode(stored.value)) + STATUS_CHANGE_BYTES
         if value is not None:
             new_stack = kind.stack.parse(extract_string_field(value, kind.stack.field)) or ""
@@ -131,13 +141,16 @@ def _measure_growth(state: ClusterState, transaction: Transaction) -> Counter[st
     return growth
 
 
-def _add_up(counts: Counter[ServiceId], sizes: Counter[ServiceId]) -> tuple[int, int]:
+def _sum_tasks_and_sizes(counts: Counter[ServiceId], sizes: Counter[ServiceId]) -> tuple[int, int]:
     """Return the number of tasks, and the sum of their specs' sizes."""
     return counts.total(), sum(count * sizes[id_] for id_, count in counts.items())
 
 
 def _count_tasks(state: ClusterState, spec: ServiceSpec) -> int:
-    """Count a service's tasks. A job counts all completions, since an active run keeps its finished tasks."""
+    """Return the most tasks that a service can have without a further request.
+
+    A job counts all its completions, since an active run keeps its finished tasks.
+    """
     count = spec.job.completions if spec.job else count_concurrent_tasks(spec)
     if spec.mode is ServiceMode.GLOBAL:
         count = max(1, len(state.nodes))
@@ -146,11 +159,12 @@ def _count_tasks(state: ClusterState, spec: ServiceSpec) -> int:
 
 
 def _count_tasks_of_runs(state: ClusterState, service: ServiceId) -> int:
-    """Count the tasks of a job's active runs, which keep the policy that they started with."""
+    """Count the tasks of a job's active runs. A run keeps its number of completions even if the job has changed."""
     return sum(run.value.completions for run in state.job_runs_of(service) if run.value.state.is_active)
 
 
 def _count_active_one_offs(state: ClusterState, services: Iterable[ServiceId]) -> Counter[ServiceId]:
+    """Count the active one-off commands (`swarmlet run`) of each service."""
     counts = Counter[ServiceId]()
     for id_ in services:
         for run in state.one_off_runs_of(id_):
@@ -160,6 +174,7 @@ def _count_active_one_offs(state: ClusterState, services: Iterable[ServiceId]) -
 
 
 def _find_references(state: ClusterState, keys: Iterable[str]) -> set[str]:
+    """Return the store keys of the shared specs and templates that the objects with these keys refer to."""
     references = set[str]()
     for key in keys:
         references.update(state.references.references_of(key))

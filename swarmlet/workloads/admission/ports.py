@@ -31,6 +31,7 @@ from swarmlet.workloads.admission.change import AdmissionContext, AdmissionRevie
 from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, RefusalKind, format_name_list
 
 INGRESS = "x-swarmlet.ingress"
+"""The Compose key to which refusals about ingress routes point."""
 
 
 class PortClaim(Struct, frozen=True):
@@ -54,11 +55,16 @@ class PortClaim(Struct, frozen=True):
 
     def conflicts_with(self, other: "PortClaim") -> bool:
         """Return whether two uses of node ports conflict."""
+        # The scheduler keeps host-network tasks with the same port on different nodes, and all routes share the
+        # ingress.
         is_shared = (self.on_host and other.on_host) or (self.by_ingress and other.by_ingress)
-        return not is_shared and (self.port.clashes_with(other.port) or self._may_take_clients_of(other))
+        return not is_shared and (self.port.clashes_with(other.port) or self._may_get_clients_of(other))
 
-    def _may_take_clients_of(self, other: "PortClaim") -> bool:
-        """Return whether two stacks publish one port on addresses that a name such as `localhost` resolves to."""
+    def _may_get_clients_of(self, other: "PortClaim") -> bool:
+        """Return whether two stacks publish one port on different addresses that one host name can resolve to.
+
+        For example, a client of `localhost` may connect to 127.0.0.1 or to ::1, and so reach the wrong stack.
+        """
         is_same_port = (self.number, self.port.protocol) == (other.number, other.port.protocol)
         if not is_same_port or stack_of(self.service) == stack_of(other.service):
             return False
@@ -84,7 +90,7 @@ def check_port_conflicts(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
 
     # The first owner keeps a port, so existing claims come first, including those that the changed services keep.
     claims_by_number: dict[int, list[PortClaim]] = defaultdict(list)
-    for claim in _held_claims(review, review.change.unchanged_services(review.state)):
+    for claim in _existing_claims(review, review.change.unchanged_services(review.state)):
         claims_by_number[claim.number].append(claim)
     new_keys = {claim.key for claim in new_claims}
     for claim in _desired_claims(review):
@@ -108,25 +114,29 @@ def check_reserved_ports(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
             why = f"swarmlet's own agent listens there on {format_name_list(agent_nodes)}"
             yield claim.to_refusal("port-reserved", why)
 
-        occupied_nodes = context.others.get(claim.number, ())
-        if occupied_nodes and len(occupied_nodes) == context.nodes and claim.port.protocol == "tcp":
+        occupied_nodes = context.foreign_ports.get(claim.number, ())
+        if occupied_nodes and len(occupied_nodes) == context.live_node_count and claim.port.protocol == "tcp":
             why = f"another program listens there on every node ({format_name_list(occupied_nodes)})"
             yield claim.to_refusal("port-reserved", why)
 
 
-def new_port_claims(review: AdmissionReview, *, but_returned: bool = False) -> list[PortClaim]:
-    """Return the port claims that the change adds. `but_returned` excludes ports reserved for a rollback."""
+def new_port_claims(review: AdmissionReview, *, exclude_rollback_ports: bool = False) -> list[PortClaim]:
+    """Return the port claims that the change adds to its services.
+
+    A port that a service only has reserved for a rollback counts as new, unless `exclude_rollback_ports` is set.
+    """
     existing_ids = [id_ for id_ in review.change.services if id_ in review.state.services]
-    held_keys = set()
-    for claim in _held_claims(review, existing_ids):
-        if but_returned or not claim.for_rollback:
-            held_keys.add(claim.key)
-    return [claim for claim in _desired_claims(review) if claim.key not in held_keys]
+    existing_keys = set()
+    for claim in _existing_claims(review, existing_ids):
+        if exclude_rollback_ports or not claim.for_rollback:
+            existing_keys.add(claim.key)
+    return [claim for claim in _desired_claims(review) if claim.key not in existing_keys]
 
 
-def _held_claims(review: AdmissionReview, services: Iterable[ServiceId]) -> Iterator[PortClaim]:
+def _existing_claims(review: AdmissionReview, services: Iterable[ServiceId]) -> Iterator[PortClaim]:
+    """Yield the ports that deployed services use now, or that a rollback of them would need."""
     for id_, spec, for_rollback in current_and_rollback_specs(review.state, services):
-        yield from _claims(id_, spec, review.context.http_ports, for_rollback=for_rollback)
+        yield from _list_claims(id_, spec, review.context.http_ports, for_rollback=for_rollback)
 
 
 def current_and_rollback_specs(
@@ -137,6 +147,7 @@ def current_and_rollback_specs(
         service = state.services[id_].value
         yield id_, service.spec, False
 
+        # Until the rollout of the current revision is done, it may be rolled back to the last healthy revision.
         rollout = state.rollouts.get(id_)
         is_rolled_out = (
             rollout is not None
@@ -150,34 +161,39 @@ def current_and_rollback_specs(
 
 
 def find_port_owner(state: ClusterState, services: Iterable[ServiceId], ports: Sequence[int]) -> str:
-    """Return the first of some services that itself uses one of some TCP ports of the nodes; empty if none does."""
+    """Return the first of `services` that publishes or binds one of these TCP ports, or an empty string.
+
+    Use of the shared ingress ports through a route does not count.
+    """
     for id_, spec, _ in current_and_rollback_specs(state, services):
-        for claim in _claims(id_, spec, http_ports=()):
+        for claim in _list_claims(id_, spec, http_ports=()):
             if claim.number in ports and claim.port.protocol == "tcp":
                 return id_
     return ""
 
 
-def find_http_port_owner(state: ClusterState, known: AdmissionContext, besides: StackName) -> str:
-    """Return the service or program outside stack `besides` that occupies an ingress port; empty if none does."""
-    others = [id_ for id_, service in state.services.items() if service.value.stack != besides]
-    if owner := find_port_owner(state, others, known.http_ports):
+def find_http_port_owner(state: ClusterState, context: AdmissionContext, ignored_stack: StackName) -> str:
+    """Return the service or program outside `ignored_stack` that occupies an ingress port, or an empty string."""
+    other_services = [id_ for id_, service in state.services.items() if service.value.stack != ignored_stack]
+    if owner := find_port_owner(state, other_services, context.http_ports):
         return owner
-    for port in known.http_ports:
-        occupied_nodes = known.others.get(port, ())
-        if known.nodes and len(occupied_nodes) == known.nodes:
+    for port in context.http_ports:
+        occupied_nodes = context.foreign_ports.get(port, ())
+        if context.live_node_count and len(occupied_nodes) == context.live_node_count:
             return "another program on every node"
     return ""
 
 
 def _desired_claims(review: AdmissionReview) -> Iterator[PortClaim]:
+    """Yield the ports that the changed services would use after the change."""
     for id_, spec in review.change.services.items():
-        yield from _claims(id_, spec, review.context.http_ports)
+        yield from _list_claims(id_, spec, review.context.http_ports)
 
 
-def _claims(
+def _list_claims(
     service: ServiceId, spec: ServiceSpec, http_ports: Sequence[int], *, for_rollback: bool = False
 ) -> Iterator[PortClaim]:
+    """Yield the node ports that a spec uses: published ports, host-network ports and the ingress ports."""
     for port in spec.template.published_ports:
         if port.published is not None:
             yield PortClaim(service, port.published, port, for_rollback=for_rollback)
@@ -194,6 +210,7 @@ def _claims(
 
 
 def _describe_conflict(claim: PortClaim, other: PortClaim) -> str:
+    """Explain why `claim` cannot have the port that the earlier claim `other` has."""
     if claim.by_ingress and other.service == claim.service:
         return "it publishes that port itself; remove it from its 'ports'"
     if other.service == claim.service and not other.by_ingress:
@@ -214,8 +231,10 @@ def allocate_dynamic_ports(review: AdmissionReview) -> DesiredChange:
     if not any(map(_has_dynamic_port, change.services.values())):
         return change
 
+    # A port may keep its previous number unless this change assigns that number elsewhere. A new number must also avoid
+    # the ports of agents, of other programs, and of every current or earlier revision.
     assigned_numbers = {claim.number for claim in _desired_claims(review)}
-    taken_numbers = {*assigned_numbers, *context.agent_ports, *context.others, *_ports_in_history(review)}
+    taken_numbers = {*assigned_numbers, *context.agent_ports, *context.foreign_ports, *_ports_in_history(review)}
     services = {}
     for id_, spec in change.services.items():
         stored = review.state.services.get(id_)
@@ -224,7 +243,9 @@ def allocate_dynamic_ports(review: AdmissionReview) -> DesiredChange:
         for port in spec.template.ports:
             number = port.published
             if not number:
-                number = _allocate_port(id_, port, previous_ports, context.free, assigned_numbers, taken_numbers)
+                number = _allocate_port(
+                    id_, port, previous_ports, context.dynamic_port_range, assigned_numbers, taken_numbers
+                )
             assigned_numbers.add(number)
             taken_numbers.add(number)
             ports.append(port.model_copy(update={"published": number, "choice": None}))
@@ -245,36 +266,37 @@ def _allocate_port(
     assigned_numbers: Container[int],
     taken_numbers: Container[int],
 ) -> int:
-    """Return the port's previous number unless the change reassigns it, otherwise one that is not taken."""
-    choice = range(port.choice[0], port.choice[1] + 1) if port.choice else default_range
+    """Choose the number for a dynamically published port: its previous number if possible, or else a free one."""
+    choices = range(port.choice[0], port.choice[1] + 1) if port.choice else default_range
 
-    identity = (port.target, port.host_address, port.protocol)
+    port_identity = (port.target, port.host_address, port.protocol)
     for previous in previous_ports:
-        is_same_port = (previous.target, previous.host_address, previous.protocol) == identity
+        is_same_port = (previous.target, previous.host_address, previous.protocol) == port_identity
         number = previous.published
-        if is_same_port and number and number in choice and number not in assigned_numbers:
+        if is_same_port and number and number in choices and number not in assigned_numbers:
             return number
 
     # The search starts at a hash of the port's identity, so that a dry run predicts the number.
     protocol = "" if port.protocol == "tcp" else f"/{port.protocol}"
     checksum = zlib.crc32(f"{service} {port.host_address} {port.target}{protocol}".encode())
-    start = checksum % len(choice)
-    for number in chain(choice[start:], choice[:start]):
+    start = checksum % len(choices)
+    for number in chain(choices[start:], choices[:start]):
         if number not in taken_numbers:
             return number
 
     message = (
-        f"'{service}' can't publish its port {port.target}: none from {choice[0]} to {choice[-1]} is free; choose "
+        f"'{service}' can't publish its port {port.target}: none from {choices[0]} to {choices[-1]} is free; choose "
         f'one yourself ("8080:{port.target}")'
     )
     raise AdmissionError(AdmissionRefusal("no-free-port", SERVICES + service, message, key=f"ports.{port.target}"))
 
 
 def _ports_in_history(review: AdmissionReview) -> Iterator[int]:
+    """Yield the port numbers in all services' current specs and revision histories, which a rollback may need."""
     for id_, service in review.state.services.items():
         specs = [service.value.spec]
         for revision in review.state.history.get(id_, {}).values():
             specs.append(revision.value.spec)
         for spec in specs:
-            for claim in _claims(id_, spec, review.context.http_ports):
+            for claim in _list_claims(id_, spec, review.context.http_ports):
                 yield claim.number

@@ -14,7 +14,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned
 
 REFUSALS_MAX = 100
-"""Limits the output: a stack could have a thousand port conflicts."""
+"""The most refusals that one error carries. A single stack could have a thousand port conflicts."""
 NAMES_SHOWN_MAX = 10
 
 
@@ -69,14 +69,14 @@ class AdmissionError(SwarmletError):
         self.refusals = refusals[:REFUSALS_MAX]
 
 
-def not_found_error(what: str, key: str, name: str, known: Sequence[str]) -> AdmissionError:
-    """Build a not-found error for an object of kind `what` (singular) at store key `key`, listing the known names."""
-    return _refuse_unknown(what, key, f"there is no {what} '{name}'", known)
+def not_found_error(kind: str, key: str, name: str, existing_names: Sequence[str]) -> AdmissionError:
+    """Build the error for a missing object of a kind such as "service". It lists the names that do exist."""
+    return _refuse_unknown(kind, key, f"there is no {kind} '{name}'", existing_names)
 
 
-def _refuse_unknown(what: str, key: str, cause: str, known: Sequence[str]) -> AdmissionError:
-    message = f"{cause}; there is {format_name_list(known) or 'none at all'}"
-    return AdmissionError(AdmissionRefusal(f"unknown-{what}", key, message, RefusalKind.UNKNOWN, scoped_message=cause))
+def _refuse_unknown(kind: str, key: str, cause: str, existing_names: Sequence[str]) -> AdmissionError:
+    message = f"{cause}; there is {format_name_list(existing_names) or 'none at all'}"
+    return AdmissionError(AdmissionRefusal(f"unknown-{kind}", key, message, RefusalKind.UNKNOWN, scoped_message=cause))
 
 
 def resolve_node_id(name: str, nodes: Mapping[NodeId, tuple[str, bool]]) -> NodeId:
@@ -117,6 +117,7 @@ def require_service(state: ClusterState, service: ServiceId) -> Versioned[Servic
     stored = state.services.get(service)
     if stored is None:
         member_ids = [id_ for id_, stored in sorted(state.services.items()) if stored.value.stack == StackName(service)]
+        # The user may have named a stack instead of one of its services.
         if member_ids:
             cause = f"'{service}' is a stack, name one of its services"
             raise _refuse_unknown("service", SERVICES + service, cause, member_ids)

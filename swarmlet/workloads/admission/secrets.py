@@ -13,7 +13,10 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal
 
 
 def check_secret_access(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
-    """Reject mounts of external secrets that are missing or not shared with the stack, using the same message."""
+    """Reject new mounts of external secrets that are missing, are not shared with the stack, or have lost their value.
+
+    A missing secret and an unshared one get the same message, so that it does not reveal which secrets exist.
+    """
     state = review.state
     for id_, spec in review.change.services.items():
         stack = stack_of(id_)
@@ -30,6 +33,7 @@ def check_secret_access(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
                     f"{kind} create {file.source} --stack {stack}`, or share one with `swarmlet {kind} allow`"
                 )
                 yield AdmissionRefusal("secret-not-granted", SERVICES + id_, message, key=f"{kind}s")
+            # A rotation's new value is not stored yet, because it is written in the same transaction.
             elif file.value not in state.tables[SECRET_VALUES].objects and file.value != review.change.rotates_to:
                 message = f"{id_}: that value of the {kind} '{file.source}' was removed: deploy the stack instead"
                 yield AdmissionRefusal("secret-removed", SERVICES + id_, message, key=f"{kind}s")

@@ -14,12 +14,12 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
 
 def check_feature_level(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
-    """Reject services that use features above the cluster's feature level."""
+    """Reject services that use features which some node's older release could not read."""
     for id_, spec in review.change.services.items():
         try:
             downgrade_to_level(spec, review.state.active_feature_level)
-        except NeedsUpgrade as needs:
-            message = f"'{id_}': {needs.with_outdated_nodes(review.context.behind)}"
+        except NeedsUpgrade as error:
+            message = f"'{id_}': {error.with_outdated_nodes(review.context.outdated_nodes)}"
             yield AdmissionRefusal("needs-upgrade", SERVICES + id_, message, RefusalKind.CONFLICT)
 
 
@@ -35,7 +35,7 @@ def check_service_is_scalable(review: AdmissionReview) -> Iterator[AdmissionRefu
     elif spec.mode is ServiceMode.GLOBAL:
         message = f"'{id_}' is a global service: it has one task on every node and can't be scaled"
         yield AdmissionRefusal("global-not-scalable", SERVICES + id_, message, key="deploy.mode")
-    elif (scaling := get_autoscale_settings(spec)) is not None and review.who is Initiator.PERSON:
+    elif (scaling := get_autoscale_settings(spec)) is not None and review.initiator is Initiator.PERSON:
         message = (
             f"'{id_}' is autoscaled between {scaling.replicas_min} and {scaling.replicas_max} replicas: change "
             "'min' and 'max' at 'x-swarmlet: autoscale:' (or remove it) and deploy again; 'swarmlet service "
@@ -49,6 +49,7 @@ def check_replica_count(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     for id_, spec in review.change.services.items():
         stored = review.state.services.get(id_)
         old_spec = stored.value.spec if stored else None
+        # An unchanged replica count is not checked again, so that it never blocks another change.
         if old_spec and old_spec.replicas == spec.replicas and old_spec.template.exclusive == spec.template.exclusive:
             continue
         if not 0 <= spec.replicas <= REPLICAS_MAX:
@@ -103,7 +104,7 @@ def check_pod_compatibility(review: AdmissionReview) -> Iterator[AdmissionRefusa
 
 
 CONCURRENT_RUNS_MAX = 10
-"""Concurrent runs of one job whose policy allows them."""
+"""The most runs of one job that may be active at once, if its concurrency policy allows several."""
 
 
 def check_run_concurrency(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
@@ -112,7 +113,7 @@ def check_run_concurrency(review: AdmissionReview) -> Iterator[AdmissionRefusal]
     if run is None:
         return
     job = run.service
-    active_runs = review.change.beside
+    active_runs = review.change.active_runs
 
     if active_runs and run.policy.concurrency is ConcurrencyPolicy.FORBID:
         message = (

@@ -4,11 +4,11 @@
 - A network or a new volume belongs to the stack whose name prefixes it (`shop_data`), unless another tenant's stack
   already uses it.
 - An ingress host belongs to the stacks that serve it, by name or by wildcard.
-- A shared ingress middleware decides about other stacks' requests, so it needs a cluster-wide deployer.
+- A shared ingress middleware can filter other stacks' requests, so only a cluster-wide deployer may define one.
 - Network file systems are not allowed: their server trusts the node, which mounts them as root.
-- A required anti-affinity is symmetric, so it may name only the deployer's own stacks.
+- A required anti-affinity also keeps the other service off nodes, so it may name only the deployer's own stacks.
 - A pushed image belongs to the stack in its name. A user who may pull it may deploy it.
-- A stack keeps what it already uses, so a cluster-wide deployer can grant access by deploying it once.
+- A stack keeps the resources that it already uses, so a cluster-wide deployer can grant access by deploying it once.
 
 Access to the hosts (privileges, host paths, host networks) is covered by the security policies.
 """
@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from swarmlet.model.access import Permission, Principal
+from swarmlet.model.ids import NAME_CHARACTERS_MAX
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import is_pushed, owning_stack
 from swarmlet.model.objects import SERVICES, STACKS, Service
@@ -29,6 +30,7 @@ from swarmlet.model.volume_claims import SLOT_PLACEHOLDER
 from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.volumes import find_volumes_named
 
+# The kinds of shared resources, worded as they appear in messages.
 NETWORK = "network"
 VOLUME = "volume"
 HOST = "ingress host"
@@ -47,12 +49,14 @@ COMPOSE_KEYS = {
     ANTI_AFFINITY: "x-swarmlet",
     IMAGE: "image",
 }
+"""The Compose key to which a refusal about each kind of resource points."""
 FOREIGN_NAME = "it may be another stack's; declare one without `name` and `external`"
 NEVER_ALLOWED = {
     PRIORITY: "it would preempt tasks of other stacks; write 0 or less",
     SHARE: "it may hold another stack's files; remove `driver_opts`",
     MIDDLEWARE: "routes of other stacks could depend on it; write its keys in the route",
 }
+"""The kinds of resources that only a cluster-wide deployer may add, each with the reason and the remedy."""
 
 
 class SharedResource(NamedTuple):
@@ -61,7 +65,7 @@ class SharedResource(NamedTuple):
     kind: str
     name: str
     options: str = ""
-    """Mount options, which may contain a server name and a password."""
+    """Settings that are part of its identity but are never shown, such as mount options with a password."""
 
 
 def check_tenant_isolation(state: ClusterState, principal: Principal, transaction: Transaction) -> Transaction:
@@ -90,6 +94,7 @@ def check_certificate_hosts(
     state: ClusterState, principal: Principal, stack: StackSpec, names: Collection[str]
 ) -> None:
     """Raise `AdmissionError` unless every certificate host in `names` belongs to this stack alone."""
+    # Without a stack argument, this asks for the cluster-wide permission.
     if principal.has_permission(Permission.DEPLOY) or not names:
         return
     tenancy = _Tenancy(state, principal)
@@ -108,10 +113,14 @@ def check_certificate_hosts(
 
 
 def may_create_volume(state: ClusterState, principal: Principal, stack: str, name: str) -> bool:
-    """Return whether a deployer may create a volume by hand. Taking another stack's name would capture its data."""
+    """Return whether a deployer may create a volume by hand.
+
+    A volume with a name that another stack is going to use would receive that stack's data.
+    """
     if principal.has_permission(Permission.DEPLOY):
         return True
-    return not _Tenancy(state, principal).denial_reason(stack, SharedResource(VOLUME, name.partition("~")[0]))
+    declared_name, _, _ = name.partition("~")  # `shop_data~2` is the second replica's copy of `shop_data`
+    return not _Tenancy(state, principal).denial_reason(stack, SharedResource(VOLUME, declared_name))
 
 
 def may_pull_image(principal: Principal, stack: str, name: str) -> bool:
@@ -124,13 +133,14 @@ def may_pull_image(principal: Principal, stack: str, name: str) -> bool:
 
 
 class _Tenancy:
-    """The resources that each stack uses, as seen by one deployer. A stack that it may not deploy is foreign."""
+    """The shared resources in use, as seen by one deployer. A stack is "foreign" if that user may not deploy it."""
 
     def __init__(self, state: ClusterState, principal: Principal) -> None:
         self._state = state
         self._principal = principal
         self._foreign_stacks = {str(stack) for stack in state.stacks if not self._may_deploy(stack)}
         self._uses: set[tuple[str, SharedResource]] = set()
+        """(stack, resource) for each resource that a deployed service uses."""
         self._foreign_hosts: set[str] = set()
         for stored in state.services.values():
             stack = stored.value.stack
@@ -141,7 +151,8 @@ class _Tenancy:
 
     def denial_reason(self, stack: str, resource: SharedResource) -> str:
         """Return why the deployer may not use a resource in a stack, or an empty string if it may."""
-        # This is how a cluster-wide deployer grants access: by deploying the stack once.
+        # A stack keeps the resources that it already uses. A cluster-wide deployer can thus grant access to a resource
+        # by deploying the stack once.
         if (stack, resource) in self._uses:
             return ""
         if resource.kind == IMAGE:
@@ -150,7 +161,8 @@ class _Tenancy:
         if resource.kind in NEVER_ALLOWED:
             return NEVER_ALLOWED[resource.kind]
         if resource.kind == ANTI_AFFINITY:
-            is_own = self._may_deploy(resource.name.partition(".")[0])
+            target_stack, _, _ = resource.name.partition(".")
+            is_own = self._may_deploy(target_stack)
             return "" if is_own else "it would keep that service off nodes; write `required: false`"
         if resource.kind == VOLUME:
             return self._volume_denial_reason(resource)
@@ -159,7 +171,8 @@ class _Tenancy:
         return "" if self._owns(resource) else FOREIGN_NAME
 
     def is_foreign_host(self, host: str) -> bool:
-        return any(_includes(other, host) or _includes(host, other) for other in self._foreign_hosts)
+        """Return whether a host name or wildcard overlaps with one that a foreign stack serves."""
+        return any(_matches_host(other, host) or _matches_host(host, other) for other in self._foreign_hosts)
 
     def _volume_denial_reason(self, volume: SharedResource) -> str:
         # An existing volume belongs to the stack that it was created for, whatever its name.
@@ -169,7 +182,8 @@ class _Tenancy:
         if volume.name in self._state.volumes:
             return ""
 
-        # A new one belongs to the stack before an underscore, so that prefix must not depend on the slot.
+        # A new volume belongs to the stack whose name precedes an underscore in its name. If an underscore followed the
+        # placeholder for the replica number, that owner would differ from replica to replica.
         text_after_slot = "".join(SLOT_PLACEHOLDER.split(volume.name)[1:])
         if "_" in text_after_slot:
             return "a replica's volume may be another stack's; write no `_` after {{.Task.Slot}}"
@@ -181,12 +195,15 @@ class _Tenancy:
         return "another stack serves that host; write another host" if self.is_foreign_host(host) else ""
 
     def _owns(self, resource: SharedResource) -> bool:
-        """Return whether the name is the deployer's. A name in use is its user's; else the longer prefix wins."""
+        """Return whether the name of a network or new volume belongs to a stack that the deployer may deploy."""
+        # A name that a foreign stack already uses is that stack's, whatever its prefix.
         for stack, used_resource in self._uses:
             if stack in self._foreign_stacks and _may_be_same(resource, used_resource):
                 return False
 
-        prefixes = [resource.name[:end] for end, letter in enumerate(resource.name[:64]) if letter == "_"]
+        # Stack names may contain underscores, so `a_b_data` could belong to `a_b` or to `a`. The longer name wins.
+        name_start = resource.name[: NAME_CHARACTERS_MAX + 1]
+        prefixes = [resource.name[:end] for end, letter in enumerate(name_start) if letter == "_"]
         for stack in reversed(prefixes):
             if stack in self._foreign_stacks:
                 return False
@@ -199,7 +216,7 @@ class _Tenancy:
 
 
 def _may_be_same(one: SharedResource, other: SharedResource) -> bool:
-    """Return whether two names can mean one resource. A slot placeholder stands for any number."""
+    """Return whether two names can mean the same resource. `{{.Task.Slot}}` in a name stands for any number."""
     if one.kind != other.kind:
         return False
     has_placeholder = SLOT_PLACEHOLDER.search(one.name) or SLOT_PLACEHOLDER.search(other.name)
@@ -209,14 +226,17 @@ def _may_be_same(one: SharedResource, other: SharedResource) -> bool:
 
 
 def _zero_numbers(name: str) -> str:
+    """Replace each number and slot placeholder with 0, so that names which differ only in those compare equal."""
     return re.sub("[0-9]+", "0", SLOT_PLACEHOLDER.sub("0", name))
 
 
-def _includes(pattern: str, host: str) -> bool:
+def _matches_host(pattern: str, host: str) -> bool:
+    """Return whether a route's host pattern matches a host: empty for any, the same name, or `*.` and its parent."""
     return pattern in ("", host, "*." + host.partition(".")[2])
 
 
 def _list_resources(service: Service) -> Iterator[SharedResource]:
+    """Yield the cluster-wide resources that a service uses."""
     spec = service.spec
     yield SharedResource(IMAGE, spec.template.image)
     for name in (*service.networks, *spec.fixed_addresses):
@@ -242,6 +262,7 @@ def _list_resources(service: Service) -> Iterator[SharedResource]:
 
 
 def _decode_written_services(state: ClusterState, transaction: Transaction) -> Iterable[Service]:
+    """Yield the services that a transaction writes."""
     for operation in transaction.operations:
         if isinstance(operation, Put) and operation.key.startswith(SERVICES):
             decoded = decode_tolerantly(Service, operation.value, state.resolve_reference)

@@ -1,4 +1,4 @@
-"""Warnings about an admitted change: services that lose sight of their data, and rollouts that become stop-first."""
+"""Warnings about an admitted change: services that no longer mount their data, and rollouts forced to stop-first."""
 
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
@@ -20,23 +20,25 @@ WARNINGS_MAX = 20
 
 def volume_warnings(before: ClusterState, stack: str, transaction: Transaction) -> list[str]:
     """Return the warnings for a transaction that changes a stack's services, those about data first."""
-    ids = []
+    changed_ids = []
     for key in transaction.final_values():
         if key.startswith(f"{SERVICES}{stack}."):
-            ids.append(ServiceId(key.removeprefix(SERVICES)))
-    if not ids:
+            changed_ids.append(ServiceId(key.removeprefix(SERVICES)))
+    if not changed_ids:
         return []
     after = before.after(transaction)
-    old_services = {id_: before.services[id_].value for id_ in ids if id_ in before.services}
-    new_services = {id_: after.services[id_].value for id_ in ids if id_ in after.services}
+    old_services = {id_: before.services[id_].value for id_ in changed_ids if id_ in before.services}
+    new_services = {id_: after.services[id_].value for id_ in changed_ids if id_ in after.services}
     added_services = [service for id_, service in new_services.items() if id_ not in old_services]
 
+    # Compare the mounts of each old service with those of its new version, which may have another name.
     warnings: list[str] = []
     for id_, old in old_services.items():
         successors = [new_services[id_]] if id_ in new_services else _find_renamed(old, added_services)
         for successor in successors:
             warnings += _data_warnings(before, after, old, successor)
 
+    # Then warn about settings that do not have the effect that the user may expect.
     for id_, new in new_services.items():
         warnings += _protection_warnings(after, new)
         warnings += single_voter_warnings(after, [new])
@@ -47,10 +49,15 @@ def volume_warnings(before: ClusterState, stack: str, transaction: Transaction) 
 
 
 def single_voter_warnings(state: ClusterState, services: Iterable[Service]) -> list[str]:
-    """Return a warning for each service that needs a lease, if the loss of one node can end the quorum."""
+    """Return a warning for each service that needs a lease, if the loss of one Raft voter would end the quorum.
+
+    A lease is the leader's time-limited permission to run a task, so such tasks stop when there is no leader.
+    """
     roles = [role for role in map(state.role_of, state.identities) if role is not None]
     voter_count = len(state.voter_list.value.nodes) if state.voter_list else roles.count(NodeRole.VOTER)
-    if len(roles) < 2 or voter_count >= 3:
+    is_single_node = len(roles) < 2
+    survives_voter_loss = voter_count >= 3
+    if is_single_node or survives_voter_loss:
         return []
 
     warnings = []
@@ -64,9 +71,13 @@ def single_voter_warnings(state: ClusterState, services: Iterable[Service]) -> l
 
 
 def _find_renamed(removed: Service, added: Sequence[Service]) -> list[Service]:
-    """Return the added services that may be a removed one under a new name: same image, or else a same mount point."""
+    """Return the added services that may be the removed service under a new name.
 
-    def repository(service: Service) -> str:
+    These are the services with the same image name or, if there are none, those that mount something where the removed
+    service had its data.
+    """
+
+    def image_name(service: Service) -> str:
         without_digest = service.spec.template.image.partition("@")[0]
         name_and_tag = without_digest.rpartition("/")[2]
         return name_and_tag.partition(":")[0]
@@ -76,12 +87,14 @@ def _find_renamed(removed: Service, added: Sequence[Service]) -> list[Service]:
     def shares_mount_point(service: Service) -> bool:
         return any(mount.target in data_targets for mount in service.spec.template.mounts)
 
-    with_same_image = [service for service in added if repository(service) == repository(removed)]
+    with_same_image = [service for service in added if image_name(service) == image_name(removed)]
     return with_same_image or list(filter(shares_mount_point, added))
 
 
 def _data_warnings(before: ClusterState, after: ClusterState, old: Service, new: Service) -> Iterator[str]:
-    """Compare the volumes of each replica that exists both before and after the change."""
+    """Yield a warning for each volume with data that a replica no longer mounts at the same path after the change."""
+    # Only replicas that exist both before and after the change are compared. A replica is identified by its slot
+    # (replica number) or, in a global service, by its node.
     common_count = min(count_concurrent_tasks(old.spec), count_concurrent_tasks(new.spec))
     replicas = [(slot, NO_NODE) for slot in range(1, max(1, common_count) + 1)]
     if ServiceMode.GLOBAL in (old.spec.mode, new.spec.mode):
@@ -89,26 +102,30 @@ def _data_warnings(before: ClusterState, after: ClusterState, old: Service, new:
         replicas = [(1, node) for node in sorted(nodes)]
 
     for slot, node in replicas:
+        # A claim is one mount of a replica, with the name of the volume behind it.
         old_claims = claims_of(before, old, slot, node)
         new_claims = claims_of(after, new, slot, node)
         old_names = {claim.name for claim in old_claims}
-        empty_claims = [claim for claim in new_claims if not _has_data(after, claim) and claim.name not in old_names]
+        new_empty_claims = [
+            claim for claim in new_claims if not _has_data(after, claim) and claim.name not in old_names
+        ]
 
         for old_claim in old_claims:
             if not _has_data(before, old_claim):
                 continue
             new_targets = [claim.mount.target for claim in new_claims if claim.name == old_claim.name]
             if new_targets:
-                yield from _describe_remount(new, old_claim, new_targets, empty_claims)
+                yield from _describe_remount(new, old_claim, new_targets, new_empty_claims)
                 continue
 
             # The replica no longer mounts this volume.
             target = old_claim.mount.target
             replacement = next((claim for claim in new_claims if claim.mount.target == target), None)
             if replacement is None and old_claim.is_anonymous and new.id != old.id:
-                replacement = anonymous_claim(after, new, target, slot, node)  # the image's VOLUME
+                # A renamed service gets a new anonymous volume for the VOLUME that its image declares.
+                replacement = anonymous_claim(after, new, target, slot, node)
             old_volume = before.volumes[old_claim.name].value
-            yield from _describe_switch(after, new, old_volume, target, replacement, empty_claims)
+            yield from _describe_switch(after, new, old_volume, target, replacement, new_empty_claims)
 
 
 def _describe_remount(
@@ -138,12 +155,21 @@ def _describe_switch(
     new: VolumeClaim | None,
     empty_claims: list[VolumeClaim],
 ) -> Iterator[str]:
+    """Warn that a replica no longer mounts the volume `old` at `target`, and say where its data stays.
+
+    Args:
+        new: The mount that the replica now has at that path, if any.
+        empty_claims: The replica's new volumes, which have no data yet.
+    """
     if new is None:
-        where = ""
+        new_volumes_note = ""
         for claim in empty_claims:
             if _are_nested(claim.mount.target, target):
-                where += f" and gets the NEW VOLUME {claim.name} at {claim.mount.target}"
-        yield f"{service.id} no longer mounts its data at {target}{where}. The data is kept in the volume {old.name}"
+                new_volumes_note += f" and gets the NEW VOLUME {claim.name} at {claim.mount.target}"
+        yield (
+            f"{service.id} no longer mounts its data at {target}{new_volumes_note}. "
+            f"The data is kept in the volume {old.name}"
+        )
     elif new.host_path or new.mount.is_shared:
         yield f"{service.id} mounts other storage at {target}. Its data is not copied and stays in {old.name}"
     elif _has_data(state, new):
@@ -161,18 +187,21 @@ def _describe_switch(
 
 
 def _has_data(state: ClusterState, claim: VolumeClaim) -> bool:
+    """Return whether a node has already created the volume behind a mount."""
     stored = state.volumes.get(claim.name)
     return stored is not None and stored.value.is_provisioned
 
 
 def _are_nested(one: str, other: str) -> bool:
+    """Return whether one of two paths is below the other."""
     return one.startswith(f"{other}/") or other.startswith(f"{one}/")
 
 
 def _protection_warnings(state: ClusterState, service: Service) -> Iterator[str]:
-    claimed = {claim.mount.source for claim in claims_of(state, service, 1)}
+    """Warn about backup or replication settings that have no effect, because the cluster does not manage the volume."""
+    managed_sources = {claim.mount.source for claim in claims_of(state, service, 1)}
     for source, options in service.spec.volume_options.items():
-        if source not in claimed and (options.backup or options.replicas > 1):
+        if source not in managed_sources and (options.backup or options.replicas > 1):
             yield (
                 f"the volume {source} is NOT backed up or replicated, because {service.id} has 'pin_to_data: false': "
                 "remove that setting to keep its data"
@@ -180,24 +209,26 @@ def _protection_warnings(state: ClusterState, service: Service) -> Iterator[str]
 
 
 def _rollout_warnings(state: ClusterState, service: Service) -> Iterator[str]:
+    """Warn if a volume forces a service to stop each old task before it starts the new one, despite its settings."""
     spec = service.spec
     written_mount = _find_single_writer_mount(state, service)
     if written_mount is None or spec.job is not None:
         return
 
-    # Start-first is also the default, and the parser cannot replace it for a VOLUME that only the image declares.
+    # Start-first is also the default order. The Compose parser replaces that default if the file mounts a volume, but
+    # it cannot see a VOLUME that only the image declares. In that case the user may not have asked for it.
     is_start_first = spec.rollout.update.order is UpdateOrder.START_FIRST and written_mount in spec.template.mounts
     if spec.rollout.blue_green:
-        contrast = "not blue-green"
+        overridden_setting = "not blue-green"
     elif is_start_first:
-        contrast = "not start-first"
+        overridden_setting = "not start-first"
     elif spec.rollout.canary:
-        contrast = "also in its canary steps"
+        overridden_setting = "also in its canary steps"
     else:
         return
 
     warning = (
-        f"{service.id} is updated stop-first, {contrast}, because two tasks of a replica must not write to "
+        f"{service.id} is updated stop-first, {overridden_setting}, because two tasks of a replica must not write to "
         f"{written_mount.target} at once"
     )
     if spec.max_unavailable.count_for(spec.replicas) == 0:

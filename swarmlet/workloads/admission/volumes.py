@@ -26,10 +26,15 @@ TARGET_BYTES_MAX = 1024
 
 
 def complete_mounts(review: AdmissionReview) -> DesiredChange:
-    """Return a deploy with the mount settings that depend on existing volumes: leases and external driver options."""
+    """Return the change with those mount settings filled in that depend on existing volumes.
+
+    These are the driver options of external volumes, and whether a task needs a lease: a time-limited permission to
+    write, which lets another node take the volume over safely.
+    """
     change = review.change
     if change.deployed_stack is None:
-        return change  # the stored templates are complete, and must keep their revisions
+        # Any other change starts from stored templates. They are complete, and changing them would replace tasks.
+        return change
     services = {id_: _complete_spec(review.state, change.deployed_stack, spec) for id_, spec in change.services.items()}
     return replace(change, services=services)
 
@@ -50,15 +55,19 @@ def _complete_spec(state: ClusterState, stack: str, spec: ServiceSpec) -> Servic
 def _complete_mount(
     state: ClusterState, stack: str, spec: ServiceSpec, mount: Mount
 ) -> tuple[Mount, VolumeOptions | None]:
-    """Return the completed mount, and the settings that apply to its volume."""
+    """Return the mount with its driver options and `needs_lease` filled in, and the settings of its volume."""
     if mount.kind is not MountKind.VOLUME or not mount.source:
         return mount, None
+    # If each replica has its own volume, the first replica's volume stands for all.
     stored = state.volumes.get(SLOT_PLACEHOLDER.sub("1", mount.source))
     if mount.is_external and stored:
         mount = mount.model_copy(update={"driver_options": stored.value.driver_options})
     options = spec.volume_options.get(mount.source)
     if stored and (mount.is_external or stored.value.stack != stack):
-        options = stored.value.options  # only the owner's declaration counts
+        # The volume's settings come from the stack that owns it, not from this one.
+        options = stored.value.options
+    # A writer needs a lease if another node could take over: with a replicated volume, or with a network share that has
+    # only one writer at a time.
     is_replicated = options is not None and options.replicas > 1
     is_single_writer = spec.volume_mode is None and spec.mode is ServiceMode.REPLICATED and spec.pin_to_data
     needs_lease = not mount.read_only and (is_replicated or (mount.is_shared and is_single_writer))
@@ -75,10 +84,12 @@ def count_concurrent_tasks(spec: ServiceSpec) -> int:
 
 def find_volumes_named(state: ClusterState, source: str) -> list[Volume]:
     """Return the existing volumes behind a volume name in a Compose file, including those of further replicas."""
-    first, *others = map(re.escape, SLOT_PLACEHOLDER.split(source))
-    # Every placeholder stands for the same slot. Matching each one separately would take exponential time.
-    slots = "(?P<slot>[0-9]+)" + "(?P=slot)".join(others) if others else ""
-    pattern = re.compile(first + slots + "(~([0-9]+|node-.+))?")
+    first_part, *later_parts = map(re.escape, SLOT_PLACEHOLDER.split(source))
+    # Every `{{.Task.Slot}}` in the name stands for the same replica number, so later ones are back-references. Matching
+    # each one separately would take exponential time.
+    slots_pattern = "(?P<slot>[0-9]+)" + "(?P=slot)".join(later_parts) if later_parts else ""
+    # The copies for further replicas and nodes end in `~2` or `~node-ID`.
+    pattern = re.compile(first_part + slots_pattern + "(~([0-9]+|node-.+))?")
     return [stored.value for name, stored in state.volumes.items() if pattern.fullmatch(name)]
 
 
@@ -107,33 +118,34 @@ def check_volume_mode(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
 
 
 def _describe_mode_problem(spec: ServiceSpec, mount: Mount) -> str:
-    what = f"{quote_for_message(mount.source)} at {mount.target}"
+    """Return why a service's `volume_mode`, or the lack of one, does not suit a writable mount; empty if it does."""
+    data = f"{quote_for_message(mount.source)} at {mount.target}"
     is_global = spec.mode is ServiceMode.GLOBAL
-    count = count_concurrent_tasks(spec)
+    task_count = count_concurrent_tasks(spec)
 
-    # A declared mode must be possible for this kind of storage.
+    # A declared mode must be possible for this kind of storage. `is_shared` means a network file system.
     if mount.is_shared and spec.volume_mode is VolumeMode.PER_REPLICA:
-        return f"cannot have one copy per replica of the network share {what}: write 'volume_mode: shared'"
+        return f"cannot have one copy per replica of the network share {data}: write 'volume_mode: shared'"
     if is_global and not mount.is_shared:
         if spec.volume_mode is VolumeMode.SHARED and not any(other.is_shared for other in _written_mounts(spec)):
-            return f"is global, so each node has its own copy of {what}: remove 'volume_mode', or use a network share"
+            return f"is global, so each node has its own copy of {data}: remove 'volume_mode', or use a network share"
         return ""
 
-    # Without one, the author has to choose as soon as there are several writers.
-    if spec.volume_mode is not None or not (is_global or count > 1):
+    # If no mode is declared and several tasks would write, the author must choose between shared and separate files.
+    if spec.volume_mode is not None or not (is_global or task_count > 1):
         return ""
     if is_global:
         tasks = "a task on every node"
     elif spec.autoscale:
-        tasks = f"up to {count} tasks"
+        tasks = f"up to {task_count} tasks"
     else:
-        tasks = f"{count} tasks"
-    shared = "'x-swarmlet: {volume_mode: shared}'"
+        tasks = f"{task_count} tasks"
+    shared_mode = "'x-swarmlet: {volume_mode: shared}'"
     if mount.is_shared:
-        return f"would have {tasks} writing to {what}: if the application allows that, write {shared}"
-    read_only = "':ro' if they only read it, " if mount.seed else ""
+        return f"would have {tasks} writing to {data}: if the application allows that, write {shared_mode}"
+    ro_hint = "':ro' if they only read it, " if mount.seed else ""
     return (
-        f"would have {tasks} writing to {what}: write {read_only}{shared} if they can safely use the same files, "
+        f"would have {tasks} writing to {data}: write {ro_hint}{shared_mode} if they can safely use the same files, "
         "on one node, or 'x-swarmlet: {volume_mode: per-replica}' to give each its own; then deploy"
     )
 
@@ -142,21 +154,22 @@ def check_volume_declarations(review: AdmissionReview) -> Iterator[AdmissionRefu
     """Reject services of a stack that give one volume different modes, driver options or settings."""
     change = review.change
     checked_specs = dict(_services_to_check(review))
-    stacks = {stack_of(id_) for id_, spec in checked_specs.items() if spec.template.mounts}
-    if not stacks:
+    checked_stacks = {stack_of(id_) for id_, spec in checked_specs.items() if spec.template.mounts}
+    if not checked_stacks:
         return
 
     # The unchanged services come first, so that a difference is reported for the service that introduces it.
     specs = {id_: review.state.services[id_].value.spec for id_ in change.unchanged_services(review.state)}
     specs.update(change.services)
 
+    # Maps (stack, volume, setting) to the first service that declares the setting, and to its value.
     first_declarations: dict[tuple[str, str, str], tuple[ServiceId, object]] = {}
     for id_, spec in specs.items():
         stack = stack_of(id_)
-        if stack not in stacks:
+        if stack not in checked_stacks:
             continue
         for mount in spec.template.mounts:
-            for setting, value in _declarations(spec, mount, is_deploy=change.deployed_stack is not None):
+            for setting, value in _list_volume_settings(spec, mount, is_deploy=change.deployed_stack is not None):
                 first_id, first_value = first_declarations.setdefault((stack, mount.source, setting), (id_, value))
                 if first_value != value and id_ in checked_specs:
                     message = (
@@ -165,17 +178,23 @@ def check_volume_declarations(review: AdmissionReview) -> Iterator[AdmissionRefu
                     yield AdmissionRefusal("volume-conflict", SERVICES + id_, message, key=f"volumes.{mount.target}")
 
 
-def _declarations(spec: ServiceSpec, mount: Mount, *, is_deploy: bool) -> Iterator[tuple[str, object]]:
+def _list_volume_settings(spec: ServiceSpec, mount: Mount, *, is_deploy: bool) -> Iterator[tuple[str, object]]:
+    """Yield (Compose key, value) for each setting on which all services that mount a volume must agree."""
     if spec.volume_mode is not None and mount in _written_mounts(spec):
         yield "volume_mode", spec.volume_mode
-    if is_deploy and mount.kind is MountKind.VOLUME and mount.source:  # a rollback may return to older settings
+    # These are compared only in a deploy, because a rollback may return one service to older settings.
+    if is_deploy and mount.kind is MountKind.VOLUME and mount.source:
         yield "external", mount.is_external
         yield "driver_opts", mount.driver_options
         yield "x-swarmlet", spec.volume_options.get(mount.source, VolumeOptions())
 
 
 def check_volume_leases(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
-    """Reject a writer that must be fenced before another node takes its volume over, but could not be stopped."""
+    """Reject a service that needs a lease on a volume but shares the host's PID namespace.
+
+    Its task must be killed before another node takes the volume over. A guard does that by running as the container's
+    PID 1, which needs a PID namespace of its own.
+    """
     for id_, spec in _services_to_check(review):
         leased = next((mount for mount in spec.template.mounts if mount.needs_lease), None)
         if leased and Namespace.PID in spec.template.options.host_namespaces:
@@ -190,15 +209,15 @@ def check_existing_volumes(review: AdmissionReview) -> Iterator[AdmissionRefusal
 
     A problem of a volume is reported once, however many services mount it.
     """
-    reported: set[str] = set()
+    reported_problems: set[str] = set()
     for id_, spec in _services_to_check(review):
         for mount in spec.template.mounts:
             if mount.kind is MountKind.VOLUME and mount.source:
                 for rule, problem in _find_volume_problems(review.state, stack_of(id_), spec, mount):
                     key = f"volumes.{mount.target}"
-                    if problem not in reported:
+                    if problem not in reported_problems:
                         yield AdmissionRefusal(rule, SERVICES + id_, f"'{id_}': {problem}", RefusalKind.CONFLICT, key)
-                    reported.add(problem)
+                    reported_problems.add(problem)
 
 
 def _find_volume_problems(
@@ -214,16 +233,17 @@ def _find_volume_problems(
                 break
         return
 
+    # A volume keeps the driver options that it was created with.
     existing_volumes = [volume for volume in find_volumes_named(state, mount.source) if volume.is_provisioned]
     for volume in existing_volumes:
         if volume.driver_options != mount.driver_options:
             remedy = f"restore them, write another volume name, or delete it with 'swarmlet volume rm {volume.name}'"
             yield "volume-changed", f"the volume {volume.name} was created with other 'driver_opts': {remedy}"
             break
-    if not existing_volumes and _has_other_engine_options(state, mount):
+    if not existing_volumes and _conflicts_with_tmpfs_volume(state, mount):
         yield "volume-changed", f"the volume {mount.source} is in use with other 'driver_opts': write another name"
 
-    # Only the owner's declaration counts, so different settings of another stack would have no effect.
+    # A volume's settings come from the stack that owns it, so different settings in this stack would have no effect.
     options = spec.volume_options.get(mount.source)
     for volume in existing_volumes:
         if volume.stack != stack and options not in (None, volume.options):
@@ -232,8 +252,11 @@ def _find_volume_problems(
             break
 
 
-def _has_other_engine_options(state: ClusterState, mount: Mount) -> bool:
-    """Return whether Podman has made a volume of the same name, which the cluster does not record, differently."""
+def _conflicts_with_tmpfs_volume(state: ClusterState, mount: Mount) -> bool:
+    """Return whether a deployed service has a tmpfs volume of the same name with other driver options.
+
+    The cluster has no record of such a volume, but Podman has created it with those options.
+    """
     for stored in state.services.values():
         for deployed in stored.value.spec.template.mounts:
             is_in_memory = deployed.kind is MountKind.VOLUME and deployed.volume_class is None
@@ -261,7 +284,10 @@ def check_other_stacks_writers(review: AdmissionReview) -> Iterator[AdmissionRef
 
 
 def _find_writing_stacks(state: ClusterState, spec: ServiceSpec, source: str) -> set[str]:
-    """Return the stacks that write to a volume as their own. Two services that are not pinned do not conflict."""
+    """Return the stacks that write to a volume without declaring it `external`.
+
+    Two services that both have `pin_to_data: false` do not conflict, so such a pair is ignored.
+    """
     stacks = set[str]()
     for stored in state.services.values():
         service = stored.value
@@ -274,7 +300,10 @@ def _find_writing_stacks(state: ClusterState, spec: ServiceSpec, source: str) ->
 
 
 def has_new_written_volumes(review: AdmissionReview) -> bool:
-    """Return whether a service begins to write to a volume, so that `check_other_stacks_writers` must not race."""
+    """Return whether a service begins to write to a volume.
+
+    Such a change must be serialized with concurrent ones, or two stacks could both pass `check_other_stacks_writers`.
+    """
 
     def written_sources(spec: ServiceSpec) -> set[str]:
         return {mount.source for mount in spec.template.mounts if _is_own_written_volume(mount)}
@@ -288,11 +317,12 @@ def has_new_written_volumes(review: AdmissionReview) -> bool:
 
 
 def _is_own_written_volume(mount: Mount) -> bool:
+    """Return whether a mount is a writable named volume that is not declared `external`."""
     return mount.kind is MountKind.VOLUME and bool(mount.source) and not (mount.read_only or mount.is_external)
 
 
 def _external_names(spec: ServiceSpec, mount: Mount) -> list[str]:
-    """Return the volumes that an external mount needs for all replicas that the service may have."""
+    """Return the names of the volumes that must exist for an `external` mount, for all possible replicas."""
     if spec.mode is ServiceMode.GLOBAL:
         return [SLOT_PLACEHOLDER.sub("0", mount.source)]
     replica_count = spec.job.completions if spec.job else count_concurrent_tasks(spec)
@@ -300,7 +330,7 @@ def _external_names(spec: ServiceSpec, mount: Mount) -> list[str]:
     if SLOT_PLACEHOLDER.search(mount.source):
         return [SLOT_PLACEHOLDER.sub(str(slot), mount.source) for slot in slots]
 
-    # The first replica uses the plain name.
+    # The first replica uses the plain name. With one volume per replica, the others use `NAME~2`, `NAME~3` and so on.
     names = [mount.source]
     if spec.volume_mode is VolumeMode.PER_REPLICA and not mount.read_only:
         for slot in slots[1:]:
@@ -313,8 +343,10 @@ def _written_mounts(spec: ServiceSpec) -> list[Mount]:
     mounts = []
     for mount in spec.template.mounts:
         is_written = mount.source and mount.volume_class and not mount.read_only
+        # A name with `{{.Task.Slot}}` already gives each replica its own volume.
         if not is_written or SLOT_PLACEHOLDER.search(mount.source):
             continue
+        # With `pin_to_data: false` the data is disposable, unless the volume is external or filled from the project.
         if spec.pin_to_data or mount.is_external or mount.seed:
             mounts.append(mount)
     return mounts

@@ -1,4 +1,7 @@
-"""Encrypt and decrypt the texts that a clone's record has from its parent's specs (`model.encrypted_fields`)."""
+"""Encrypt and decrypt the sensitive strings, such as password hashes, that a clone's record copies from its parent.
+
+A ciphertext is bound to one stack (`model.encrypted_fields`), so the clone needs its own ciphertext of each string.
+"""
 
 from functools import partial
 
@@ -11,7 +14,10 @@ from swarmlet.workloads.encryption.templates import build_text_encryptor, decryp
 
 
 def reencrypt_restrictions(state: ClusterState, vault: Vault, key: StateKey | None, clone: Clone) -> Clone:
-    """Return a new record with the clone's form of its parent's texts. Without a key (dry run), they are plaintext."""
+    """Return a new clone's record with the parent's sensitive strings encrypted for the clone instead.
+
+    Without a key, as in a dry run, they stay plaintext.
+    """
     decrypted = decrypt_texts(clone.restrictions, clone.parent, partial(decrypt_text, state, vault))
     restrictions = convert_sensitive_texts(decrypted, build_text_encryptor(state, vault, key, clone.name))
     return clone.model_copy(update={"restrictions": restrictions})

@@ -1,4 +1,4 @@
-"""Makes a node encrypt the declared texts (`model.texts`) of all its writes, and decrypt them in its replica."""
+"""Makes a node encrypt the `EncryptedText` fields (`model.texts`) in all its writes, and decrypt them when it reads."""
 
 from functools import partial
 
@@ -10,15 +10,20 @@ from swarmlet.workloads.encryption.templates import ensure_state_key
 
 
 def enable_text_encryption(consensus: Consensus, vault: Vault) -> None:
-    """Connect a node's keys to its replica and to its writes. Call this before anything reads or writes."""
+    """Install the hooks that decrypt the node's copy of the store and encrypt its transactions.
+
+    Call this before anything reads or writes.
+    """
     consensus.replica.state.use_text_keys(partial(StateKeyring.load, vault))
     consensus.encrypt_texts = partial(_encrypt_texts, consensus, vault)
 
 
 async def _encrypt_texts(consensus: Consensus, vault: Vault, transaction: Transaction) -> Transaction:
+    """Return the transaction with its sensitive fields encrypted. Raises `NoDataKey` if this node has no key yet."""
     texts = TransactionTexts(transaction)
     if texts.needs_key:
-        # A voter that still waits for a key has read placeholders, and must not write them over the texts.
+        # A voter that has not received the key yet reads placeholders instead of encrypted fields. If it wrote such an
+        # object back, the placeholders would replace the real values.
         if not vault.is_ready(consensus.replica.state):
             raise NoDataKey
         await ensure_state_key(consensus, vault)

@@ -19,26 +19,33 @@ from swarmlet.model.state import ClusterState
 from swarmlet.workloads.encryption import state_keys
 
 SOURCE_BYTES_MAX = 256 << 10
-"""After compression. Each of a stack's revisions has a source."""
+"""The largest source that is stored, after compression. It is limited because each stack revision stores one."""
 MASKED_TEXTS_MAX = 500
-"""Beyond that many secrets, whole files are hidden."""
+"""The most secret values to search for. If there are more, whole files are hidden instead."""
 MASKED_CHARACTERS_MIN = 6
-"""A shorter text is masked only behind a name that sounds secret."""
-_CONTENT = re.compile(
+"""A shorter secret is masked only where it follows a name like `password`, not wherever it occurs."""
+_INLINE_CONTENT_PATTERN = re.compile(
     r"""(?m)(?P<key>^(?P<indent> *)["']?content["']?: +|[{,] *["']?content["']?: +)"""
     r"""(?P<content>(?(indent).*(?:\n+(?P=indent) .*)*|(?:"(?:[^"\\]|\\.)*"|'[^']*'|[^,}]*)))"""
 )
-"""The inline content of a config: with its more deeply indented lines, or within a flow mapping."""
+"""Matches the YAML key `content` of an inline config, and its value.
+
+In block style the value includes the more deeply indented lines below it. In flow style (`{content: …}`) it is one
+scalar.
+"""
 
 
 class ProjectInputs(FrozenModel):
-    """What a deploy has taken from the client's project directory, so that an edit can do without that directory."""
+    """The inputs that a deploy read from the client's project directory.
+
+    They are stored so that the stack can later be edited and deployed again without that directory.
+    """
 
     compose_files: tuple[str, ...] = ()
     """The names of the Compose files, in the order in which they are merged."""
     secret_files: dict[str, str] = Field(default_factory=dict)
     secret_variables: dict[str, str] = Field(default_factory=dict)
-    """The path or the variable that each secret and config was read from, by its id."""
+    """The file or the environment variable that each secret and config was read from, by its id."""
     folder: str = ""
     executables: dict[str, bool] = Field(default_factory=dict)
     paths: dict[str, PathKind] = Field(default_factory=dict)
@@ -55,7 +62,7 @@ class StackSource(FrozenModel):
     variables: dict[str, str] = Field(default_factory=dict, repr=False)
     profiles: tuple[str, ...] = ()
     secret_texts: tuple[str, ...] = Field(default=(), repr=False)
-    """The values that the parsed stack has in sensitive places."""
+    """The values to mask for display, such as those of environment variables with names like `PASSWORD`."""
     project: ProjectInputs = ProjectInputs()
 
     def mask(self) -> "StackSource":
@@ -64,20 +71,21 @@ class StackSource(FrozenModel):
         redactor = Redactor(secrets, reads_settings=True, values_max=MASKED_TEXTS_MAX)
 
         def mask_text(text: str) -> str:
+            # With too many secrets the redactor searches for only some, so nothing is safe to show.
             if not redactor.is_complete:
                 return HIDDEN
-            without_contents = _CONTENT.sub(rf"\g<key>{HIDDEN}", text)
+            without_contents = _INLINE_CONTENT_PATTERN.sub(rf"\g<key>{HIDDEN}", text)
             return redactor.redact(without_contents)
 
-        # Inline contents are hidden, so the variables that they refer to are too.
-        content_variables = set[str]()
+        # The inline contents of configs are hidden, so the variables that are substituted into them are hidden too.
+        config_variable_names = set[str]()
         for text in self.files.values():
-            for match in _CONTENT.finditer(text):
-                content_variables.update(re.findall(r"\$\{?(\w+)", match["content"]))
+            for match in _INLINE_CONTENT_PATTERN.finditer(text):
+                config_variable_names.update(re.findall(r"\$\{?(\w+)", match["content"]))
 
         variables = {}
         for name, value in self.variables.items():
-            is_hidden = SOUNDS_SECRET.search(name) or name in content_variables
+            is_hidden = SOUNDS_SECRET.search(name) or name in config_variable_names
             variables[name] = HIDDEN if is_hidden else mask_text(value)
         files = {name: mask_text(text) for name, text in self.files.items()}
         return StackSource(files=files, variables=variables, profiles=self.profiles)
@@ -86,7 +94,10 @@ class StackSource(FrozenModel):
 def describe_source(
     files: Mapping[str, str], variables: Mapping[str, str], profiles: Iterable[str], specs: Collection[ServiceSpec]
 ) -> StackSource:
-    """Return the source of a deploy, given the services that were parsed from it."""
+    """Build the record of a deploy's files and variables, with the values to mask in them.
+
+    `specs` are the services that were parsed from the files.
+    """
     variables = _drop_secret_contents(variables, specs)
 
     source_lines = set[str]()
@@ -95,6 +106,7 @@ def describe_source(
 
     candidates = set(_list_secret_texts(specs, source_lines))
     candidates.update(_list_secret_values(variables))
+    # A value like `$PASSWORD` or `/run/secrets/db` only refers to a secret, and need not be masked.
     secret_texts = sorted(text for text in candidates if not is_reference(text))
     return StackSource(
         files=dict(files), variables=variables, profiles=tuple(sorted(profiles)), secret_texts=tuple(secret_texts)
@@ -102,7 +114,10 @@ def describe_source(
 
 
 def identify_source(revision: StackRevision) -> str:
-    """Return a version of a revision's source. It also changes with a comment, which makes no new revision."""
+    """Return a version string for a stack revision's source files.
+
+    It also changes when only a comment in the files changes, which does not create a new revision.
+    """
     return f"{revision.number}-{hashlib.sha256(revision.source.encode()).hexdigest()[:16]}"
 
 
@@ -121,7 +136,10 @@ def decrypt_source(state: ClusterState, vault: Vault, stack: str, text: str) -> 
 
 
 def _drop_secret_contents(variables: Mapping[str, str], specs: Iterable[ServiceSpec]) -> dict[str, str]:
-    """Return the variables without those that hold a secret's content, which must be encrypted with the data key."""
+    """Return the variables without those whose value is the content of a Compose secret.
+
+    Secrets are stored separately, under stronger protection (the data key), and must not be duplicated in the source.
+    """
     secret_contents = set()
     environment_values: list[str] = []
     for spec in specs:
@@ -129,19 +147,20 @@ def _drop_secret_contents(variables: Mapping[str, str], specs: Iterable[ServiceS
         for file in spec.template.files:
             if file.secret and file.content:
                 secret_contents.add(file.content)
-    environments = "\0".join(environment_values)
+    joined_environments = "\0".join(environment_values)
 
     stored_variables = {}
     for name, value in variables.items():
         is_secret = value.encode(errors="replace") in secret_contents
-        # A secret that is also in a service's environment has no better protection there, and an edit needs its value.
-        if not is_secret or value in environments:
+        # If the value is also in a service's environment, it is stored there with no better protection. It is then kept
+        # here too, because deploying an edited file needs it.
+        if not is_secret or value in joined_environments:
             stored_variables[name] = value
     return stored_variables
 
 
 def _list_secret_texts(specs: Iterable[ServiceSpec], source_lines: Container[str]) -> Iterator[str]:
-    """Yield the values under names that sound secret, and the lines of mounted files that the source spells out."""
+    """Yield the values to mask: those of settings named like secrets, and lines of configs that the files contain."""
     for spec in specs:
         yield from _list_secret_values(spec.template.environment)
         yield from _list_secret_values(spec.template.labels)
@@ -155,4 +174,5 @@ def _list_secret_texts(specs: Iterable[ServiceSpec], source_lines: Container[str
 
 
 def _list_secret_values(settings: Mapping[str, str]) -> list[str]:
+    """Return the values whose names suggest a credential, such as `DB_PASSWORD`."""
     return [value for name, value in settings.items() if SOUNDS_SECRET.search(name)]

@@ -1,7 +1,7 @@
-"""Encrypt the replicated data that workers need not read: the private fields of templates.
+"""Encrypt the replicated data that workers need not read, such as the environment in a task template.
 
-- The cipher is AES-256-SIV (RFC 5297) under a state key, which is encrypted with the data key. A ciphertext is bound to
-  its location.
+- The cipher is AES-256-SIV (RFC 5297) under a "state key". That key is stored encrypted with the cluster's data key,
+  which only voters have. A ciphertext is bound to its location in the store.
 - Equal values at one location give equal ciphertexts, so a service, its tasks and its history still share one template.
 - After the data key is rotated, new values use a new state key. Existing ciphertexts, and thus revisions, are
   unchanged.
@@ -19,30 +19,34 @@ from swarmlet.model.secrets import STATE_KEYS, StateKey
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 
-# A ciphertext starts with its key's random id, which distinguishes it from older plaintext values.
 KEY_BYTES = 64
 ID_BYTES = 16
+"""The length of a state key's random id. Each ciphertext starts with the id of its key."""
 
 _cipher = lru_cache(maxsize=16)(AESSIV)
 
 
 def current_state_key(state: ClusterState, vault: Vault) -> StateKey | None:
-    """Return a usable key for encrypting stored data that no former voter knows, or None."""
+    """Return the state key with which to encrypt new values, or None if one must be created first."""
     for stored in state.tables[STATE_KEYS].objects.values():
         key: StateKey = stored.value
-        # A former voter may know a key that existed before the data key was rotated.
-        has_first_data_key = key.secret.by == key.first_encrypted_by
-        if has_first_data_key and not vault.is_data_key_missing(state, key.secret):
+        # The data key is rotated when a voter is removed. That voter may still know the state keys from before the
+        # rotation, so only a key that was created under its present data key is used.
+        is_newer_than_rotation = key.secret.by == key.first_encrypted_by
+        if is_newer_than_rotation and not vault.is_data_key_missing(state, key.secret):
             return key
     return None
 
 
 def create_state_key(state: ClusterState, vault: Vault) -> Transaction:
-    """Return the transaction that creates a state key. One of two concurrent ones fails. Raises `NoDataKey`."""
-    step, encrypt = vault.prepare_encryption(state)
+    """Return the transaction that creates a state key.
+
+    Raises `NoDataKey`. If two nodes submit such a transaction concurrently, one of them fails.
+    """
+    data_key_transaction, encrypt = vault.prepare_encryption(state)
     secret = encrypt(secrets.token_bytes(KEY_BYTES))
     state_key = StateKey(id=secrets.token_hex(ID_BYTES), secret=secret, first_encrypted_by=secret.by)
-    return replace(step.merge(build_write(state_key, None)), reason="create a state key")
+    return replace(data_key_transaction.merge(build_write(state_key, None)), reason="create a state key")
 
 
 def state_key_of(state: ClusterState, text: bytes) -> StateKey | None:
@@ -51,27 +55,33 @@ def state_key_of(state: ClusterState, text: bytes) -> StateKey | None:
     return stored.value if stored else None
 
 
-def encrypt(state: ClusterState, vault: Vault, key: StateKey, place: str, value: bytes) -> bytes:
-    """Encrypt a value deterministically, bound to the location `place` and prefixed with the key's id."""
+def encrypt(state: ClusterState, vault: Vault, key: StateKey, location: str, value: bytes) -> bytes:
+    """Encrypt a value deterministically, and prefix the key's id. It can be decrypted only for the same `location`."""
     cipher = _cipher(vault.decrypt(state, key.secret))
-    return bytes.fromhex(key.id) + cipher.encrypt(value, [_label(place)])
+    return bytes.fromhex(key.id) + cipher.encrypt(value, [_encode_location(location)])
 
 
-def decrypt(state: ClusterState, vault: Vault, place: str, text: bytes) -> bytes:
-    """Decrypt a stored value. Raises `NoDataKey` if another node may be able to, otherwise `SecretUndecryptable`."""
-    key = state_key_of(state, text)
+def decrypt(state: ClusterState, vault: Vault, location: str, ciphertext: bytes) -> bytes:
+    """Decrypt a value that was encrypted for `location`.
+
+    Raises:
+        NoDataKey: If this node has not received the keys yet, so that another node may succeed.
+        SecretUndecryptable: If the key is lost or the ciphertext is invalid.
+    """
+    key = state_key_of(state, ciphertext)
     if key is None or vault.is_data_key_missing(state, key.secret):
         raise SecretUndecryptable if vault.is_ready(state) else NoDataKey
     try:
-        return _cipher(vault.decrypt(state, key.secret)).decrypt(text[ID_BYTES:], [_label(place)])
+        return _cipher(vault.decrypt(state, key.secret)).decrypt(ciphertext[ID_BYTES:], [_encode_location(location)])
     except InvalidTag:
         raise SecretUndecryptable from None
 
 
 def keys_for_backup(state: ClusterState, vault: Vault) -> dict[str, str]:
-    """Return the plaintext state keys for a backup, unless a recipient can decrypt it. Raises `NoDataKey`.
+    """Return the plaintext state keys to include in a backup, by id.
 
-    Without them, such a backup would be unreadable once the voters are lost.
+    Raises `NoDataKey`. Without them the backup would be unreadable once the voters are lost. They are not needed if a
+    backup recipient is configured, whose own key can decrypt the backup.
     """
     stored_keys = state.tables[STATE_KEYS].objects
     if not stored_keys or get_backup_recipients(state):
@@ -87,5 +97,7 @@ def keys_for_backup(state: ClusterState, vault: Vault) -> dict[str, str]:
     return plaintext_keys
 
 
-def _label(place: str) -> bytes:
-    return place.encode(errors="surrogatepass")  # the store rejects such a key later, with its own message
+def _encode_location(location: str) -> bytes:
+    """Return a location as the cipher's associated data."""
+    # Invalid Unicode must not fail here: the store rejects such a key later, with a clear message.
+    return location.encode(errors="surrogatepass")

@@ -1,6 +1,10 @@
-"""Encrypt and decrypt the private fields and texts of a spec (`model.encrypted_fields`).
+"""Encrypt and decrypt the parts of a service spec that may hold passwords (`model.encrypted_fields`).
 
-A value that the service has or once had keeps its stored form, so redeploying the same file changes nothing.
+There are two forms. A "private field" of the template, such as the environment, is encrypted as a whole. A "text" is a
+single string elsewhere in the spec, such as a probe's argument, and is encrypted in place.
+
+A value that the service has, or had in an earlier revision, keeps its existing ciphertext. So redeploying the same file
+changes nothing, even after the key was rotated.
 """
 
 from base64 import b64decode, b64encode
@@ -35,14 +39,18 @@ from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.volumes import find_volumes_named
 from swarmlet.workloads.encryption import state_keys
 
-ATTEMPTS_MAX = 5
+KEY_CREATION_ATTEMPTS_MAX = 5
 
 
 async def ensure_state_key(consensus: Consensus, vault: Vault) -> StateKey:
-    """Return the current state key, and create one if needed. Raises `NoDataKey`, and what `Consensus.submit` does."""
+    """Return the key that encrypts specs, and create it if there is none.
+
+    Raises `NoDataKey`, or any error of `Consensus.submit`.
+    """
     if consensus.replica.state.feature_level is None:
-        await consensus.read_barrier()  # a node that has just joined has not received the keys yet
-    for _ in range(ATTEMPTS_MAX):
+        # A node that has just joined has an empty copy of the store. It must catch up to see the existing keys.
+        await consensus.read_barrier()
+    for _ in range(KEY_CREATION_ATTEMPTS_MAX):
         state = consensus.replica.state
         if (key := state_keys.current_state_key(state, vault)) is not None:
             return key
@@ -53,11 +61,13 @@ async def ensure_state_key(consensus: Consensus, vault: Vault) -> StateKey:
 def encrypt_template_fields(
     state: ClusterState, vault: Vault, key: StateKey, service: ServiceId, template: TaskTemplate
 ) -> dict[str, object]:
-    """Return the template update that encrypts its plaintext private fields."""
+    """Return the field updates that encrypt a template's environment, command, entrypoint and labels."""
     update: dict[str, object] = {}
     for field, value in get_plaintext_fields(template).items():
-        text = state_keys.encrypt(state, vault, key, _place(service, field), msgpack.encode(value, order="sorted"))
-        update |= build_encrypted_update(field, value, b64encode(text).decode())
+        ciphertext = state_keys.encrypt(
+            state, vault, key, _field_location(service, field), msgpack.encode(value, order="sorted")
+        )
+        update |= build_encrypted_update(field, value, b64encode(ciphertext).decode())
     return update
 
 
@@ -68,14 +78,18 @@ def encrypt_templates(state: ClusterState, vault: Vault, key: StateKey | None, s
     for name, spec in convert_sensitive_texts(stack.services, encrypt).items():
         service = service_id(StackName(stack.name), name)
         update = encrypt_template_fields(state, vault, key, service, spec.template) if key else {}
-        update |= _as_stored_before(state, vault, service, spec.template)
+        # An unchanged value keeps its existing ciphertext, so that the revision stays the same.
+        update |= _reuse_stored_ciphertexts(state, vault, service, spec.template)
         update["mounts"] = tuple(_encrypt_mount(state, vault, key, mount) for mount in spec.template.mounts)
         services[name] = spec.model_copy(update={"template": spec.template.model_copy(update=update)})
     return stack.model_copy(update={"services": services})
 
 
 def build_text_encryptor(state: ClusterState, vault: Vault, key: StateKey | None, stack: str) -> Callable[[str], str]:
-    """Return a function that gives a stack's text its stored form. Without a key, a new text stays plaintext."""
+    """Return a function that encrypts a sensitive string of a stack, reusing its existing ciphertext if it has one.
+
+    Without a key, as in a dry run, a new string stays plaintext.
+    """
     stored_texts = _find_stored_texts(state, vault, stack)
 
     def encrypt(text: str) -> str:
@@ -87,13 +101,16 @@ def build_text_encryptor(state: ClusterState, vault: Vault, key: StateKey | None
 
 
 def _encrypt_mount(state: ClusterState, vault: Vault, key: StateKey | None, mount: Mount) -> Mount:
-    """Encrypt the values in a mount's options. Those of an existing volume keep their form, since it is compared."""
+    """Return the mount with the values in its driver options, such as an SMB password, encrypted.
+
+    If the volume already has the same options, their ciphertexts are reused, because admission compares them.
+    """
     options = mount.driver_options
     if not list_option_values(options):
         return mount
-    for stored in _list_stored_options(state, mount.source):
-        if decrypt_driver_options(stored, partial(decrypt_text, state, vault)) == options:
-            return mount.model_copy(update={"driver_options": stored})
+    for stored_options in _list_stored_options(state, mount.source):
+        if decrypt_driver_options(stored_options, partial(decrypt_text, state, vault)) == options:
+            return mount.model_copy(update={"driver_options": stored_options})
     if key is None:
         return mount
     encrypt = partial(encrypt_text, state, vault, key, identify_share(options))
@@ -101,7 +118,10 @@ def _encrypt_mount(state: ClusterState, vault: Vault, key: StateKey | None, moun
 
 
 def _list_stored_options(state: ClusterState, source: str) -> Iterator[dict[str, str]]:
-    """Yield the stored options of a volume name. A tmpfs, or a volume that no task has used yet, has no record."""
+    """Yield the stored driver options for a volume name, from the volumes and from the services that mount it.
+
+    The services are needed because a tmpfs, or a volume that no task has used yet, has no record of its own.
+    """
     for volume in find_volumes_named(state, source):
         yield volume.driver_options
     for stored in state.services.values():
@@ -121,10 +141,10 @@ def _list_stored_specs(state: ClusterState, service: ServiceId) -> list[ServiceS
     return specs
 
 
-def _as_stored_before(
+def _reuse_stored_ciphertexts(
     state: ClusterState, vault: Vault, service: ServiceId, desired: TaskTemplate
 ) -> dict[str, object]:
-    """Return the template update that gives each field the newest stored form of the same value, if there is one."""
+    """Return field updates that reuse the newest stored ciphertext of each value that the service has had before."""
     stored_specs = _list_stored_specs(state, service)
     update: dict[str, object] = {}
     for field, value in get_plaintext_fields(desired).items():
@@ -137,7 +157,10 @@ def _as_stored_before(
 
 
 def _find_stored_texts(state: ClusterState, vault: Vault, stack: str) -> dict[str, str]:
-    """Return a stack's encrypted texts by plaintext. Services that share a volume must store equal hooks."""
+    """Return the existing ciphertexts of all of a stack's services, by plaintext.
+
+    They are reused across the whole stack, because services that share a volume must store equal backup commands.
+    """
     specs = []
     for service in state.services:
         if stack_of(service) == stack:
@@ -152,7 +175,7 @@ def _find_stored_texts(state: ClusterState, vault: Vault, stack: str) -> dict[st
 
 
 def encrypt_text(state: ClusterState, vault: Vault, key: StateKey, stack: str, text: str) -> str:
-    """Return the stored form of one of a stack's sensitive texts."""
+    """Encrypt one sensitive string of a stack, as `TEXT_MARK`, the stack, a colon and the ciphertext in base64."""
     ciphertext = state_keys.encrypt(state, vault, key, STACKS + stack, text.encode())
     return f"{TEXT_MARK}{stack}:{b64encode(ciphertext).decode()}"
 
@@ -170,12 +193,13 @@ def decrypt_template_field(
 ) -> FieldValue:
     """Return the plaintext of a private template field. Raises `NoDataKey` or `SecretUndecryptable`."""
     stored: FieldValue = getattr(template, field) or ()
-    text = getattr(template, field.ciphertext_field)
-    if not text:
+    ciphertext = getattr(template, field.ciphertext_field)
+    if not ciphertext:
         return stored
-    plaintext = state_keys.decrypt(state, vault, _place(service, field), b64decode(text))
+    plaintext = state_keys.decrypt(state, vault, _field_location(service, field), b64decode(ciphertext))
     if isinstance(stored, dict):
-        return stored | msgpack.decode(plaintext, type=dict[str, str])  # in the file's order
+        # The stored mapping has placeholder values, but keeps its keys in the order of the Compose file.
+        return stored | msgpack.decode(plaintext, type=dict[str, str])
     return msgpack.decode(plaintext, type=tuple[str, ...])
 
 
@@ -203,11 +227,13 @@ def decrypt_spec(state: ClusterState, vault: Vault, service: ServiceId, spec: Se
 def _try_decrypt(
     state: ClusterState, vault: Vault, service: ServiceId, template: TaskTemplate, field: SensitiveField
 ) -> FieldValue | None:
+    """Return the plaintext of a private template field, or None if this node cannot decrypt it."""
     try:
         return decrypt_template_field(state, vault, service, template, field)
     except (NoDataKey, SecretUndecryptable):
         return None
 
 
-def _place(service: ServiceId, field: SensitiveField) -> str:
+def _field_location(service: ServiceId, field: SensitiveField) -> str:
+    """Return the location to which a field's ciphertext is bound, so that no other service or field can use it."""
     return f"{SERVICES}{service}/{field}"

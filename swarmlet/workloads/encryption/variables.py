@@ -41,7 +41,8 @@ def build_variables_copy(state: ClusterState, vault: Vault, parent: StackName, c
     own_names = list_variable_names(state, clone)
     parent_values = decrypt_variables(state, vault, parent)
     copied_values = {name: value for name, value in parent_values.items() if name not in own_names}
-    # A new time would make Git deploy a new preview twice.
+    # Keep the time of the last change. The Git controller deploys again when that time changes, so it would deploy a
+    # new pull request preview twice.
     stored = state.tables[STACK_VARIABLES].objects.get(clone)
     changed_at = stored.value.changed_at if stored else 0.0
     transaction, _ = build_variables_change(state, vault, clone, copied_values, changed_at)
@@ -57,7 +58,8 @@ def build_variables_change(
     old_values = _decrypt_values(state, vault, stored.value) if stored else {}
 
     values = {name: value for name, value in {**old_values, **changes}.items() if value is not None}
-    # A name whose value was lost in a restore stays until it is set or unset, so that deploys keep refusing.
+    # A restore without secrets keeps the names but loses the values. Such a name stays until it is set or unset, so
+    # that deploys keep failing rather than run without the variable.
     names = (old_names - changes.keys()) | values.keys()
     plaintext = json.encode(values)
 
@@ -69,14 +71,15 @@ def build_variables_change(
     if len(names) > VARIABLES_MAX or len(plaintext) > VARIABLES_BYTES_MAX:
         raise _refuse(stack, f"may store {VARIABLES_MAX} variables of {VARIABLES_BYTES_MAX:,} bytes in all: unset some")
 
-    key_step, encrypt = vault.prepare_encryption(state)
+    data_key_transaction, encrypt = vault.prepare_encryption(state)
     ciphertext = encrypt(plaintext) if values else None
     variables = StackVariables(stack=stack, names=tuple(sorted(names)), values=ciphertext, changed_at=now)
     write = build_write(variables, stored, f"change {format_name_list(changed_names)} of {stack}")
-    return write.merge(key_step), changed_names
+    return write.merge(data_key_transaction), changed_names
 
 
 def _decrypt_values(state: ClusterState, vault: Vault, variables: StackVariables) -> dict[str, str]:
+    """Return a stack's variables, or none if their key is lost. Raises `NoDataKey` if this node awaits its keys."""
     if variables.values and not vault.is_data_key_missing(state, variables.values):
         return json.decode(vault.decrypt(state, variables.values), type=dict[str, str])
     if variables.values and not vault.is_ready(state):

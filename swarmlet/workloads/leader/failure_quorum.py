@@ -1,8 +1,9 @@
-"""Exchange voters' failure reports with the leader, and probe the hosts of unreachable agents.
+"""Send each Raft voter's list of failed nodes to the leader, and probe the hosts of unreachable agents.
 
-- A voter sends its report over the peer stream when it changes or the leader does, and every `REPEAT_S` while it is not
-  empty. The leader thus never has to poll and does not depend on UDP.
-- Only voters' reports are kept, also by non-leaders: one may arrive before this peer knows that it leads.
+- A voter sends its report over TCP when the report changes or the leader changes, and every `REPEAT_S` while the report
+  is not empty. The leader thus never has to poll and does not depend on UDP.
+- Only reports from voters are stored. Followers store them too, because a report may arrive just before the node learns
+  that it has become the leader.
 """
 
 import asyncio
@@ -46,39 +47,43 @@ class FailureQuorum:
         self._membership = membership
         self._network = network
         self._reports: dict[NodeId, failure_detection.FailureReport] = {}
+        """The latest report from each other voter."""
         self._listening_since = time.monotonic()
         network.serve(FAILURE_REPORT, self._on_report)
 
     async def run(self) -> None:
         """Keep sending this voter's failure report to the leader."""
         last_sent: tuple[NodeId | None, frozenset[NodeId]] = (None, frozenset())
-        with subscribe_to_signals(self._membership.liveness_changed, self._consensus.role_changed) as woken:
+        with subscribe_to_signals(self._membership.liveness_changed, self._consensus.role_changed) as changed:
             while True:
-                woken.clear()
+                changed.clear()
                 if not self._consensus.is_voter:
                     last_sent = None, frozenset()
                     await sleep_until_next_interval(REPEAT_S)
                     continue
 
                 leader = self._consensus.leader_id
-                failed_nodes = self._local_report()
+                failed_nodes = self._find_locally_failed_nodes()
+                # A report that names failures is repeated. An empty one is sent only after a change.
                 is_due = bool(failed_nodes) or (leader, failed_nodes) != last_sent
                 if leader is not None and leader != self._consensus.node_id and is_due:
                     self._network.notify(leader, FAILURE_REPORT, IdList.of(sorted(failed_nodes)))
                 last_sent = leader, failed_nodes
-                await wait_for_event(woken, REPEAT_S)
+                await wait_for_event(changed, REPEAT_S)
 
     def confirmed_failures(self) -> frozenset[NodeId]:
         """Return the nodes that a majority of voters reports as failed. Meaningful on the leader."""
         own_id = self._consensus.node_id
         now = time.monotonic()
         membership = self._consensus.raft.membership
+        # Forget the reports of nodes that no longer vote.
         self._reports = {voter: report for voter, report in self._reports.items() if membership.is_voter(voter)}
 
-        own_report = failure_detection.FailureReport(self._local_report(), now)
+        own_report = failure_detection.FailureReport(self._find_locally_failed_nodes(), now)
         reports = self._reports | {own_id: own_report}
+        # While Raft changes its membership, there are two sets of voters: the new one and the outgoing one.
         failed_nodes = failure_detection.quorum_failed_nodes((membership.voters, membership.outgoing), reports, now)
-        # A leader has a majority right now, whatever the failure detectors report.
+        # The leader itself is never failed: it is in contact with a majority, whatever the voters' reports say.
         return failed_nodes - {own_id}
 
     def confirmed_liveness(self, liveness: Mapping[NodeId, Liveness]) -> dict[NodeId, Liveness]:
@@ -113,8 +118,8 @@ class FailureQuorum:
         return messages
 
     def _unconfirmed_names(self) -> list[str]:
-        """Return the names of UP nodes that this peer considers failed without a majority."""
-        unconfirmed_ids = self._local_report() - self.confirmed_failures()
+        """Return the names of the nodes recorded as up that this node, but no majority, sees as failed."""
+        unconfirmed_ids = self._find_locally_failed_nodes() - self.confirmed_failures()
         nodes = self._consensus.replica.state.nodes
         names = []
         for id_ in unconfirmed_ids:
@@ -122,7 +127,8 @@ class FailureQuorum:
                 names.append(nodes[id_].value.name)
         return sorted(names)
 
-    def _local_report(self) -> frozenset[NodeId]:
+    def _find_locally_failed_nodes(self) -> frozenset[NodeId]:
+        """Return the nodes that this node's own failure detector considers failed."""
         return failure_detection.locally_failed_nodes(
             self._consensus.node_id,
             self._membership.observed(),
@@ -132,18 +138,19 @@ class FailureQuorum:
         )
 
     def _on_report(self, sender: NodeId, report: IdList) -> None:
+        """Store a voter's failure report, and signal `changed` if it differs from the voter's previous report."""
         if not self._consensus.raft.membership.is_voter(sender):
             return
-        gone = frozenset(map(NodeId, report.ids))
+        failed_nodes = frozenset(map(NodeId, report.ids))
         previous_report = self._reports.get(sender)
-        self._reports[sender] = failure_detection.FailureReport(gone, time.monotonic())
-        if previous_report is None or previous_report.gone != gone:
-            log.info("voter_reported_nodes_down", voter=sender, nodes=sorted(gone))
+        self._reports[sender] = failure_detection.FailureReport(failed_nodes, time.monotonic())
+        if previous_report is None or previous_report.gone != failed_nodes:
+            log.info("voter_reported_nodes_down", voter=sender, nodes=sorted(failed_nodes))
             self.changed.notify()
 
 
 class HostProbes:
-    """TCP probes of unreachable agents, which tell a failed host from a stopped agent (`HostReachabilityTracker`)."""
+    """TCP probes of the hosts whose agents are unreachable, to distinguish a failed host from a stopped agent."""
 
     def __init__(self, membership: Memberlist, agent_grace_s: float, may_lead: Callable[[], bool]) -> None:
         self.changed = ChangeSignal()
@@ -154,19 +161,21 @@ class HostProbes:
 
     async def run(self) -> None:
         """Keep probing the hosts of unreachable agents while this node is eligible to lead."""
-        with subscribe_to_signals(self._membership.liveness_changed) as woken:
+        with subscribe_to_signals(self._membership.liveness_changed) as liveness_changed:
             while True:
-                woken.clear()
+                liveness_changed.clear()
                 liveness = {id_: member.liveness for id_, member in self._membership.members().items()}
+                # A node that cannot become the leader tracks no hosts.
                 due_hosts = self.presence.observe(liveness if self._may_lead() else {}, time.monotonic())
                 if due_hosts:
                     await asyncio.gather(*map(self._probe_host, due_hosts))
                 elif self.presence.needs_polling or any(verdict in SILENT for verdict in liveness.values()):
-                    await wait_for_event(woken, TCP_PROBE_EVERY_S)
+                    await wait_for_event(liveness_changed, TCP_PROBE_EVERY_S)
                 else:
-                    await woken.wait()
+                    await liveness_changed.wait()
 
     async def _probe_host(self, node: NodeId) -> None:
+        """Try to connect to a node's agent, and record whether its host accepted, refused or did not answer."""
         address = self._membership.route(node)
         result = TcpProbeResult.UNANSWERED
         if address is not None:
@@ -176,6 +185,8 @@ class HostProbes:
             except ConnectionRefusedError:
                 result = TcpProbeResult.REFUSED
             except OSError as error:
+                # This node lacks the resources to probe, which says nothing about the other host. So no result is
+                # recorded, and the pause avoids a busy loop.
                 log.warning("host_probe_failed", node=node, error=error.strerror)
                 await asyncio.sleep(TCP_PROBE_WITHIN_S)
                 return

@@ -1,4 +1,7 @@
-"""Transfers leadership when a duty that the cluster cannot do without keeps failing (see `controllers.isolation`)."""
+"""Transfers Raft leadership to another voter when an essential background job ("duty") of the leader keeps failing.
+
+See `controllers.isolation` for the number of failures and the choice of the successor.
+"""
 
 import time
 from functools import partial
@@ -18,13 +21,14 @@ log = structlog.get_logger()
 
 
 def hand_over_after_failures(duty: LeaderDuty, consensus: Consensus) -> LeaderDuty:
-    """Return a duty that is retried promptly, and that asks the next voter to lead after repeated failures."""
+    """Wrap a duty so that a failed step is retried promptly, and repeated failures transfer the leadership."""
     policy = StepDownPolicy()
 
-    async def watch(step: Step) -> StepResult:
+    async def run_step(step: Step) -> StepResult:
         try:
             result = await step()
         except Exception as error:
+            # An interruption, such as the loss of leadership, is not a failure of the duty.
             if not isinstance(error, INTERRUPTED) and policy.should_step_down_after_failure(time.monotonic()):
                 successor = next_voter_in_ring(consensus.node_id, _find_active_voters(consensus))
                 log.error("leadership_transfer_requested", successor=successor, duty=duty.name)
@@ -33,7 +37,8 @@ def hand_over_after_failures(duty: LeaderDuty, consensus: Consensus) -> LeaderDu
         policy.record_success()
         return result
 
-    return replace(duty, begin=lambda term: partial(watch, duty.begin(term)), retry=RETRY)
+    # `begin` is called when this node becomes the leader, and returns the function that runs each step.
+    return replace(duty, begin=lambda term: partial(run_step, duty.begin(term)), retry=RETRY)
 
 
 def _find_active_voters(consensus: Consensus) -> frozenset[NodeId]:

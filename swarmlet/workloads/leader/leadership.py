@@ -1,8 +1,9 @@
-"""The leader's main duty: run the controllers and commit their decisions.
+"""The leader's main background job ("duty"): run the controllers and commit their decisions.
 
-It is level-triggered: each change of committed or observed state, and each controller timer, starts a pass (see
+Each change of committed or observed state, and each controller timer, starts a reconcile pass (see
 `controllers.incremental`). A new leader acts at once on what gossip knows. It inherits no decisions and restarts no
-timeouts, because it tracked node failures before it led (`downtimes`). Failures need a majority of the voters.
+timeouts, because it already tracked node failures as a follower (`downtimes`). A node counts as failed only if a
+majority of the voters reports it.
 
 An error about one service does not stop the others (see `controllers.isolation`).
 """
@@ -33,9 +34,12 @@ from swarmlet.workloads.leader.failure_quorum import FailureQuorum, HostProbes
 from swarmlet.workloads.leader.handover import hand_over_after_failures
 
 RESYNC_S = 5.0
-"""The fallback interval between rounds. Changes and controller timers wake the leader sooner."""
+"""The longest interval between reconcile passes. Changes and controller timers start a pass sooner."""
 PASS_PAUSE_MAX_S = 0.1
-"""The longest pause after a pass. Pausing as long as the pass took batches changes and yields to other work."""
+"""The longest pause after a pass.
+
+The leader pauses for as long as the pass took, to batch changes and let other work run.
+"""
 
 TASKS_ON_LOOP_MAX = 500
 """A full pass over this many tasks blocks the event loop for about 20 ms. Larger ones run in a thread."""
@@ -43,19 +47,20 @@ TASKS_ON_LOOP_MAX = 500
 log = structlog.get_logger()
 
 
-async def run_reconcile_pass(passes: IncrementalReconciler, inputs: ReconcileInput) -> ReconcileResult:
+async def run_reconcile_pass(reconciler: IncrementalReconciler, inputs: ReconcileInput) -> ReconcileResult:
     """Run one reconcile pass, in a thread if it would block the event loop too long. Raises `ServiceFault`."""
-    outcome = passes.try_incremental_pass(inputs)
+    outcome = reconciler.try_incremental_pass(inputs)
     if outcome is not None:
         return outcome
     if len(inputs.state.tasks) <= TASKS_ON_LOOP_MAX:
-        return passes.run_full_pass(inputs)
-    # The thread gets a copy of the state. Transaction guards catch stale decisions.
-    return await asyncio.to_thread(passes.run_full_pass, replace(inputs, state=inputs.state.copy()))
+        return reconciler.run_full_pass(inputs)
+    # The thread gets a copy, because the state keeps changing meanwhile. A decision that has become stale is harmless:
+    # the preconditions of its transaction fail.
+    return await asyncio.to_thread(reconciler.run_full_pass, replace(inputs, state=inputs.state.copy()))
 
 
 class ServiceController:
-    """Gathers the inputs of the controllers, of which some outlast a term."""
+    """Gathers the inputs of reconcile passes. Unlike `_Reconciliation`, it outlasts each term of leadership."""
 
     def __init__(
         self,
@@ -88,14 +93,17 @@ class ServiceController:
         return hand_over_after_failures(duty, self._consensus)
 
     def _build_input(self, term: Term, leader_since: float) -> ReconcileInput:
+        """Collect the committed state, the gossiped state and the confirmed failures for one reconcile pass."""
         now = time.monotonic()
         wall_now = term.now()
         self._downtimes.observe(read_liveness(self._membership), now)
+        # How long this node has been listening to gossip. The controllers need the start as a wall-clock time.
         listened_s = now - (self._downtimes.listening_since or leader_since)
         return ReconcileInput(
             term.state,
             self._membership.observed(),
             wall_now,
+            # A failure does not count while the first TCP probe, which shows whether the host is up, is in progress.
             gone=self._failure_quorum.confirmed_failures() - self._hosts.presence.awaiting_first_probe(now),
             hosts_without_agent=self._hosts.presence.hosts_up_without_agent(now),
             voters=self._consensus.raft.membership.voters,
@@ -107,7 +115,7 @@ class ServiceController:
 
 
 class _Reconciliation:
-    """The passes of one term."""
+    """The reconcile loop of one term of leadership, with the state that it keeps between passes."""
 
     def __init__(
         self, term: Term, membership: Memberlist, build_input: Callable[[Term, float], ReconcileInput]
@@ -116,15 +124,20 @@ class _Reconciliation:
         self._membership = membership
         self._build_input = build_input
         self._leader_since = time.monotonic()
-        self._passes = IncrementalReconciler()
+        self._reconciler = IncrementalReconciler()
         self._idle_tracker = IdleTracker(self._leader_since)
-        self._faults = ServiceQuarantine()
-        self._published: Mapping[ServiceId, ServiceProblem] = {}
-        term.resources.callback(self._publish, {})
+        self._quarantine = ServiceQuarantine()
+        """The services that passes leave unchanged for a while, because reconciling them has failed."""
+        self._published_problems: Mapping[ServiceId, ServiceProblem] = {}
+        # Withdraw the published problems when this node stops being the leader.
+        term.resources.callback(self._publish_problems, {})
 
     async def step(self) -> StepResult:
+        """Run one pass, and report when the next is due and which services are quarantined."""
         wake_at = await self._reconcile()
-        problems = [f"{service}: not reconciled ({text})" for service, text in self._faults.error_messages().items()]
+        problems = [
+            f"{service}: not reconciled ({text})" for service, text in self._quarantine.error_messages().items()
+        ]
         return StepResult(wake_at=wake_at, problems=problems)
 
     async def _reconcile(self) -> float:
@@ -132,24 +145,26 @@ class _Reconciliation:
         state = self._term.state
         now = time.monotonic()
         inputs = self._build_input(self._term, self._leader_since)
-        quarantined = self._faults.quarantined(state, now)
+        quarantined = self._quarantine.quarantined(state, now)
         idle_s = self._idle_tracker.observe(state, inputs.observed, now)
         try:
-            outcome = await run_reconcile_pass(self._passes, replace(inputs, idle_s=idle_s, aside=quarantined))
+            outcome = await run_reconcile_pass(self._reconciler, replace(inputs, idle_s=idle_s, aside=quarantined))
         except ServiceFault as fault:
             if fault.service in quarantined:
                 raise
             log.error("service_quarantined", service=fault.service, exc_info=fault)
-            self._faults.record_fault(fault.service, str(fault), state, now)
-            return AT_ONCE  # for the other services
+            self._quarantine.record_fault(fault.service, str(fault), state, now)
+            return AT_ONCE  # repeat the pass without that service, so that the others are still reconciled
         pass_took_s = time.monotonic() - now
 
         refused_services = await self._commit(outcome)
-        self._faults.retain_only(quarantined.keys() | refused_services)
+        # Forget the faults of the services that this pass has reconciled successfully.
+        self._quarantine.retain_only(quarantined.keys() | refused_services)
         await asyncio.sleep(min(pass_took_s, PASS_PAUSE_MAX_S))
 
+        # The next pass is due at the controllers' earliest timer, or when a quarantined service may be retried.
         due_times = [] if outcome.wake_at is None else [outcome.wake_at]
-        retry_in_s = self._faults.retry_in_s(time.monotonic())
+        retry_in_s = self._quarantine.retry_in_s(time.monotonic())
         if retry_in_s is not None:
             due_times.append(self._term.now() + retry_in_s)
         return min(due_times, default=inf)
@@ -157,11 +172,13 @@ class _Reconciliation:
     async def _commit(self, outcome: ReconcileResult) -> set[ServiceId]:
         """Propose a pass's transactions, and quarantine and return the services whose writes were rejected."""
         refused_services = set[ServiceId]()
-        are_nodes_settled = await _commit_in_order(outcome.node_transactions, self._term.commit)
-        if not are_nodes_settled:
-            self._publish(outcome.problems)
+        # The decisions about services assume the changes to nodes. If one of those conflicts, drop the whole pass.
+        are_nodes_committed = await _commit_in_order(outcome.node_transactions, self._term.commit)
+        if not are_nodes_committed:
+            self._publish_problems(outcome.problems)
             return refused_services
 
+        # The services of a batch are proposed concurrently, and the transactions of each service in order.
         for services in outcome.batches():
             proposals = []
             for service in services:
@@ -170,23 +187,24 @@ class _Reconciliation:
 
             for service, result in zip(services, results, strict=True):
                 if isinstance(result, SwarmletError) and not isinstance(result, INTERRUPTED):
-                    # Usually a store size limit; other services' transactions may still fit.
+                    # The cause is usually the store's size limit. Other services' transactions may still fit.
                     log.error("transaction_refused", service=service, error=str(result))
-                    self._faults.record_fault(service, str(result), self._term.state, time.monotonic())
+                    self._quarantine.record_fault(service, str(result), self._term.state, time.monotonic())
                     refused_services.add(service)
                 elif isinstance(result, BaseException):
                     raise result
 
-        self._publish(outcome.problems)
+        self._publish_problems(outcome.problems)
         for transaction in outcome.others:
             await self._term.commit(transaction)
         return refused_services
 
-    def _publish(self, problems: Mapping[ServiceId, ServiceProblem]) -> None:
-        for service in {*self._published, *problems}:
-            if self._published.get(service) != problems.get(service):
+    def _publish_problems(self, problems: Mapping[ServiceId, ServiceProblem]) -> None:
+        """Gossip why each service has not reached its desired state, sending only the differences from last time."""
+        for service in {*self._published_problems, *problems}:
+            if self._published_problems.get(service) != problems.get(service):
                 self._membership.publish_problem(service, problems.get(service))
-        self._published = problems
+        self._published_problems = problems
 
 
 async def _commit_in_order(

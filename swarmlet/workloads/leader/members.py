@@ -1,4 +1,4 @@
-"""The leader's duty for the cluster's members: it chooses the voters and raises the feature level."""
+"""The leader's background job for Raft membership: it chooses the voters and raises the cluster's feature level."""
 
 import time
 from collections.abc import Mapping
@@ -20,8 +20,11 @@ from swarmlet.workloads.leader.failure_quorum import FailureQuorum
 from swarmlet.workloads.leader.handover import hand_over_after_failures
 
 PAUSE_S = 0.02
+"""The pause between two steps."""
 RESYNC_S = 5.0
+"""The longest interval between two steps. Changes in membership start a step sooner."""
 HANDOVER_WAIT_S = 1.0
+"""How long a leadership transfer gets before it is requested again."""
 
 log = structlog.get_logger()
 
@@ -51,6 +54,7 @@ class MemberController:
         return hand_over_after_failures(duty, self._consensus)
 
     async def _step(self, term: Term, leader_since: float) -> StepResult:
+        """Raise the feature level if all members support a higher one, and make the next change of voters."""
         membership = self._consensus.raft.membership
         members = membership.voters | membership.learners
         if change := feature_level.raise_feature_level(term.state, self._membership.observed(), members):
@@ -62,38 +66,40 @@ class MemberController:
     async def _change_voters(self, term: Term, leader_since: float) -> float:
         """Make the next change of Raft's membership, and return the seconds until another may be due."""
         now = time.monotonic()
-        members = self._observe_members(term, leader_since, now)
+        gossip_view = self._observe_members(term, leader_since, now)
         voter_list = self._consensus.replica.state.voter_list
-        listed_voters = frozenset(voter_list.value.nodes) if voter_list else None
-        view = self._view()
+        operator_voters = frozenset(voter_list.value.nodes) if voter_list else None
+        raft_status = self._read_raft_status()
 
-        # A leader that may no longer vote hands over first, to a voter that has recently answered.
-        if view.leader in members.workers:
-            successors = (view.voters - members.workers) & view.match_index.keys()
+        # If the leader itself is no longer allowed to vote, it first transfers the leadership. `match_index` has only
+        # the nodes that have answered recently.
+        if raft_status.leader in gossip_view.workers:
+            successors = (raft_status.voters - gossip_view.workers) & raft_status.match_index.keys()
             if successors:
                 self._consensus.transfer_leadership(min(successors))
                 return HANDOVER_WAIT_S
 
-        change = voters.next_membership_change(view, members, now, listed_voters, self.settings)
+        change = voters.next_membership_change(raft_status, gossip_view, now, operator_voters, self.settings)
         if change is None:
-            wait_s = voters.next_membership_check_s(view, members, now, self.settings)
+            wait_s = voters.next_membership_check_s(raft_status, gossip_view, now, self.settings)
             return inf if wait_s is None else wait_s
         await self._consensus.change_membership(change)
         log.info("membership_changed", change=str(change))
         return 0.0
 
     def _observe_members(self, term: Term, leader_since: float, now: float) -> voters.GossipView:
-        """Return what gossip knows about the nodes, corrected by the committed state."""
+        """Return the liveness, zone and voting eligibility of each node: from gossip, corrected by the store."""
         state = self._consensus.replica.state
         local_liveness = read_liveness(self._membership)
         self._downtimes.observe(local_liveness, now)
         liveness = self._failure_quorum.confirmed_liveness(local_liveness)
         gone_since = self._downtimes.gone_since(state.nodes, now, term.now())
 
-        for node in self._forgotten(liveness):
+        # A member whose record was deleted counts as having left. A node with too old a release is not added to Raft.
+        for node in self._list_forgotten_members(liveness):
             liveness[node] = Liveness.LEFT
             gone_since.setdefault(node, leader_since)
-        for node in self._too_old(liveness):
+        for node in self._list_outdated_joiners(liveness):
             del liveness[node]
 
         # An unknown or removed node counts as having left long ago, so that no timeout delays its removal.
@@ -111,27 +117,31 @@ class MemberController:
             if observed.connectivity.is_outbound_only:
                 outbound_only_nodes.add(observed.id)
 
-        # One that votes already keeps its vote: a fault in one direction must not shrink the quorum.
-        unfit_nodes = outbound_only_nodes - self._view().voters
-        workers = frozenset(node for node, role in roles.items() if role is not NodeRole.VOTER or node in unfit_nodes)
+        # A node that accepts no connections must not become a voter. But if it already votes, it keeps its vote,
+        # because a network fault in one direction must not shrink the set of voters.
+        ineligible_nodes = outbound_only_nodes - self._read_raft_status().voters
+        workers = frozenset(
+            node for node, role in roles.items() if role is not NodeRole.VOTER or node in ineligible_nodes
+        )
         return voters.GossipView(liveness, gone_since, zones, workers)
 
-    def _forgotten(self, liveness: Mapping[NodeId, Liveness]) -> list[NodeId]:
+    def _list_forgotten_members(self, liveness: Mapping[NodeId, Liveness]) -> list[NodeId]:
         """Return the dead or unknown Raft members that have no `Node` object, which count as departed."""
         membership = self._consensus.raft.membership
         members = membership.voters | membership.learners
         unrecorded_members = members - self._consensus.replica.state.nodes.keys()
         return [node for node in unrecorded_members if liveness.get(node) in (None, Liveness.DEAD)]
 
-    def _too_old(self, liveness: Mapping[NodeId, Liveness]) -> list[NodeId]:
-        """Return the joining nodes that are below the cluster's feature level."""
+    def _list_outdated_joiners(self, liveness: Mapping[NodeId, Liveness]) -> list[NodeId]:
+        """Return the nodes outside Raft whose release is too old for the cluster's feature level."""
         membership = self._consensus.raft.membership
         observed = self._membership.observed()
         joining = liveness.keys() - membership.voters - membership.learners
         level = self._consensus.replica.state.active_feature_level
         return [node for node in joining if feature_level.node_feature_level(observed, node) < level]
 
-    def _view(self) -> voters.ConsensusStatus:
+    def _read_raft_status(self) -> voters.ConsensusStatus:
+        """Return Raft's membership, and the replication progress of the nodes that have answered recently."""
         raft = self._consensus.raft
         match_index = {}
         for node, progress in raft.replication_progress().items():

@@ -1,4 +1,4 @@
-"""The names of a copy's volumes, networks, secrets, services and hosts."""
+"""The names of the volumes, networks, secrets, services and ingress hosts in an isolated copy of a stack."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -16,10 +16,10 @@ DIGEST_CHARACTERS = 8
 
 
 class CopyNames:
-    """The mapping from the names in a stack's specs to those of its copy. It looks nothing up."""
+    """The mapping from the names in a stack's specs to the names in its copy. It does not read the cluster state."""
 
     def __init__(self, name: StackName, originals: Iterable[StackName]) -> None:
-        """`originals` are the stacks whose names the specs may use for their own objects."""
+        """Map to the stack `name`. An object named after one of the stacks `originals` counts as the original's own."""
         self.stack = name
         self._originals = tuple(originals)
         self._prefixes = tuple(f"{original}_" for original in self._originals)
@@ -33,7 +33,10 @@ class CopyNames:
         return service.partition(".")[0] in self._originals
 
     def rename(self, name: str) -> str:
-        """Return the copy's name for a volume or network, as Compose would form it."""
+        """Return the copy's name for a volume or network.
+
+        In the copy `test` of `shop`, `shop_data` becomes `test_data`, and any other name becomes `test_external-NAME`.
+        """
         key = f"external-{name}"
         for prefix in self._prefixes:
             if name.startswith(prefix):
@@ -43,6 +46,7 @@ class CopyNames:
 
     def rename_secret(self, name: str) -> str:
         """Return the name of the copy's own version of a secret, config or bundle."""
+        # A stack's own secret is named `STACK:NAME`. An external secret has no such prefix.
         _, separator, own_name = name.partition(OWNER_SEPARATOR)
         key = own_name if separator else f"external~{name}"
         return f"{self.stack}{OWNER_SEPARATOR}{key}"
@@ -54,8 +58,12 @@ class CopyNames:
         return f"{self.stack}.{service.partition('.')[2]}"
 
     def map_hosts(self, specs: Iterable[ServiceSpec], domain: str) -> dict[str, str]:
-        """Return the copy's host name for each one that it serves. Under a domain, one wildcard record covers all."""
-        label = format_stack_label(self.stack)
+        """Return a mapping from the original's ingress hosts to the copy's.
+
+        Without a `domain`, the copy's name becomes a subdomain of each host, as in `test.shop.example`. With one, all
+        hosts are directly under it, so that a single wildcard DNS record covers them.
+        """
+        stack_label = format_stack_label(self.stack)
         hosts = set[str]()
         for spec in specs:
             for route, policy in spec.served_routes:
@@ -67,22 +75,24 @@ class CopyNames:
         if not domain:
             copy_hosts = {}
             for host in exact_hosts:
-                copy_hosts[host] = host if host.startswith(f"{label}.") else f"{label}.{host}"
+                copy_hosts[host] = host if host.startswith(f"{stack_label}.") else f"{stack_label}.{host}"
             return copy_hosts
 
-        # Under a domain, the shortest host gets the copy's plain label, and the others a longer one.
+        # The shortest host becomes `COPY.DOMAIN`. The others become like `COPY-api-shop-example.DOMAIN`.
         if not hosts:
             return {}
         main_host = exact_hosts[0] if exact_hosts else min(hosts)
-        labels = {main_host: label, **_label_hosts(label, exact_hosts[1:])}
-        return {host: f"{own_label}.{domain}" for host, own_label in labels.items()}
+        labels = {main_host: stack_label, **_label_hosts(stack_label, exact_hosts[1:])}
+        return {host: f"{host_label}.{domain}" for host, host_label in labels.items()}
 
 
 def check_names_are_free(state: ClusterState, name: StackName, copies: Mapping[str, ServiceSpec]) -> None:
-    """Raise `AdmissionError` if a copy would share a volume, a network or a host with another stack.
+    """Raise `AdmissionError` if the copy `name` would share a volume, a network or a host with another stack.
 
-    For example, the copy `shop_a` would get `shop`'s volume `a_data`, and `acme.example` may be served as `*.example`.
+    For example, `shop_a_data` is both the volume `data` of a copy `shop_a` and the volume `a_data` of a stack `shop`.
+    Likewise, another stack may already serve the copy's host `acme.example` through the wildcard `*.example`.
     """
+    # Collect the volumes, networks and hosts of all other stacks.
     taken_names = {volume for volume, stored in state.volumes.items() if stored.value.stack != name}
     taken_hosts = set[str]()
     for stored in state.services.values():
@@ -92,16 +102,18 @@ def check_names_are_free(state: ClusterState, name: StackName, copies: Mapping[s
         taken_names.update(service.networks)
         for route, _ in service.spec.served_routes:
             taken_hosts.add(route.host)
-        # A stopped service may await a volume that does not exist yet, and would get the copy's data in it.
+        # A stopped service may mount a volume that does not exist yet. If the copy created that volume, the service
+        # would later start on the copy's data.
         for mount in service.spec.template.mounts:
             if mount.kind is MountKind.VOLUME and mount.source and mount.source not in state.volumes:
                 taken_names.add(mount.source)
 
+    # Compare the copy's names with them. `unlisted_networks` are shared on purpose.
     for spec in copies.values():
         names = set(spec.networks or [default_network_name(name)]) - set(spec.unlisted_networks)
         names.update(mount.source for mount in spec.template.mounts)
-        if shared := names & taken_names:
-            raise _refuse_sharing(name, min(shared), "choose another name")
+        if shared_names := names & taken_names:
+            raise _refuse_sharing(name, min(shared_names), "choose another name")
         for route in spec.ingress:
             wildcard = "*." + route.host.partition(".")[2]
             if route.host in taken_hosts:
@@ -110,17 +122,19 @@ def check_names_are_free(state: ClusterState, name: StackName, copies: Mapping[s
                 raise _refuse_sharing(name, wildcard, "pass --no-routes")
 
 
-def _label_hosts(label: str, hosts: Iterable[str]) -> dict[str, str]:
-    """Return a distinct DNS label for each host. `a.b-c` and `a-b.c`, or two long names, would otherwise get one."""
+def _label_hosts(stack_label: str, hosts: Iterable[str]) -> dict[str, str]:
+    """Return a distinct DNS label for each host, made of the copy's label and the host name with dashes for dots."""
     labels = {}
     for host in hosts:
-        whole = f"{label}-{host.replace('.', '-')}"
-        labels[host] = whole[:NAME_CHARACTERS_MAX].rstrip("-")
-    counts = Counter([label, *labels.values()])
-    for host, own_label in labels.items():
-        if counts[own_label] > 1:
+        full_label = f"{stack_label}-{host.replace('.', '-')}"
+        labels[host] = full_label[:NAME_CHARACTERS_MAX].rstrip("-")
+
+    # `a.b-c` and `a-b.c` get the same label, and so can two long names that were cut. Such labels get a hash suffix.
+    counts = Counter([stack_label, *labels.values()])
+    for host, host_label in labels.items():
+        if counts[host_label] > 1:
             digest = sha256(host.encode()).hexdigest()[:DIGEST_CHARACTERS]
-            stem = own_label[: NAME_CHARACTERS_MAX - DIGEST_CHARACTERS - 1]
+            stem = host_label[: NAME_CHARACTERS_MAX - DIGEST_CHARACTERS - 1]
             labels[host] = f"{stem}-{digest}"
     return labels
 

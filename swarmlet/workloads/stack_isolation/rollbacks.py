@@ -1,7 +1,7 @@
-"""Keep a rollback from reopening a clone, whose earlier revisions lack the restrictions that its parent has added.
+"""Keep the rollback of a clone from lifting the access restrictions that its parent stack has added since.
 
-The leader rolls back without keys, so these functions compare stored texts. Two forms of one hash, which a rotation of
-the key can leave behind, lock its user out.
+The leader rolls back without decrypting, so these functions compare ciphertexts. After a key rotation, one password
+hash can have two different ciphertexts. They then count as different passwords, which locks that user out.
 """
 
 from collections.abc import Mapping
@@ -29,7 +29,8 @@ def restrict_earlier_service(state: ClusterState, stack: StackName, spec: Servic
     """Return one service's earlier spec, with the present restrictions if its stack is a clone.
 
     Raises:
-        AdmissionError: If that would change its template, which identifies the revision, or another service.
+        AdmissionError: If the restrictions would change another service, or this service's template. The template
+            identifies the revision, so the result would not be the requested revision.
     """
     if stack not in state.clones:
         return spec

@@ -31,7 +31,7 @@ from tests.workloads.controllers.scaling_builders import ScaledCluster, by_cpu
 
 
 def frozen(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
-    yield AdmissionRefusal("frozen", "", f"nothing is changed today, {review.who}")
+    yield AdmissionRefusal("frozen", "", f"nothing is changed today, {review.initiator}")
 
 
 def two_versions(*specs: StackSpec) -> FakeCluster:
@@ -98,7 +98,9 @@ def test_change_does_not_commit_after_a_related_service_has_changed() -> None:
 
 def test_rejected_autoscaling_is_recorded_once(monkeypatch: pytest.MonkeyPatch) -> None:
     def at_most_one(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
-        if review.who is Initiator.CLUSTER and any(service.replicas > 1 for service in review.change.services.values()):
+        if review.initiator is Initiator.CLUSTER and any(
+            service.replicas > 1 for service in review.change.services.values()
+        ):
             yield AdmissionRefusal("quota", "services/web.app", "one task is all that this stack may have")
 
     cluster = ScaledCluster.with_service(by_cpu())

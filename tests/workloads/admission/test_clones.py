@@ -6,7 +6,7 @@ from swarmlet.model.git import FollowOptions, GitSource, PreviewOptions
 from swarmlet.model.ids import StackName
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.transaction import build_write
-from swarmlet.workloads.admission.clones import check_follow_names
+from swarmlet.workloads.admission.clones import check_git_stack_names
 from tests.features.clones.clone_builders import create_clone, parse_compose
 from tests.workloads.controllers.certificates_builders import SEALED
 from tests.workloads.controllers.controllers_builders import FakeCluster, assert_refused
@@ -54,7 +54,7 @@ def test_similar_names_stay_free(cluster: FakeCluster) -> None:
 @pytest.mark.parametrize(("stack", "has_previews"), [("my-shop", True), ("my_shop-pr-1", False), ("wiki", True)])
 def test_stack_cannot_follow_under_names_that_are_taken(cluster: FakeCluster, stack: str, has_previews: bool) -> None:
     cluster.deploy(a_site("bank", "wiki-pr-7.dev.test"))
-    check_follow_names(cluster.state, StackName("my_shop"), has_previews=True)
+    check_git_stack_names(cluster.state, StackName("my_shop"), has_previews=True)
 
     with assert_refused("preview-name"):
-        check_follow_names(cluster.state, StackName(stack), has_previews=has_previews)
+        check_git_stack_names(cluster.state, StackName(stack), has_previews=has_previews)

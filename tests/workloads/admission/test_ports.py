@@ -129,7 +129,7 @@ def test_udp_and_tcp_ports_with_the_same_number_do_not_conflict() -> None:
 
     with assert_refused("port-taken", match=r"published by 'names.app' already"):
         stacks.build_deploy(cluster.state, publishing_udp(53, "others"), 0.0)
-    nodes = AdmissionContext(agent_ports={8421: ["n1"]}, others={53: ["n1"]}, nodes=1)
+    nodes = AdmissionContext(agent_ports={8421: ["n1"]}, foreign_ports={53: ["n1"]}, live_node_count=1)
     state = a_cluster().state
     assert stacks.build_deploy(state, publishing_udp(53, "names"), 0.0, nodes).operations
     with assert_refused("port-reserved", match="swarmlet's own agent"):

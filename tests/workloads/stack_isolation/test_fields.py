@@ -14,7 +14,7 @@ from swarmlet.model.service.ingress import (
 )
 from swarmlet.model.spec import ExposedPort, PublishedPort, ServiceSpec
 from swarmlet.workloads.stack_isolation.fields import FIELD_RULES, Treatment, copy_fields
-from swarmlet.workloads.stack_isolation.route_restrictions import OPEN, add_restrictions
+from swarmlet.workloads.stack_isolation.route_restrictions import UNRESTRICTED, add_restrictions
 
 
 def list_models(annotation: object) -> Iterator[type[FrozenModel]]:
@@ -77,4 +77,4 @@ def test_every_restriction_of_a_route_is_imposed_on_later_files() -> None:
     policy = HttpPolicy(**restrictions)
 
     assert {*restrictions, *matching, *target, *transport, "backend_tls"} == HttpPolicy.model_fields.keys()
-    assert add_restrictions(OPEN, policy) == policy
+    assert add_restrictions(UNRESTRICTED, policy) == policy

@@ -49,7 +49,7 @@ from swarmlet.features.stacks.commands.one_off import run_one_off
 from swarmlet.features.stacks.commands.sent_paths import deploy_with_uploads
 from swarmlet.features.stacks.endpoints import GET_STACK, LIST_TASKS, REMOVE_STACK, TasksQuery
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
-from swarmlet.model.databases import owns_file_format
+from swarmlet.model.databases import looks_like_database
 from swarmlet.model.evidence import strip_terminal_escapes
 from swarmlet.model.ids import NAME_CHARACTERS_MAX, REHEARSAL_PREFIX
 from swarmlet.model.spec import ServiceSpec
@@ -277,6 +277,6 @@ def _list_probes(specs: Mapping[str, ServiceSpec]) -> list[_Probe]:
     for name, spec in specs.items():
         routes = [route for route, policy in spec.served_routes if policy.is_proxied]
         probes += [_Probe(name, route.port, route.host.lstrip("*.") or "localhost", route.path) for route in routes]
-        ports = () if owns_file_format(spec) else spec.template.ports
+        ports = () if looks_like_database(spec) else spec.template.ports
         probes += [_Probe(name, port.target, "localhost", "/") for port in ports if port.protocol == "tcp"]
     return list(dict.fromkeys(probes))[:PROBES_MAX]

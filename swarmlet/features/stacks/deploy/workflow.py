@@ -139,7 +139,7 @@ class Deployment:
         filled = request.model_copy(update={"variables": stored | request.variables})
         # The revision's source omits stored values, whether or not the client has sent them.
         request = request.model_copy(update={"variables": dict(sorted(request.variables.items() - stored.items()))})
-        proxy = find_http_port_owner(agent.consensus.replica.state, agent.admission_context(), besides=stack)
+        proxy = find_http_port_owner(agent.consensus.replica.state, agent.admission_context(), ignored_stack=stack)
         files = await collect_files(principal.name, stack, filled, {**kept, **secrets}, proxy)
         parsed, certificates = await parse_files(files)
         if redeclared := find_redeclared(origins, parsed):

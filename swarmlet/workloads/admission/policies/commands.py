@@ -28,7 +28,7 @@ def configure_policy(state: ClusterState, scope: str, **settings: object) -> Tra
 
 def add_signer(state: ClusterState, scope: str, signer: ImageSigner) -> Transaction:
     """Add a trusted image signer to a policy, replacing one of the same name."""
-    signers_by_name = {known.name: known for known in stored_policy(state, scope).signers}
+    signers_by_name = {existing.name: existing for existing in stored_policy(state, scope).signers}
     signers_by_name[signer.name] = signer
     signers = tuple(signers_by_name.values())
     return _update_policy(state, scope, f"add the signer {signer.name}", signers=signers)
@@ -36,10 +36,10 @@ def add_signer(state: ClusterState, scope: str, signer: ImageSigner) -> Transact
 
 def remove_signer(state: ClusterState, scope: str, name: str) -> Transaction:
     """Remove a trusted image signer from a policy by name."""
-    before = stored_policy(state, scope).signers
-    signers = tuple(signer for signer in before if signer.name != name)
-    if signers == before:
-        raise not_found_error("signer", POLICIES + scope, name, [signer.name for signer in before])
+    old_signers = stored_policy(state, scope).signers
+    signers = tuple(signer for signer in old_signers if signer.name != name)
+    if signers == old_signers:
+        raise not_found_error("signer", POLICIES + scope, name, [signer.name for signer in old_signers])
     return _update_policy(state, scope, f"remove the signer {name}", signers=signers)
 
 
@@ -58,12 +58,12 @@ def grant_policy_exception(state: ClusterState, stack: str, requested: PolicyExc
 
 def revoke_policy_exception(state: ClusterState, stack: str, service: str, rule: str) -> Transaction:
     """Remove a stack's or service's exception from a rule."""
-    before = stored_policy(state, stack).exceptions
-    after = _without_exception(before, service, rule)
-    if after == before:
-        known = [f"{exception.rule} for {exception.service or 'the stack'}" for exception in before]
-        raise not_found_error("exception", POLICIES + stack, f"{rule} for {service or 'the stack'}", known)
-    return _update_policy(state, stack, f"revoke the exception from {rule}", exceptions=after)
+    old_exceptions = stored_policy(state, stack).exceptions
+    remaining_exceptions = _without_exception(old_exceptions, service, rule)
+    if remaining_exceptions == old_exceptions:
+        existing_names = [f"{exception.rule} for {exception.service or 'the stack'}" for exception in old_exceptions]
+        raise not_found_error("exception", POLICIES + stack, f"{rule} for {service or 'the stack'}", existing_names)
+    return _update_policy(state, stack, f"revoke the exception from {rule}", exceptions=remaining_exceptions)
 
 
 def allow_host_path(state: ClusterState, stack: str, path: str) -> Transaction:
@@ -81,34 +81,42 @@ def allow_host_path(state: ClusterState, stack: str, path: str) -> Transaction:
 
 def revoke_host_path(state: ClusterState, stack: str, path: str) -> Transaction:
     """Remove a host path prefix from a stack's policy."""
-    before = stored_policy(state, stack).host_paths
+    old_paths = stored_policy(state, stack).host_paths
     prefix = normalize_host_path(path)
-    if prefix not in before:
-        raise not_found_error("path", POLICIES + stack, path, before)
-    paths = tuple(other for other in before if other != prefix)
+    if prefix not in old_paths:
+        raise not_found_error("path", POLICIES + stack, path, old_paths)
+    paths = tuple(other for other in old_paths if other != prefix)
     return _update_policy(state, stack, f"revoke the host path {prefix}", host_paths=paths)
 
 
-def _update_policy(state: ClusterState, scope: str, what: str, /, **changes: FieldOf[SecurityPolicy]) -> Transaction:
-    before = stored_policy(state, scope)
-    after = before.model_copy(update=changes)
-    if before.key in state.unreadable:
+def _update_policy(state: ClusterState, scope: str, action: str, /, **changes: FieldOf[SecurityPolicy]) -> Transaction:
+    """Build the transaction that changes fields of a policy. Raises `AdmissionError` if the result is invalid.
+
+    Args:
+        scope: A stack name, or `CLUSTER_SCOPE`.
+        action: Describes the change in the event stream.
+    """
+    old_policy = stored_policy(state, scope)
+    new_policy = old_policy.model_copy(update=changes)
+    if old_policy.key in state.unreadable:
         raise _invalid(scope, "a newer release wrote this policy: upgrade this node, or use another node")
-    entry_lists = (after.signers, after.exceptions, after.host_paths, after.registries or ())
+    entry_lists = (new_policy.signers, new_policy.exceptions, new_policy.host_paths, new_policy.registries or ())
     if max(map(len, entry_lists)) > ENTRIES_MAX:
         raise _invalid(scope, f"a policy has at most {ENTRIES_MAX} entries of a kind, remove some")
 
-    image_prefixes = list(after.registries or ())
-    image_prefixes += [signer.images for signer in after.signers if signer.images]
+    # A registry or signer prefix must be able to match an image, which is tested with an example name below it.
+    image_prefixes = list(new_policy.registries or ())
+    image_prefixes += [signer.images for signer in new_policy.signers if signer.images]
     for images in image_prefixes:
         example = ImageReference.parse(f"{images}/an/image")
         if example is None or not example.is_within(images):
             raise _invalid(scope, f"'{images}' would match no image, write a registry first, like docker.io/library")
 
-    operation = Delete(after.key) if after == SecurityPolicy(scope=scope) else put(after.key, after)
-    reason = f"policy of {'the cluster' if scope == CLUSTER_SCOPE else scope}: {what}"
-    compare = RevisionPrecondition(after.key, state.revision_of(after.key))
-    return Transaction((compare,), () if after == before else (operation,), reason=reason)
+    # A policy that has only default values is not stored.
+    operation = Delete(new_policy.key) if new_policy == SecurityPolicy(scope=scope) else put(new_policy.key, new_policy)
+    reason = f"policy of {'the cluster' if scope == CLUSTER_SCOPE else scope}: {action}"
+    compare = RevisionPrecondition(new_policy.key, state.revision_of(new_policy.key))
+    return Transaction((compare,), () if new_policy == old_policy else (operation,), reason=reason)
 
 
 def _without_exception(exceptions: Iterable[PolicyException], service: str, rule: str) -> tuple[PolicyException, ...]:

@@ -64,11 +64,12 @@ class PolicyFinding(Struct, frozen=True):
     service: ServiceId
     rule: str
     key: str
+    """The offending key in the service's Compose definition."""
     message: str
     exception: PolicyException | None
     """The matching exception that expires last. It may have expired already."""
     host_path: str = ""
-    """The host path prefix that would allow it, if there is one."""
+    """The host path that an admin could allow for the stack to resolve the violation. Empty if there is none."""
 
     def is_allowed(self, now: float) -> bool:
         """Return whether an unexpired exception covers this violation."""
@@ -76,8 +77,8 @@ class PolicyFinding(Struct, frozen=True):
 
     def to_refusal(self, command: str) -> AdmissionRefusal:
         """Build the admission refusal for this violation, given the command that allows it."""
-        ended = f" The exception of {self.exception.owner} has ended." if self.exception else ""
-        explanation = f"'{self.service}' breaks the policy rule {self.rule}: {self.message}.{ended}"
+        expiry_note = f" The exception of {self.exception.owner} has ended." if self.exception else ""
+        explanation = f"'{self.service}' breaks the policy rule {self.rule}: {self.message}.{expiry_note}"
         explanation += f" An admin can allow it: {command}"
         return AdmissionRefusal(f"policy:{self.rule}", SERVICES + self.service, explanation, key=self.key)
 
@@ -89,12 +90,13 @@ def stored_policy(state: ClusterState, scope: str) -> SecurityPolicy:
 
 
 def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
-    """Return the stack's policy merged over the cluster's. Test restores and rehearsals have their original's.
+    """Return the policy that applies to a stack: its own settings, with the cluster's as defaults.
 
-    Any other clone also has the restrictions of its parent's policy (`inheritance`).
+    The temporary copy of a stack in which a backup or a release is tested has the policy of the original stack. Any
+    other clone has the policy of its own name, plus the restrictions of its parent's policy (see `inheritance`).
     """
-    if test := state.tables[RESTORE_TESTS].objects.get(stack):
-        stack = test.value.stack
+    if restore_test := state.tables[RESTORE_TESTS].objects.get(stack):
+        stack = restore_test.value.stack
     stack = find_governing_stack(stack)
     cluster = stored_policy(state, CLUSTER_SCOPE)
     own = SecurityPolicy(scope=stack) if stack == CLUSTER_SCOPE else stored_policy(state, stack)
@@ -126,6 +128,7 @@ class PolicyChecker(Struct, frozen=True, dict=True):
         for rule, violation in self._built_in_violations(policy, spec):
             matching_exceptions = []
             for exception in policy.exceptions:
+                # An exception without a service name covers the whole stack.
                 if exception.rule == rule and exception.service in ("", spec.name):
                     matching_exceptions.append(exception)
             last_exception = max(matching_exceptions, key=lambda exception: exception.ends_at, default=None)
@@ -140,6 +143,7 @@ class PolicyChecker(Struct, frozen=True, dict=True):
                 yield from self.findings(id_, stored.value.spec)
 
     def _built_in_violations(self, policy: SecurityPolicy, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
+        """Yield (rule name, violation) for each way in which a spec breaks a policy, ignoring exceptions."""
         assert policy.level is not None
         checks = dict(LEVELS[policy.level])
         for requirement in policy.required or ():
@@ -154,7 +158,7 @@ class PolicyChecker(Struct, frozen=True, dict=True):
 
         # These checks need more than the spec: the other services, the nodes' addresses or the policy's settings.
         if HOST_PATHS in checks:
-            violations.append((HOST_PATHS, self._borrowed_host_paths(spec)))
+            violations.append((HOST_PATHS, self._check_reused_host_volumes(spec)))
         if HOST_PORTS in checks:
             violations.append((HOST_PORTS, check_extra_hosts(spec, self.context.addresses)))
         violations.append((REGISTRIES, check_allowed_registries(spec, policy.registries or ())))
@@ -167,20 +171,28 @@ class PolicyChecker(Struct, frozen=True, dict=True):
     def _outside_allowed_paths(
         self, policy: SecurityPolicy, violations: Iterable[RuleViolation]
     ) -> Iterator[RuleViolation]:
-        """Drop the violations that the stack's host path prefixes allow (see `host_paths`)."""
+        """Yield the violations whose host path is not below a path that the policy allows."""
         for violation in violations:
             if not find_outermost_prefix(policy.host_paths, violation.host_path):
                 yield violation
 
-    def _borrowed_host_paths(self, spec: ServiceSpec) -> Iterator[RuleViolation]:
-        """Flag volumes that another mount binds to a host path: the engine keeps a volume's original options."""
+    def _check_reused_host_volumes(self, spec: ServiceSpec) -> Iterator[RuleViolation]:
+        """Yield a violation for each plain volume mount whose name another service has bound to a host path.
+
+        The container engine keeps the options that a volume was created with, so the mount would expose that path.
+        """
         for mount in spec.template.mounts:
-            if mount.kind is MountKind.VOLUME and not host_path_of(mount) and mount.source in self._host_volumes:
+            if (
+                mount.kind is MountKind.VOLUME
+                and not host_path_of(mount)
+                and mount.source in self._host_bound_volume_names
+            ):
                 message = f"the volume {mount.source} was created from a host path; write another name"
                 yield RuleViolation(f"volumes.{mount.target}", message)
 
     @cached_property
-    def _host_volumes(self) -> set[str]:
+    def _host_bound_volume_names(self) -> set[str]:
+        """The names of the volumes that a deployed service binds to a host path through `driver_opts`."""
         names = set()
         for stored in self.state.services.values():
             for mount in stored.value.spec.template.mounts:
@@ -195,6 +207,7 @@ def check_security_policies(review: AdmissionReview) -> Iterator[AdmissionRefusa
     if not specs:
         return
 
+    # A policy that this release cannot fully decode may contain rules that it would fail to enforce.
     unreadable_keys = policy_store_keys(review) & review.state.unreadable.keys()
     for key in sorted(unreadable_keys):
         message = f"a newer release wrote {key}: upgrade this node, or use another node"
@@ -210,20 +223,29 @@ def check_security_policies(review: AdmissionReview) -> Iterator[AdmissionRefusa
 def build_refusals(
     findings: Iterable[PolicyFinding], now: float, *, is_session: bool = False
 ) -> list[AdmissionRefusal]:
-    """Return a refusal for each violation that no exception covers. A session is offered only a short exception."""
+    """Return a refusal for each violation that no exception covers, with the command that would allow it.
+
+    For an interactive session (`is_session`), that command grants an exception for only one hour.
+    """
     refused = [finding for finding in findings if not finding.is_allowed(now)]
     commands = _build_allow_commands(refused, is_session)
     return [finding.to_refusal(command) for finding, command in zip(refused, commands, strict=True)]
 
 
 def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -> Iterator[str]:
-    """Yield the command that allows each violation: one for all data paths of a stack, and one per service."""
+    """Yield, for each violation in order, the command with which an admin can allow it.
+
+    Violations share commands: one `allow-path` command lists all data directories that a stack mounts from the host,
+    and one `allow` command lists all other rules that a service breaks.
+    """
+    # Every violation needs an exception from its rule, unless it only mounts a data directory of the host.
     rules_by_service: dict[str, set[str]] = defaultdict(set)
     for finding in findings:
         if not is_data_path(finding.host_path):
             rules_by_service[finding.service].add(finding.rule)
 
-    # An exception from the rule covers the service's data paths too, so those need no command of their own.
+    # Collect those data directories. If the service needs an exception from the host path rule anyway, that exception
+    # covers its data directories too.
     paths_by_stack: dict[str, set[str]] = defaultdict(set)
     for finding in findings:
         if finding.rule not in rules_by_service[finding.service]:
@@ -239,7 +261,8 @@ def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -
         if is_session:
             duration = " --for 1h"
         elif broken_rules <= RESTRICTED.keys():
-            # An image needs its privileges for good, whereas an admin's own requirements are meant to be met.
+            # An image needs its privileges permanently, so an exception from a security level does not expire. An
+            # admin's additional requirements are meant to be met eventually, so exceptions from them do.
             duration = ""
         else:
             duration = " --for 30d"
@@ -261,6 +284,7 @@ def _services_to_check(review: AdmissionReview) -> dict[ServiceId, ServiceSpec]:
     if change.restarts or change.rotates_to or not change.services:
         return {}
     desired_specs = dict(change.services)
+    # Stored specs have their dependencies linked, so do the same here, or unchanged services would look changed.
     if change.deployed_stack:
         specs_by_name = {spec.name: spec for spec in desired_specs.values()}
         linked_stack = link_service_revisions(StackSpec(name=change.deployed_stack, services=specs_by_name))
@@ -272,12 +296,12 @@ def _services_to_check(review: AdmissionReview) -> dict[ServiceId, ServiceSpec]:
         # A deploy leaves the replica count of an autoscaled service as it is.
         keeps_replicas = change.deployed_stack is not None and get_autoscale_settings(spec) is not None
         grows = stored is not None and spec.replicas > stored.value.spec.replicas and not keeps_replicas
-        if stored is None or grows or _declared(spec) != _declared(stored.value.spec):
+        if stored is None or grows or _strip_managed_fields(spec) != _strip_managed_fields(stored.value.spec):
             checked_specs[id_] = spec
     return checked_specs
 
 
-def _declared(spec: ServiceSpec) -> ServiceSpec:
-    """Return the spec without the fields that the cluster changes by itself."""
+def _strip_managed_fields(spec: ServiceSpec) -> ServiceSpec:
+    """Return the spec without the fields that the cluster changes by itself, to compare only what the user wrote."""
     template = spec.template.model_copy(update={"salt": "", "linked_revisions": {}})
     return spec.model_copy(update={"template": template, "replicas": 0})

@@ -15,15 +15,19 @@ from swarmlet.model.spec import SYSTEM_PATH_PATTERN, Mount, MountKind
 
 HOST_PATHS = "host-paths"
 CLOCK_FILES = frozenset({"/etc/localtime", "/etc/timezone"})
-"""Every policy allows these read-only."""
+"""The host's time zone files. Every policy allows mounting them read-only."""
 _HOST_CONTROL_PATTERN = re.compile(
     r"/(home|root|var|var/lib)$|/(boot|etc|s?bin|lib(64)?|var/lib/(containers|docker|swarmlet[^/]*))(/|$)"
 )
+"""Directories through which a task could take over the host: its programs, configuration and engine data."""
 _PLAIN_BIND_OPTIONS = frozenset({"bind", "rbind", "ro", "rw"})
 
 
 def bound_path_of(mount: Mount) -> str:
-    """Return the normalized host path that a mount binds, or "" if it binds none or no prefix could allow it."""
+    """Return the normalized host path that a mount binds, for comparison with a stack's allowed paths.
+
+    The result is empty if the mount binds no host path, or does so in a way that an allowed path must not cover.
+    """
     if mount.kind is MountKind.BIND:
         return normalize_host_path(mount.source)
 
@@ -37,7 +41,10 @@ def bound_path_of(mount: Mount) -> str:
 
 
 def is_data_path(path: str) -> bool:
-    """Return whether a refusal should suggest allowing a normalized path for good. The host's own files are not."""
+    """Return whether a normalized host path looks like application data rather than the host's own files.
+
+    A refusal suggests allowing a path permanently only if it is application data.
+    """
     return path != "" and not SYSTEM_PATH_PATTERN.match(path) and not _HOST_CONTROL_PATTERN.match(path)
 
 

@@ -1,8 +1,8 @@
-"""The restrictions that a copy of a stack gets from the original's own admission policy.
+"""The restrictions that a copy of a stack inherits from the admission policy of the original stack.
 
-A copy has the policy of its own name, and those restrictions in addition. It gets none of the original's grants: the
-copy's deployers need not be trusted with the original's host paths or privileges. A clone follows its parent's policy
-for as long as the parent exists, and then has the one in its record.
+A copy has the policy of its own name, plus the original's restrictions. It gets none of the original's grants, because
+the copy's deployers need not be trusted with the original's host paths or privileges. A clone inherits its parent's
+current policy for as long as the parent exists. Afterwards it uses the policy saved in its `Clone` record.
 """
 
 from collections.abc import Iterator
@@ -18,27 +18,38 @@ T = TypeVar("T")
 
 
 def find_restrictions_to_inherit(state: ClusterState, stack: str) -> SecurityPolicy | None:
-    """Return the restrictions that a stack has beyond the cluster's policy, or None if it has no policy."""
+    """Return the restrictions that a copy of `stack` would inherit, or None if there are none.
+
+    These are the restrictions of the stack's own policy and, if it is a clone itself, those that it has inherited.
+    """
     stored = state.tables[POLICIES].objects.get(stack)
     clone = state.clones.get(stack)
-    ancestral = clone.value.policy if clone else None
+    inherited = clone.value.policy if clone else None
     if stored is None:
-        return ancestral
-    own = _drop_grants(stored.value)
-    return own if ancestral is None else add_inherited_restrictions(own, own, ancestral)
+        return inherited
+    own_restrictions = _drop_grants(stored.value)
+    return (
+        own_restrictions
+        if inherited is None
+        else add_inherited_restrictions(own_restrictions, own_restrictions, inherited)
+    )
 
 
 def find_inherited_restrictions(state: ClusterState, stack: str) -> SecurityPolicy | None:
-    """Return the restrictions that a stack has from its parent, or None if it has none or is not a clone."""
+    """Return the restrictions that a clone inherits from its parent, or None if there are none or it is no clone."""
     stored = state.clones.get(stack)
     if stored is None:
         return None
     parent = state.find_parent(stored.value)
+    # Once the parent has been removed, the restrictions that were saved in the clone's record apply.
     return stored.value.policy if parent is None else find_restrictions_to_inherit(state, parent)
 
 
 def build_policy_copy(state: ClusterState, inherited: SecurityPolicy | None, stack: str) -> Transaction:
-    """Return the transaction that adds restrictions to the stored policy of a copy that has no record as a clone."""
+    """Return the transaction that writes inherited restrictions into the stored policy of `stack`.
+
+    This is for a copy that is not a clone, and so has no `Clone` record through which to inherit them.
+    """
     if inherited is None:
         return Transaction((), ())
     stored = state.tables[POLICIES].objects.get(stack)
@@ -49,11 +60,12 @@ def build_policy_copy(state: ClusterState, inherited: SecurityPolicy | None, sta
 def add_inherited_restrictions(
     policy: SecurityPolicy, own: SecurityPolicy, inherited: SecurityPolicy
 ) -> SecurityPolicy:
-    """Return a copy's policy with inherited restrictions.
+    """Return the policy of a stack's copy, made stricter by the restrictions that it inherits from the original.
 
     Args:
-        policy: The policy that it would have if it were not a copy.
-        own: The policy that is stored for its name, in which an admin can raise a limit.
+        policy: The policy that the stack would have if it were not a copy.
+        own: The policy stored under the copy's name. Its limits override inherited ones, so an admin can raise them.
+        inherited: The original's restrictions.
     """
     return SecurityPolicy(
         scope=policy.scope,
@@ -71,7 +83,11 @@ def add_inherited_restrictions(
 
 
 def _drop_grants(policy: SecurityPolicy) -> SecurityPolicy:
-    """Return a stack's policy without what it allows beyond the default."""
+    """Return a stack's policy without what it allows beyond the default: privileges, host paths and exceptions.
+
+    Exceptions from rules that the policy itself adds are kept. Otherwise a copy would inherit such a rule without its
+    exceptions, and refuse the very Compose files that the original runs.
+    """
     added_rules = set(_list_added_rules(policy))
     exceptions = [exception for exception in policy.exceptions if exception.rule in added_rules]
     level = None if policy.level is SecurityLevel.PRIVILEGED else policy.level
@@ -79,7 +95,7 @@ def _drop_grants(policy: SecurityPolicy) -> SecurityPolicy:
 
 
 def _list_added_rules(policy: SecurityPolicy) -> Iterator[str]:
-    """Yield the rules that a policy adds. Their exceptions go with them, or the original's files would be refused."""
+    """Yield the names of the rules that a policy adds to the `baseline` level."""
     if policy.level is SecurityLevel.RESTRICTED:
         yield from RESTRICTED.keys() - BASELINE.keys()
     if policy.registries:
@@ -94,12 +110,14 @@ def _list_added_rules(policy: SecurityPolicy) -> Iterator[str]:
 def _choose_stricter(
     own: VulnerabilityPolicy | None, inherited: VulnerabilityPolicy | None
 ) -> VulnerabilityPolicy | None:
+    """Return the vulnerability policy with the stricter action. On a tie, the inherited policy wins."""
     if inherited is None:
         return own
-    actions = list(VulnerabilityAction)
+    actions = list(VulnerabilityAction)  # from the most lenient to the strictest
     own_action = (own or VulnerabilityPolicy()).action
     return inherited if actions.index(inherited.action) >= actions.index(own_action) else own
 
 
 def _unite(first: tuple[T, ...], second: tuple[T, ...]) -> tuple[T, ...]:
+    """Concatenate two tuples, without duplicates."""
     return tuple(dict.fromkeys((*first, *second)))

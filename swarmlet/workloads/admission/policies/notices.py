@@ -8,7 +8,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.policies.enforcement import stored_policy
 from swarmlet.workloads.admission.refusals import format_name_list
 
-WARNED_BEFORE_S = 7 * 24 * 3600
+EXPIRY_WARNING_PERIOD_S = 7 * 24 * 3600
 
 
 def unconfined_node_warnings(observed: ObservedState) -> Iterator[str]:
@@ -24,7 +24,7 @@ def unconfined_node_warnings(observed: ObservedState) -> Iterator[str]:
 def expiring_exception_warnings(state: ClusterState, stack: str, now: float) -> Iterator[str]:
     """Yield a warning for each of the stack's policy exceptions that has expired or does so within a week."""
     for exception in stored_policy(state, stack).exceptions:
-        if exception.ends_at < now + WARNED_BEFORE_S:
+        if exception.ends_at < now + EXPIRY_WARNING_PERIOD_S:
             target = f"{stack}.{exception.service}" if exception.service else stack
             when = f"{'ends' if now < exception.ends_at else 'ended'} {format_time(exception.ends_at)}"
             yield (

@@ -1,7 +1,8 @@
 """Optional policy rules: allowed registries, image signatures and required service settings.
 
-Signatures are not verified here. A deploy does that before admission and records the key in the template
-(`features.stacks.deploy.image_pins`), so a rollback needs no registry and is rejected once the key is withdrawn.
+Signatures are not verified here. A deploy verifies them before admission, and records the signer's public key in the
+template (`features.stacks.deploy.image_pins`). So a rollback needs no registry, and is rejected once that signer has
+been removed from the policy.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -42,13 +43,15 @@ def check_image_signature(
     template = spec.template
     image = ImageReference.parse(template.image)
     if image is None or not image.registry:
-        # A host could resolve a short name or an id to an image that needs a signature.
+        # Without a registry in the name, it is unknown which signers apply: a host could resolve a short name or an
+        # image id to an image that needs a signature.
         yield RuleViolation("image", f"{quote_for_message(template.image)} names no registry; write REGISTRY/NAME:TAG")
         return
     trusted_signers = signers_for_image(image, signers)
     if not trusted_signers:
         return
 
+    # The deploy has verified the signature, pinned the digest, and recorded the signer's key in `signed_by`.
     is_verified = image.digest and any(signer.public_key == template.signed_by for signer in trusted_signers)
     if not is_verified:
         why = unverified.get(template.image, "none was verified when it was deployed")
@@ -60,43 +63,44 @@ def check_image_signature(
         yield RuleViolation("pull_policy", "hosts verify a signature when they pull; remove 'pull_policy'")
 
 
-def _digest(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_digest(spec: ServiceSpec) -> Iterator[RuleViolation]:
     image = ImageReference.parse(spec.image_as_written)
     if image is None or not image.digest:
         yield RuleViolation("image", f"{quote_for_message(spec.image_as_written)} has no digest; write NAME@sha256:…")
 
 
-def _no_latest(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_no_latest(spec: ServiceSpec) -> Iterator[RuleViolation]:
     image = ImageReference.parse(spec.image_as_written)
-    is_built = image is not None and is_pushed(image.repository) and image.digest  # a build cannot choose its tag
+    # An image that the deploy has built and pinned is exempt, since the user cannot choose its tag.
+    is_built = image is not None and is_pushed(image.repository) and image.digest
     if image is None or (image.effective_tag == "latest" and not is_built):
         yield RuleViolation(
             "image", f"{quote_for_message(spec.image_as_written)} names no version; write a tag other than 'latest'"
         )
 
 
-def _limits(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_limits(spec: ServiceSpec) -> Iterator[RuleViolation]:
     limits = spec.template.limits
     if not limits.cpus or not limits.memory_bytes:
         remedy = "write 'deploy: {resources: {limits: {cpus: 1, memory: 512M}}}'"
         yield RuleViolation("deploy", f"it has no {('memory' if limits.cpus else 'CPUs')} limit; {remedy}")
 
 
-def _health_check(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_health_check(spec: ServiceSpec) -> Iterator[RuleViolation]:
     runs_to_completion = spec.job is not None or spec.template.restart.condition is RestartCondition.NEVER
     if spec.template.health_check is None and not runs_to_completion:
         yield RuleViolation("healthcheck", "it declares no health check; write 'healthcheck: {test: […]}'")
 
 
-def _read_only_root(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_read_only_root(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if not spec.template.read_only:
         yield RuleViolation("read_only", "it can write to its root file system; write 'read_only: true'")
 
 
 REQUIREMENTS: Mapping[PolicyRequirement, PolicyCheck] = {
-    PolicyRequirement.DIGEST: _digest,
-    PolicyRequirement.NO_LATEST: _no_latest,
-    PolicyRequirement.LIMITS: _limits,
-    PolicyRequirement.HEALTH_CHECK: _health_check,
-    PolicyRequirement.READ_ONLY_ROOT: _read_only_root,
+    PolicyRequirement.DIGEST: _check_digest,
+    PolicyRequirement.NO_LATEST: _check_no_latest,
+    PolicyRequirement.LIMITS: _check_limits,
+    PolicyRequirement.HEALTH_CHECK: _check_health_check,
+    PolicyRequirement.READ_ONLY_ROOT: _check_read_only_root,
 }

@@ -35,7 +35,7 @@ class RuleViolation(NamedTuple):
     message: str
     """What the service does, and what to write instead."""
     host_path: str = ""
-    """The host path prefix that would allow it, if there is one."""
+    """The host path that an admin could allow for the stack to resolve the violation. Empty if there is none."""
 
 
 PolicyCheck = Callable[[ServiceSpec], Iterator[RuleViolation]]
@@ -54,13 +54,17 @@ ENGINE_PREFIXES = (
 """Prefixes of annotations and labels that a container engine or OCI runtime acts on."""
 # fmt: on
 SECCOMP_FOLDERS = ("/etc/swarmlet/seccomp/", "/usr/share/containers/")
-"""Only the host's administrator can write here. Any other path might be a file that a task left in a volume."""
+"""The folders from which a seccomp profile may be loaded.
+
+Only the host's administrator can write to them, whereas any other path might be a file that a task left in a volume.
+"""
 SAFE_FILE_SYSTEMS = frozenset({"tmpfs", "nfs", "nfs4", "cifs", "smb3", "ceph"})
+"""The volume types that are in memory or on the network, and so expose no files of the host."""
 ID_MAX = 2**31 - 1
-"""Larger ids wrap around to root in some runtimes (CVE-2024-40635)."""
+"""The highest allowed user or group id. Larger ids wrap around to root in some runtimes (CVE-2024-40635)."""
 _SAFE_SELINUX = r"type:container(_init|_kvm|_engine)?_t|level:.+"
-_REACHES_HOST = r"""(?i)["'\\]|(^|,)\s*(r?bind|move|remount|loop|cred|secretfile|conf|u?helper|x-)"""
-"""Options with which mount(8) ignores the type, or reads a file of the host."""
+_UNSAFE_MOUNT_OPTIONS = r"""(?i)["'\\]|(^|,)\s*(r?bind|move|remount|loop|cred|secretfile|conf|u?helper|x-)"""
+"""Matches options with which mount(8) ignores the type or reads a host file, and quoting that could hide them."""
 _ENGINE_SOCKET = r".*/(docker|podman|containerd|crio)\.sock|/|/var|(/var)?/run(/user(/[0-9]+)?)?(/podman|/containerd)?"
 """Container engine sockets and their parent directories."""
 
@@ -69,55 +73,67 @@ def host_path_of(mount: Mount) -> str:
     """Return the host path that a mount exposes, or an empty string."""
     if mount.kind is MountKind.BIND:
         return mount.source
+    # A volume's `device` counts as a host path unless its type and its options are known to be safe.
     options = mount.driver_options
     device = options.get("device", "")
-    is_safe = options.get("type") in SAFE_FILE_SYSTEMS and not re.search(_REACHES_HOST, options.get("o", ""))
-    return "" if is_safe and not device.startswith("-") else device
+    is_safe = options.get("type") in SAFE_FILE_SYSTEMS and not re.search(_UNSAFE_MOUNT_OPTIONS, options.get("o", ""))
+    looks_like_option = device.startswith("-")
+    return "" if is_safe and not looks_like_option else device
 
 
-def _privileged(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_privileged(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if spec.template.options.privileged:
         yield RuleViolation("privileged", "it is privileged; remove 'privileged'")
 
 
-def _host_network(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_host_network(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if spec.template.options.network is NetworkMode.HOST:
         yield RuleViolation(
             "network_mode", "it uses its host's network and ports; remove 'network_mode' and write 'ports'"
         )
 
 
-def _host_namespaces(spec: ServiceSpec) -> Iterator[RuleViolation]:
-    for shared in spec.template.options.host_namespaces:
-        key = "userns_mode" if shared is Namespace.USER else shared.value
-        yield RuleViolation(key, f"it shares its host's {shared} namespace; remove '{key}'")
+def _check_host_namespaces(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    for namespace in spec.template.options.host_namespaces:
+        key = "userns_mode" if namespace is Namespace.USER else namespace.value
+        yield RuleViolation(key, f"it shares its host's {namespace} namespace; remove '{key}'")
 
 
 def check_extra_hosts(spec: ServiceSpec, addresses: Container[str]) -> Iterator[RuleViolation]:
-    """Flag `extra_hosts` entries that name a node, which opens its ports to the task (`policy.egress`)."""
+    """Flag `extra_hosts` entries (`NAME:ADDRESS`) with one of these node addresses.
+
+    Network policy lets a task connect to the ports of a node that it names there (`policy.egress`).
+    """
     for line in spec.template.options.extra_hosts:
-        if line.partition(":")[2] in addresses:
+        _, _, address = line.partition(":")
+        if address in addresses:
             yield RuleViolation("extra_hosts", f"{quote_for_message(line)} opens host ports to it; remove that line")
 
 
-def _host_ports(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_host_ports(spec: ServiceSpec) -> Iterator[RuleViolation]:
     yield from check_extra_hosts(spec, {HOST_GATEWAY})
     for line in spec.template.options.extra_hosts:
-        if is_metadata_address(line.partition(":")[2]):
+        _, _, address = line.partition(":")
+        if is_metadata_address(address):
             message = f"{quote_for_message(line)} opens the cloud's metadata service to it; remove that line"
             yield RuleViolation("extra_hosts", message)
     if spec.allow_to_nodes:
         yield RuleViolation("x-swarmlet.allow_to_nodes", "it connects to host ports; remove 'allow_to_nodes'")
 
 
-def _capabilities(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_capabilities(spec: ServiceSpec) -> Iterator[RuleViolation]:
     added = sorted(set(spec.template.cap_add) - DEFAULT_CAPABILITIES)
+    # `NET_RAW` by itself falls under the separate rule `raw-sockets`.
     if added and added != [NET_RAW]:
         yield RuleViolation("cap_add", f"it adds {', '.join(added)}; remove that from 'cap_add'")
 
 
-def _raw_sockets(spec: ServiceSpec) -> Iterator[RuleViolation]:
-    """Flag `NET_RAW` alone. Docker grants it, so it has an exception that does not also give away the host."""
+def _check_raw_sockets(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    """Flag a service whose only added capability is `NET_RAW`.
+
+    Docker grants it by default, so it has a rule of its own. An admin can thus allow it without also allowing the
+    capabilities that give control of the host.
+    """
     if set(spec.template.cap_add) - DEFAULT_CAPABILITIES == {NET_RAW}:
         yield RuleViolation("cap_add", "with NET_RAW it could pose as another task; remove that from 'cap_add'")
 
@@ -130,11 +146,12 @@ def is_clock_file(mount: Mount) -> bool:
 def breaks_host_paths_rule(mount: Mount) -> bool:
     """Return whether a mount needs an allowed path, or an exception from the rule `host-paths`."""
     path = host_path_of(mount)
-    # An exception for the engine gives away all host paths anyway.
+    # The container engine's socket falls under the rule `engine-socket`. Access to the engine includes access to all
+    # host paths, so it needs no second exception.
     return path != "" and not is_clock_file(mount) and not _exposes_engine(path)
 
 
-def _host_paths(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_host_paths(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for mount in spec.template.mounts:
         if breaks_host_paths_rule(mount):
             path = host_path_of(mount)
@@ -149,10 +166,11 @@ def _host_paths(spec: ServiceSpec) -> Iterator[RuleViolation]:
 
 
 def _exposes_engine(path: str) -> bool:
+    """Return whether a host path is a container engine's socket, or a directory that contains one."""
     return re.fullmatch(_ENGINE_SOCKET, normpath("/" + path.lstrip("/"))) is not None
 
 
-def _engine_socket(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_engine_socket(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for mount in spec.template.mounts:
         path = host_path_of(mount)
         if path and _exposes_engine(path):
@@ -162,7 +180,7 @@ def _engine_socket(spec: ServiceSpec) -> Iterator[RuleViolation]:
             )
 
 
-def _devices(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_devices(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for device in spec.template.options.devices:
         remedy = "write 'deploy.resources.reservations.devices' for one that a node offers"
         yield RuleViolation("devices", f"it uses the host device {quote_for_message(device.source)}; {remedy}")
@@ -174,14 +192,15 @@ def _devices(spec: ServiceSpec) -> Iterator[RuleViolation]:
             )
 
 
-def _seccomp(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_seccomp(spec: ServiceSpec) -> Iterator[RuleViolation]:
     profile = spec.template.options.security.seccomp
+    # A path that is not normalized could leave the trusted folders through `..`.
     if profile and (normpath(profile) != profile or not profile.startswith(SECCOMP_FOLDERS)):
         remedy = f"remove it, or write a profile below {SECCOMP_FOLDERS[0]}"
         yield RuleViolation("security_opt", f"its seccomp profile is {quote_for_message(profile)}; {remedy}")
 
 
-def _apparmor(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_apparmor(spec: ServiceSpec) -> Iterator[RuleViolation]:
     profile = spec.template.options.security.apparmor
     if profile and (profile == "unconfined" or not re.fullmatch(r"[\w.-]+", profile)):
         yield RuleViolation(
@@ -189,7 +208,7 @@ def _apparmor(spec: ServiceSpec) -> Iterator[RuleViolation]:
         )
 
 
-def _selinux(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_selinux(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for option in spec.template.options.security.selinux:
         if not re.fullmatch(_SAFE_SELINUX, option):
             yield RuleViolation(
@@ -197,11 +216,12 @@ def _selinux(spec: ServiceSpec) -> Iterator[RuleViolation]:
             )
 
 
-def _proc_mount(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_proc_mount(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if spec.template.options.security.unmask:
         yield RuleViolation("security_opt", "it unmasks kernel paths; remove 'unmask' and 'systempaths'")
     for mount in spec.template.mounts:
-        # A task cannot plant links in a new tmpfs, and the host's own /dev is a matter for `host-paths`.
+        # Two mounts over such a target are harmless. A new tmpfs is empty, so it holds no symbolic links planted by a
+        # task. A bind mount of the same host path, such as /dev, is judged by the rule `host-paths`.
         is_harmless = mount.kind is MountKind.TMPFS or (mount.kind is MountKind.BIND and mount.source == mount.target)
         if is_reserved_mount_target(mount.target) and not is_harmless:
             yield RuleViolation(
@@ -210,12 +230,13 @@ def _proc_mount(spec: ServiceSpec) -> Iterator[RuleViolation]:
             )
 
 
-def _sysctls(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_sysctls(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for name in sorted(spec.template.options.sysctls.keys() - SAFE_SYSCTLS):
         yield RuleViolation("sysctls", f"it sets {quote_for_message(name)}; remove that from 'sysctls'")
 
 
-def _engine_options(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_engine_options(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    """Flag annotations, labels and groups that change how the container engine runs the container."""
     options = spec.template.options
     for key, names in (("annotations", options.annotations), ("labels", spec.template.labels)):
         for name in names:
@@ -227,7 +248,7 @@ def _engine_options(spec: ServiceSpec) -> Iterator[RuleViolation]:
         yield RuleViolation("group_add", "it keeps the container engine's groups; remove 'keep-groups'")
 
 
-def _host_priority(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_host_priority(spec: ServiceSpec) -> Iterator[RuleViolation]:
     options = spec.template.options
     if options.oom_score_adj < 0:
         yield RuleViolation("oom_score_adj", "the OOM killer would kill host processes before it; write 0 or more")
@@ -236,42 +257,45 @@ def _host_priority(spec: ServiceSpec) -> Iterator[RuleViolation]:
             yield RuleViolation("ulimits", f"it could take priority over host processes; remove '{limit.name}'")
 
 
-def _image_source(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_image_source(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if ImageReference.parse(spec.template.image) is None:
         yield RuleViolation(
             "image", f"{quote_for_message(spec.template.image)} is not a registry image; write REGISTRY/NAME:TAG"
         )
 
 
-def _volume_types(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_volume_types(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    """Flag volumes with `driver_opts`. Those that expose a host path are left to the rule `host-paths`."""
     for mount in spec.template.mounts:
         if mount.driver_options and not host_path_of(mount):
             yield RuleViolation(f"volumes.{mount.target}", "it mounts a file system on the host; remove 'driver_opts'")
 
 
-def _privilege_escalation(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_privilege_escalation(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if spec.template.options.security.allow_privilege_escalation:
         yield RuleViolation("security_opt", "it may gain privileges; remove 'no-new-privileges:false'")
 
 
 def _is_unprivileged(id_: str) -> bool:
-    """Return whether the id is numeric and not root. A name proves nothing, since the image resolves it."""
+    """Return whether a user or group id is numeric and not root. The image could map any name to root."""
     return re.fullmatch(r"[0-9]{1,10}", id_) is not None and 0 < int(id_) <= ID_MAX
 
 
-def _non_root_user(spec: ServiceSpec) -> Iterator[RuleViolation]:
-    if not _is_unprivileged(spec.template.user.partition(":")[0]):
+def _check_non_root_user(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    user, _, _ = spec.template.user.partition(":")
+    if not _is_unprivileged(user):
         yield RuleViolation("user", "it may run as root; write numbers above 0, like 'user: \"1000:1000\"'")
 
 
-def _non_root_groups(spec: ServiceSpec) -> Iterator[RuleViolation]:
-    if not _is_unprivileged(spec.template.user.partition(":")[2]):
+def _check_non_root_groups(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    _, _, group = spec.template.user.partition(":")
+    if not _is_unprivileged(group):
         yield RuleViolation("user", "its group may be root's; write numbers above 0, like 'user: \"1000:1000\"'")
     if not all(map(_is_unprivileged, spec.template.options.group_add)):
         yield RuleViolation("group_add", "it may join root's group; write numbers above 0 in 'group_add'")
 
 
-def _drop_capabilities(spec: ServiceSpec) -> Iterator[RuleViolation]:
+def _check_drop_capabilities(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if "ALL" not in spec.template.cap_drop:
         yield RuleViolation("cap_drop", "it keeps the default capabilities; write 'cap_drop: [ALL]'")
     if added := sorted(DEFAULT_CAPABILITIES.intersection(spec.template.cap_add) - {"NET_BIND_SERVICE"}):
@@ -280,31 +304,32 @@ def _drop_capabilities(spec: ServiceSpec) -> Iterator[RuleViolation]:
 
 HOST_PORTS = "host-ports"
 BASELINE: Mapping[str, PolicyCheck] = {
-    "privileged": _privileged,
-    "host-network": _host_network,
-    "host-namespaces": _host_namespaces,
-    HOST_PORTS: _host_ports,
-    "capabilities": _capabilities,
-    "raw-sockets": _raw_sockets,
-    HOST_PATHS: _host_paths,
-    "engine-socket": _engine_socket,
-    "devices": _devices,
-    "seccomp": _seccomp,
-    "apparmor": _apparmor,
-    "selinux": _selinux,
-    "proc-mount": _proc_mount,
-    "sysctls": _sysctls,
-    "engine-options": _engine_options,
-    "host-priority": _host_priority,
-    "image-source": _image_source,
+    "privileged": _check_privileged,
+    "host-network": _check_host_network,
+    "host-namespaces": _check_host_namespaces,
+    HOST_PORTS: _check_host_ports,
+    "capabilities": _check_capabilities,
+    "raw-sockets": _check_raw_sockets,
+    HOST_PATHS: _check_host_paths,
+    "engine-socket": _check_engine_socket,
+    "devices": _check_devices,
+    "seccomp": _check_seccomp,
+    "apparmor": _check_apparmor,
+    "selinux": _check_selinux,
+    "proc-mount": _check_proc_mount,
+    "sysctls": _check_sysctls,
+    "engine-options": _check_engine_options,
+    "host-priority": _check_host_priority,
+    "image-source": _check_image_source,
 }
+"""The checks of the `baseline` level, by rule name."""
 RESTRICTED: Mapping[str, PolicyCheck] = {
     **BASELINE,
-    "volume-types": _volume_types,
-    "privilege-escalation": _privilege_escalation,
-    "non-root-user": _non_root_user,
-    "non-root-groups": _non_root_groups,
-    "drop-capabilities": _drop_capabilities,
+    "volume-types": _check_volume_types,
+    "privilege-escalation": _check_privilege_escalation,
+    "non-root-user": _check_non_root_user,
+    "non-root-groups": _check_non_root_groups,
+    "drop-capabilities": _check_drop_capabilities,
 }
 LEVELS: Mapping[SecurityLevel, Mapping[str, PolicyCheck]] = {
     SecurityLevel.PRIVILEGED: {},

@@ -13,7 +13,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.policies.enforcement import effective_policy
 
 PART_CHARS_MAX = 200
-"""Each healthy revision of each service stores a summary."""
+"""The length at which a list in a summary is cut. Summaries must be small, since each healthy revision stores one."""
 
 
 def summarize_policy(state: ClusterState, service: Service, now: float) -> dict[str, str]:
@@ -22,7 +22,7 @@ def summarize_policy(state: ClusterState, service: Service, now: float) -> dict[
 
     signers = []
     for signer in policy.signers:
-        fingerprint = _digest(signer.public_key + (signer.images or ""))
+        fingerprint = _short_hash(signer.public_key + (signer.images or ""))
         signers.append(f"{signer.name}#{fingerprint}")
 
     excepted_rules = []
@@ -32,11 +32,11 @@ def summarize_policy(state: ClusterState, service: Service, now: float) -> dict[
 
     parts = {
         "level": str(policy.level),
-        "registries": _listed(policy.registries or ()),
-        "required": _listed(policy.required or ()),
-        "signers": _listed(signers),
-        "host paths": _listed(policy.host_paths),
-        "exceptions": _listed(excepted_rules),
+        "registries": _format_list(policy.registries or ()),
+        "required": _format_list(policy.required or ()),
+        "signers": _format_list(signers),
+        "host paths": _format_list(policy.host_paths),
+        "exceptions": _format_list(excepted_rules),
     }
     return {part: text for part, text in parts.items() if text}
 
@@ -48,10 +48,11 @@ def diff_policy_summaries(before: Mapping[str, str], after: Mapping[str, str]) -
             yield f"{part} {before.get(part, 'none')} -> {after.get(part, 'none')}"
 
 
-def _listed(entries: Iterable[str]) -> str:
+def _format_list(entries: Iterable[str]) -> str:
+    """Join sorted entries. A long list is cut and gets a hash, so that a change in the cut part is still noticed."""
     text = ", ".join(sorted(set(entries)))
-    return text if len(text) <= PART_CHARS_MAX else f"{text[:PART_CHARS_MAX]}…#{_digest(text)}"
+    return text if len(text) <= PART_CHARS_MAX else f"{text[:PART_CHARS_MAX]}…#{_short_hash(text)}"
 
 
-def _digest(text: str) -> str:
+def _short_hash(text: str) -> str:
     return sha256(text.encode()).hexdigest()[:6]

@@ -33,13 +33,13 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind,
 
 
 class Assessment(Struct, frozen=True):
-    """What is known about an image now."""
+    """The current vulnerability status of an image."""
 
     status: ScanStatus
     reason: str = ""
-    """Why it is pending or unknown, with the next step."""
+    """Why the status is pending or unknown, with the user's next step."""
     scan: ImageScan | None = None
-    """None if the image is not in the registry. It is empty before the first scan."""
+    """None if the image is not in the cluster's registry. Before the first scan, a record without results."""
 
 
 def get_scanner_state(state: ClusterState) -> ScannerState:
@@ -75,32 +75,36 @@ def list_running_images(state: ClusterState) -> dict[ServiceId, list[str]]:
 
 
 def assess_image(state: ClusterState, image: str, now: float) -> Assessment:
-    """Return the status of an image, as a service's template names it."""
+    """Return whether an image is clean, vulnerable, waiting for a scan, or of unknown status."""
     scan = get_scan(state, image)
     scanner = get_scanner_state(state)
     if scan is None:
         return Assessment(ScanStatus.UNKNOWN, "it is not in the cluster's registry: add it with 'swarmlet image push'")
     database = scanner.database
-    is_stale = database is None or now > database.built_at + DATABASE_AGE_MAX_S
-    is_outdated = database is not None and scan.database != database.digest
+    is_database_stale = database is None or now > database.built_at + DATABASE_AGE_MAX_S
+    is_scan_outdated = database is not None and scan.database != database.digest
 
-    # A due download or scan counts as pending, unless a recent failure delays the next attempt.
+    # The status is pending while a database download or a scan is due, unless a recent failure delays the retry.
     failures = (scanner.tool_failure, scan.failure)
-    failure = next((failure for failure in failures if failure and now < failure.retry_at), None)
-    if failure is None:
-        if is_stale and (scanner.candidate is not None or now >= scanner.next_check_at):
+    recent_failure = next((failure for failure in failures if failure and now < failure.retry_at), None)
+    if recent_failure is None:
+        is_database_update_due = scanner.candidate is not None or now >= scanner.next_check_at
+        if is_database_stale and is_database_update_due:
             return Assessment(ScanStatus.PENDING, "waiting for the vulnerability database", scan)
-        if scan.requested_by or is_outdated or (scan.failure and database):
+        if scan.requested_by or is_scan_outdated or (scan.failure and database):
             return Assessment(ScanStatus.PENDING, "waiting for the scan", scan)
 
-    # Only a complete scan with a current database gives a verdict.
+    # Only a complete scan with a current database gives a verdict. `scan.gap` says why a scan was incomplete.
     reasons = []
-    if is_stale:
-        lack = "the vulnerability database is over 5 days old" if database else "there is no vulnerability database"
+    if is_database_stale:
+        database_problem = (
+            "the vulnerability database is over 5 days old" if database else "there is no vulnerability database"
+        )
         cause = f" ({scanner.database_failure.reason})" if scanner.database_failure else ""
-        reasons.append(f"{lack}{cause}: {IMPORT_HINT}")
-    if failure is not None and (is_stale or is_outdated or scan.requested_by or scan.failure):
-        reasons.append(failure.reason)
+        reasons.append(f"{database_problem}{cause}: {IMPORT_HINT}")
+    needs_scan = is_database_stale or is_scan_outdated or scan.requested_by or scan.failure
+    if recent_failure is not None and needs_scan:
+        reasons.append(recent_failure.reason)
     if reasons or scan.gap:
         return Assessment(ScanStatus.UNKNOWN, REASON_SEPARATOR.join(reasons) or scan.gap, scan)
     return Assessment(ScanStatus.VULNERABLE if scan.groups else ScanStatus.CLEAN, "", scan)
@@ -108,19 +112,20 @@ def assess_image(state: ClusterState, image: str, now: float) -> Assessment:
 
 def find_violations(state: ClusterState, service: ServiceId, scan: ImageScan, now: float) -> list[str]:
     """Return the vulnerabilities, as `ID[/ALIAS…]`, that the service's policy objects to and has no exception for."""
-    stack, _, name = service.partition(".")
+    stack, _, service_name = service.partition(".")
     policy = get_vulnerability_policy(state, stack)
-    excepted = _excepted_rules(effective_policy(state, stack), name, now)
-    if policy.action is VulnerabilityAction.IGNORE or VULNERABILITIES in excepted:
+    excepted_rules = _excepted_rules(effective_policy(state, stack), service_name, now)
+    if policy.action is VulnerabilityAction.IGNORE or VULNERABILITIES in excepted_rules:
         return []
 
     violations = []
+    # A scan groups its findings by severity and by whether a fix exists.
     for group in scan.groups:
         is_severe = group.severity.rank >= policy.severity.rank
         if not is_severe or (policy.only_fixable and not group.is_fixable):
             continue
         for vulnerability in group.vulnerabilities.split():
-            if not excepted or not _is_excepted(vulnerability, excepted):
+            if not excepted_rules or not _is_excepted(vulnerability, excepted_rules):
                 violations.append(vulnerability)
     return violations
 
@@ -136,7 +141,7 @@ def name_vulnerabilities(vulnerabilities: Sequence[str]) -> list[str]:
 
 def check_vulnerabilities(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a new image that a blocking policy objects to, or whose vulnerabilities are unknown."""
-    if review.who is not Initiator.PERSON:
+    if review.initiator is not Initiator.PERSON:
         return
     for id_, spec in review.change.services.items():
         if spec.template.image not in review.context.unbuilt:
@@ -146,15 +151,20 @@ def check_vulnerabilities(review: AdmissionReview) -> Iterator[AdmissionRefusal]
 def check_image(
     state: ClusterState, id_: ServiceId, image: str, now: float, exception_duration: str = "30d"
 ) -> Iterator[AdmissionRefusal]:
-    """Yield the reason why a blocking policy does not let a service use an image. Its present image is allowed."""
-    stack, _, name = id_.partition(".")
+    """Yield a refusal if the stack's policy blocks vulnerable images and this image is not known to be acceptable.
+
+    The image that the service already has is always allowed.
+    """
+    stack, _, service_name = id_.partition(".")
     stored = state.services.get(id_)
     if stored is not None and stored.value.spec.template.image == image:
         return
     if get_vulnerability_policy(state, stack).action is not VulnerabilityAction.BLOCK:
         return
-    if VULNERABILITIES in _excepted_rules(effective_policy(state, stack), name, now):
+    if VULNERABILITIES in _excepted_rules(effective_policy(state, stack), service_name, now):
         return
+
+    # The policy blocks, and no exception covers the service. So an image without a verdict is refused too.
     assessment = assess_image(state, image, now)
     if assessment.scan is not None and assessment.status is ScanStatus.PENDING:
         message = f"'{id_}' needs a vulnerability scan: run 'swarmlet image scan {image}', then try again"
@@ -176,7 +186,10 @@ def check_image(
 
 
 def vulnerability_warnings(state: ClusterState, stack: StackName, now: float) -> Iterator[str]:
-    """Yield a deploy's warnings about the stack's images in the registry. Services with one cause share a line."""
+    """Yield a deploy's warnings about those of the stack's images that are in the cluster's registry.
+
+    Services whose images lack a verdict for the same reason share one warning.
+    """
     if not state.image_manifests or get_vulnerability_policy(state, stack).action is VulnerabilityAction.IGNORE:
         return
     services_by_problem: dict[str, list[str]] = defaultdict(list)
@@ -198,6 +211,7 @@ def vulnerability_warnings(state: ClusterState, stack: StackName, now: float) ->
 
 
 def _excepted_rules(policy: SecurityPolicy, service: str, now: float) -> set[str]:
+    """Return the rules and vulnerability ids for which a service, or its whole stack, has an unexpired exception."""
     rules = set()
     for exception in policy.exceptions:
         if exception.service in ("", service) and now < exception.ends_at:
@@ -206,6 +220,6 @@ def _excepted_rules(policy: SecurityPolicy, service: str, now: float) -> set[str
 
 
 def _is_excepted(vulnerability: str, excepted: set[str]) -> bool:
-    """Return whether an advisory is excepted, by its own id or by those of all its CVEs."""
+    """Return whether a vulnerability (`ID[/ALIAS…]`) has an exception, either for its id or for all of its aliases."""
     id_, *aliases = map(to_rule_name, vulnerability.split("/"))
     return id_ in excepted or (bool(aliases) and excepted.issuperset(aliases))

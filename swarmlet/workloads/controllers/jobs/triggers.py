@@ -167,7 +167,7 @@ def _run_for_schedule(
     job_with_run, run = new_run(service, job, RunTrigger.SCHEDULE, f"{latest_time:.3f}", now, nodes, latest_time)
     busy_run_ids = [plan.run.id for plan in runs if plan.busy]
     try:
-        admit_change(view.state, DesiredChange(run=run, beside=busy_run_ids), Initiator.CLUSTER)
+        admit_change(view.state, DesiredChange(run=run, active_runs=busy_run_ids), Initiator.CLUSTER)
     except AdmissionError:
         return job.model_copy(update={"skipped": job.skipped + 1, "skipped_last": latest_time}), None
     if run.id in view.state.job_runs:
@@ -208,7 +208,7 @@ def start_requested_run(
 
     # Admission applies the concurrency policy.
     active_run_ids = [stored.value.id for stored in state.job_runs_of(service) if stored.value.state.is_active]
-    admit_change(state, DesiredChange(run=run, beside=active_run_ids))
+    admit_change(state, DesiredChange(run=run, active_runs=active_run_ids))
 
     transaction = build_write(job, stored_job, f"{service} run {run.number}: requested")
     transaction = transaction.merge(build_write(run, None))

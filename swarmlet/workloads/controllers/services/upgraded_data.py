@@ -4,7 +4,7 @@ Redis 7 cannot read what Redis 8 has saved, and other databases damage such file
 itself. Other services that write to volumes, such as an application with its uploads, are rolled back as usual.
 """
 
-from swarmlet.model.databases import DatabaseKind, identify_image, owns_file_format
+from swarmlet.model.databases import DatabaseKind, identify_image, looks_like_database
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import ObservedState, Phase
 from swarmlet.model.revisions import RolloutState
@@ -18,7 +18,7 @@ def may_have_upgraded_files(state: ClusterState, observed: ObservedState, servic
     image = service.spec.template.image
     if image == old.image:
         return False
-    if not owns_file_format(service.spec) or not list_written_volumes(state, service):
+    if not looks_like_database(service.spec) or not list_written_volumes(state, service):
         return False
 
     rollout = state.rollouts.get(service.id)

@@ -9,7 +9,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from swarmlet.model.databases import owns_file_format
+from swarmlet.model.databases import looks_like_database
 from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, Stack
 from swarmlet.model.observed import ObservedState
@@ -187,7 +187,7 @@ def find_endangered_databases(
     for name, spec in specs.items():
         stored = state.services.get(service_id(stack, name))
         # Migrations often use the database's image.
-        is_database = owns_file_format(spec) and name not in migrations
+        is_database = looks_like_database(spec) and name not in migrations
         if stored is None or not is_database:
             continue
         # The data may be converted by the database's own new image, or by any migration.

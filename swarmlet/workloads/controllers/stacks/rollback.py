@@ -12,7 +12,7 @@ from math import inf
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.model.databases import owns_file_format
+from swarmlet.model.databases import looks_like_database
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.objects import Service
@@ -287,9 +287,9 @@ def _find_upgrading_writer(
 
     def is_successor(spec: ServiceSpec) -> bool:
         # A service of another name can be the old one renamed only if that is a database and the name is new.
-        if spec.name != old.name and (spec.name in target.services or not owns_file_format(old)):
+        if spec.name != old.name and (spec.name in target.services or not looks_like_database(old)):
             return False
-        return owns_file_format(spec) and not volume_names.isdisjoint(_list_written_volumes(state, stack, spec))
+        return looks_like_database(spec) and not volume_names.isdisjoint(_list_written_volumes(state, stack, spec))
 
     # If the successor still exists, its tasks show whether the new image has run.
     successors = [service for service in revisions.list_services(state, stack) if is_successor(service.spec)]
