@@ -9,7 +9,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from swarmlet.model.databases import owns_file_format
+from swarmlet.model.databases import looks_like_database
 from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, Stack
 from swarmlet.model.observed import ObservedState
@@ -205,7 +205,7 @@ def find_endangered_databases(
     for name, spec in specs.items():
         stored = state.services.get(service_id(stack, name))
         # An init service is not a database even if it has a database's image, which migrations often use as a client.
-        is_database = owns_file_format(spec) and name not in init_names
+        is_database = looks_like_database(spec) and name not in init_names
         if stored is None or not is_database:
             continue
         # The data may be changed by the database's own new image, or by an init service, which may be a migration.

@@ -12,7 +12,7 @@ from math import inf
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.model.databases import owns_file_format
+from swarmlet.model.databases import looks_like_database
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.objects import Service
@@ -308,9 +308,9 @@ def _find_upgraded_database(
         """Return whether `spec` is a later version of the old service, and a database that writes to its volumes."""
         # A service with another name can be the old service renamed only if the old service is a database and the
         # target revision has no service of that name.
-        if spec.name != old_spec.name and (spec.name in target.services or not owns_file_format(old_spec)):
+        if spec.name != old_spec.name and (spec.name in target.services or not looks_like_database(old_spec)):
             return False
-        return owns_file_format(spec) and not volume_names.isdisjoint(_list_written_volumes(state, stack, spec))
+        return looks_like_database(spec) and not volume_names.isdisjoint(_list_written_volumes(state, stack, spec))
 
     # If the database is still deployed, its tasks show whether the new image has run.
     current_databases = [service for service in revisions.list_services(state, stack) if is_same_database(service.spec)]
