@@ -172,7 +172,7 @@ class HostProbes:
         if address is not None:
             try:
                 if await accepts_connections(address, TCP_PROBE_TIMEOUT_S):
-                    result = TcpProbeResult.ACCEPTED
+                    result = TcpProbeResult.TAKEN
             except ConnectionRefusedError:
                 result = TcpProbeResult.REFUSED
             except OSError as error:

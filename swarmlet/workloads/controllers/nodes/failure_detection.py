@@ -112,7 +112,7 @@ class TcpProbeResult(Enum):
 
     REFUSED = auto()
     """The host is up, but no agent listens on the port."""
-    ACCEPTED = auto()
+    TAKEN = auto()
     """The connection was accepted: the agent is starting, or it hangs."""
     UNANSWERED = auto()
     """The attempt got no answer, so the host is presumed down."""
@@ -171,7 +171,7 @@ class HostReachabilityTracker:
             return False
         # A refused connection proves that the host is up. If the port accepts connections after that, the agent is
         # restarting. If it has accepted them all along, the agent hangs, which is treated like a failed host.
-        is_restarting = probe is TcpProbeResult.ACCEPTED and host.is_up_without_agent
+        is_restarting = probe is TcpProbeResult.TAKEN and host.is_up_without_agent
         is_host_up = probe is TcpProbeResult.REFUSED or is_restarting
         has_changed = host.probed_at is None or host.is_up_without_agent != is_host_up
         host.probed_at = now

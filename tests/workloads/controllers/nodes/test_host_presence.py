@@ -62,8 +62,8 @@ def test_restarting_agent_is_not_mistaken_for_a_hung_one() -> None:
     presence.observe({N1: Liveness.DEAD, N2: Liveness.DEAD}, 0.0)
     presence.record_probe(N1, TcpProbeResult.REFUSED, now=0.1)
 
-    assert not presence.record_probe(N1, TcpProbeResult.ACCEPTED, now=1.1), "its port is open before gossip knows it"
-    presence.record_probe(N2, TcpProbeResult.ACCEPTED, now=1.1)
+    assert not presence.record_probe(N1, TcpProbeResult.TAKEN, now=1.1), "its port is open before gossip knows it"
+    presence.record_probe(N2, TcpProbeResult.TAKEN, now=1.1)
 
     assert presence.hosts_up_without_agent(1.1) == {N1}
 
