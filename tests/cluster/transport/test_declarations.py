@@ -100,7 +100,7 @@ def test_a_malformed_message_gets_one_short_line(body: bytes) -> None:
 
 
 async def test_a_malformed_request_fails_only_itself_and_is_logged_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "_faults", handlers.RateLimitedErrorLog())
+    monkeypatch.setattr(handlers, "_error_log", handlers.RateLimitedErrorLog())
     monkeypatch.setattr(handlers, "FAULTS_LOGGED_EVERY_S", 3_600)
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
