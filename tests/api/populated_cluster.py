@@ -265,7 +265,7 @@ def _report_node_states(cluster: PopulatedCluster) -> None:
         copies |= {volume.id: replica for volume in volumes if node.id in volume.replica_nodes}
         tasks = {task.id: _a_status(task) for task in state.tasks_on(node.id)}
         observed = an_observed_node(node.name, Liveness.ALIVE if node.status == "up" else Liveness.DEAD)
-        cluster.api.agent.membership._replace(replace(observed, id=node.id, volumes=copies, tasks=tasks))
+        cluster.api.agent.membership._store_node(replace(observed, id=node.id, volumes=copies, tasks=tasks))
 
 
 def _a_status(task: Task) -> TaskStatus:
