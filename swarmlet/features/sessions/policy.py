@@ -26,14 +26,15 @@ from swarmlet.workloads.admission.policies.vulnerabilities import check_image
 from swarmlet.workloads.admission.refusals import require_service
 from swarmlet.workloads.admission.tenancy import may_pull_image
 
-KEPT_FIELDS = ("image", "signed_by", "entrypoint", "command", "user", "read_only", "cap_add", "cap_drop", "limits")
+COPIED_FIELDS = ("image", "signed_by", "entrypoint", "command", "user", "read_only", "cap_add", "cap_drop", "limits")
+"""The fields that the debug container takes from the template that has passed the policy check."""
 
 
 def admit_exec_user(state: ClusterState, task: Task, user: str, now: float) -> None:
     """Check that the policy allows exec as `user`, ignoring the task's existing violations. Raises `AdmissionError`."""
-    before = _findings(state, task, task.template, {})
-    after = _findings(state, task, task.template.model_copy(update={"user": user}), {})
-    _refuse([finding for finding in after if finding not in before or finding.key == "user"], now)
+    before = _list_violations(state, task, task.template, {})
+    after = _list_violations(state, task, task.template.model_copy(update={"user": user}), {})
+    _raise_if_refused([finding for finding in after if finding not in before or finding.key == "user"], now)
 
 
 async def admit_debug_container(
@@ -42,47 +43,52 @@ async def admit_debug_container(
     """Check a debug container against the policy and return its task template. Raises `AdmissionError`."""
     if ImageReference.parse(request.image) is None:
         raise SessionFailed(f"{quote_for_message(request.image)} is not a registry image; expected REGISTRY/NAME:TAG")
-    own = task.template
+    task_template = task.template
     stack = StackName(task.service.partition(".")[0])
     if not may_pull_image(principal, stack, request.image):
         message = f"{principal.name} may not use {request.image}: ask for the permission 'inspect' on its stack"
         raise AdmissionError(AdmissionRefusal("other-stack", task.key, message, RefusalKind.FORBIDDEN))
 
-    added = [capability.removeprefix("CAP_") for capability in request.cap_add]  # the form that policy rules use
+    # Policy rules name capabilities without the CAP_ prefix.
+    added_capabilities = [capability.removeprefix("CAP_") for capability in request.cap_add]
     changes = {
         "image": request.image,
         "signed_by": "",
         "pull_policy": PullPolicy.MISSING,
         **build_decrypted_update({SensitiveField.ENTRYPOINT: request.command, SensitiveField.COMMAND: ()}),
-        "environment": own.environment | request.environment,
-        "user": request.user or own.user,
-        "cap_add": tuple(dict.fromkeys((*own.cap_add, *added))),
-        "cap_drop": tuple(capability for capability in own.cap_drop if capability not in added),
+        "environment": task_template.environment | request.environment,
+        "user": request.user or task_template.user,
+        "cap_add": tuple(dict.fromkeys((*task_template.cap_add, *added_capabilities))),
+        "cap_drop": tuple(capability for capability in task_template.cap_drop if capability not in added_capabilities),
     }
 
+    # Pin the debug image to a digest, then apply the security and vulnerability checks of a deploy.
     pinner = ImagePinner(agent, principal, stack)
-    pinned = await pinner.pin_template(own.model_copy(update=changes))
+    pinned_template = await pinner.pin_template(task_template.model_copy(update=changes))
     now = agent.clocks.now()
-    _refuse(_findings(agent.consensus.replica.state, task, pinned, pinner.unverified, request.image), now)
-    if refusals := list(check_image(agent.consensus.replica.state, task.service, pinned.image, now, "1h")):
+    _raise_if_refused(
+        _list_violations(agent.consensus.replica.state, task, pinned_template, pinner.unverified, request.image), now
+    )
+    if refusals := list(check_image(agent.consensus.replica.state, task.service, pinned_template.image, now, "1h")):
         raise AdmissionError(*refusals)
 
     options = ContainerOptions(
-        security=own.options.security,
-        group_add=own.options.group_add,
+        security=task_template.options.security,
+        group_add=task_template.options.group_add,
         tty=request.tty,
         stdin_open=request.stdin,
         logging=Logging(driver="none"),
     )
-    inherited_fields = {name: getattr(pinned, name) for name in KEPT_FIELDS}
+    inherited_fields = {name: getattr(pinned_template, name) for name in COPIED_FIELDS}
     return TaskTemplate(
         **inherited_fields, environment=request.environment, working_dir=request.working_dir or "", options=options
     )
 
 
-def _findings(
+def _list_violations(
     state: ClusterState, task: Task, template: TaskTemplate, unverified: Mapping[str, str], written_image: str = ""
 ) -> list[PolicyFinding]:
+    """Return the policy violations that the task's service would have if it were deployed with `template`."""
     if any(key.startswith(POLICIES) for key in state.unreadable):
         raise SessionFailed("a newer release wrote a security policy: upgrade this node, or use another one")
     spec = require_service(state, task.service).value.spec
@@ -91,6 +97,7 @@ def _findings(
     return list(checker.findings(task.service, spec))
 
 
-def _refuse(findings: list[PolicyFinding], now: float) -> None:
+def _raise_if_refused(findings: list[PolicyFinding], now: float) -> None:
+    """Raise `AdmissionError` if the policy refuses any of the violations."""
     if refusals := build_refusals(findings, now, is_session=True):
         raise AdmissionError(*refusals)

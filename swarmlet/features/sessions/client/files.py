@@ -29,9 +29,10 @@ SKIP_REASONS_MAX = 20
 UNCACHE_EVERY_BYTES = 16 << 20
 """How often a large file is flushed and dropped from the page cache (posix_fadvise(2)).
 
-The copy then reuses a few pages. New pages are expensive in a virtual machine, and would evict the tasks' caches.
+The copy then keeps reusing the same memory. Otherwise it would fill the page cache, which is slow in a virtual machine
+and evicts the cached files of tasks.
 """
-DIRECTORY = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY
+OPEN_DIRECTORY_FLAGS = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY
 
 
 class CopyReport(ApiModel):
@@ -43,11 +44,11 @@ class CopyReport(ApiModel):
     skipped_because: tuple[str, ...] = ()
     """The paths and reasons of the first skipped entries."""
 
-    def skip(self, path: Sequence[str], why: str) -> None:
+    def skip(self, path: Sequence[str], reason: str) -> None:
         """Record a skipped entry."""
         self.skipped += 1
         if self.skipped <= SKIP_REASONS_MAX:
-            self.skipped_because += (f"{quote_for_message('/'.join(path))} {why}",)
+            self.skipped_because += (f"{quote_for_message('/'.join(path))} {reason}",)
 
 
 def pack_archive(source: Path, report: CopyReport) -> Iterator[bytes]:
@@ -57,6 +58,7 @@ def pack_archive(source: Path, report: CopyReport) -> Iterator[bytes]:
 
 
 def _pack_entry(file: Path, root: str, path: tuple[str, ...], report: CopyReport) -> Iterator[bytes]:
+    """Yield the tar data of a file or link, or of a directory and its contents. `path` is relative to `root`."""
     info = file.lstat()
     entry = TarEntry(path, tarfile.REGTYPE, info.st_mode & 0o777, int(info.st_mtime))
     if stat.S_ISDIR(info.st_mode) and len(path) <= DEPTH_MAX:
@@ -67,13 +69,13 @@ def _pack_entry(file: Path, root: str, path: tuple[str, ...], report: CopyReport
         yield entry._replace(type=tarfile.SYMTYPE, link=str(file.readlink())).header(root)
     elif stat.S_ISREG(info.st_mode):
         entry = entry._replace(size_bytes=info.st_size)
-        left_bytes = info.st_size
+        remaining_bytes = info.st_size
         with open_regular_file(file) as opened:
             yield entry.header(root)
-            while left_bytes:
-                if not (data := opened.read(min(left_bytes, PAYLOAD_BYTES_MAX))):
+            while remaining_bytes:
+                if not (data := opened.read(min(remaining_bytes, PAYLOAD_BYTES_MAX))):
                     raise BadArchive(f"{quote_for_message(str(file))} shrank while it was read")
-                left_bytes -= len(data)
+                remaining_bytes -= len(data)
                 yield data
         yield entry.padding
         report.files += 1
@@ -91,22 +93,24 @@ class ArchiveExtractor:
         self._destination = destination
         self._reader = TarStreamReader(size_bytes_max)
         self._path: tuple[str, ...] = ()
-        self._written: set[tuple[int, int]] = set()
+        self._extracted_inodes: set[tuple[int, int]] = set()
         """The (device, inode) of each extracted file. Hard links may point only to these."""
         self._file: BinaryIO | None = None
-        self._left_bytes = 0
-        self._writing = ExitStack()
+        self._remaining_bytes = 0
+        """How much of the current file's content has not been written yet."""
+        self._entry_resources = ExitStack()
+        """The open descriptors of the current entry. Closing them renames a complete file into place."""
 
     def feed(self, data: bytes) -> None:
         """Extract the next chunk of the archive."""
         try:
             for part in self._reader.feed(data):
                 if isinstance(part, TarEntry):
-                    self._begin(part)
+                    self._begin_entry(part)
                 else:
                     self._write(part)
-                if not self._left_bytes:
-                    self._writing.close()
+                if not self._remaining_bytes:
+                    self._entry_resources.close()
         except OSError as error:
             raise BadArchive(f"{quote_for_message('/'.join(self._path))} can't be written: {error.strerror}") from None
 
@@ -117,85 +121,102 @@ class ArchiveExtractor:
 
     def close(self) -> None:
         """Release open files and delete an incomplete one."""
-        self._writing.close()
+        self._entry_resources.close()
 
     def _write(self, content: memoryview) -> None:
+        """Append content to the current file, and drop the file from the page cache every `UNCACHE_EVERY_BYTES`."""
         assert self._file is not None, "only files have content"
-        steps_left = self._left_bytes // UNCACHE_EVERY_BYTES
-        self._left_bytes -= self._file.write(content)
-        if self._left_bytes // UNCACHE_EVERY_BYTES < steps_left and hasattr(os, "posix_fadvise"):
+        intervals_left = self._remaining_bytes // UNCACHE_EVERY_BYTES
+        self._remaining_bytes -= self._file.write(content)
+        if self._remaining_bytes // UNCACHE_EVERY_BYTES < intervals_left and hasattr(os, "posix_fadvise"):
             os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
-    def _begin(self, entry: TarEntry) -> None:
-        path = self._path = (self._destination.name, *entry.path)
-        directory = self._writing.enter_context(self._directory(path[:-1]))
+    def _begin_entry(self, entry: TarEntry) -> None:
+        """Create the directory or link that a tar header describes, or open the file whose content follows."""
+        path = (self._destination.name, *entry.path)
+        self._path = path
+        directory = self._entry_resources.enter_context(self._open_directory(path[:-1]))
         if entry.type == tarfile.DIRTYPE:
             with suppress(FileExistsError):
                 os.mkdir(path[-1], entry.mode | stat.S_IRWXU, dir_fd=directory)
-            os.close(os.open(path[-1], DIRECTORY | os.O_NOFOLLOW, dir_fd=directory))
+            # This fails if the name already existed as a file or symbolic link instead of a directory.
+            os.close(os.open(path[-1], OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=directory))
         elif entry.type == tarfile.REGTYPE:
-            self._file = self._writing.enter_context(self._new_file(entry, directory))
+            self._file = self._entry_resources.enter_context(self._new_file(entry, directory))
         elif entry.type == tarfile.LNKTYPE:
-            self._link((path[0], *entry.link.split("/")), directory)
+            self._create_hard_link((path[0], *entry.link.split("/")), directory)
         elif entry.type != tarfile.SYMTYPE:
             self.report.skip(path, "is not a file, directory or link")
         elif entry.link_stays_inside:
-            with self._replacing(directory) as temporary:
-                os.symlink(entry.link, temporary, dir_fd=directory)
+            with self._replacing(directory) as temporary_name:
+                os.symlink(entry.link, temporary_name, dir_fd=directory)
         else:
             self.report.skip(path, f"is a link to {quote_for_message(entry.link)}, outside of the copy")
 
     @contextmanager
     def _new_file(self, entry: TarEntry, directory: int) -> Iterator[BinaryIO]:
+        """Yield a temporary file for the entry's content. On exit, set its modification time and count it."""
         disk = os.statvfs(directory)
         if disk.f_blocks and entry.size_bytes > disk.f_bavail * disk.f_frsize:
             raise BadArchive(
                 f"{quote_for_message('/'.join(self._path))} has {entry.size_bytes} bytes, more than the disk has free"
             )
-        with self._replacing(directory) as temporary:
-            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, entry.mode, dir_fd=directory)
+        with self._replacing(directory) as temporary_name:
+            descriptor = os.open(temporary_name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, entry.mode, dir_fd=directory)
             with os.fdopen(descriptor, "wb") as file:
-                self._left_bytes = entry.size_bytes
+                self._remaining_bytes = entry.size_bytes
                 yield file
                 file.flush()
                 os.utime(descriptor, (entry.modified_at, entry.modified_at))
                 info = os.fstat(descriptor)
-        self._written.add((info.st_dev, info.st_ino))
+        self._extracted_inodes.add((info.st_dev, info.st_ino))
         self.report.files += 1
         self.report.size_bytes += entry.size_bytes
 
-    def _link(self, other: tuple[str, ...], directory: int) -> None:
-        with self._directory(other[:-1]) as source_directory, self._replacing(directory) as temporary:
-            info = os.stat(other[-1], dir_fd=source_directory, follow_symlinks=False)
-            if not stat.S_ISREG(info.st_mode) or (info.st_dev, info.st_ino) not in self._written:
+    def _create_hard_link(self, target_path: tuple[str, ...], directory: int) -> None:
+        """Create the current entry as a hard link to `target_path`, which must be a file from this archive."""
+        with self._open_directory(target_path[:-1]) as source_directory, self._replacing(directory) as temporary_name:
+            info = os.stat(target_path[-1], dir_fd=source_directory, follow_symlinks=False)
+            if not stat.S_ISREG(info.st_mode) or (info.st_dev, info.st_ino) not in self._extracted_inodes:
                 raise BadArchive(
                     f"{quote_for_message('/'.join(self._path))} is a hard link to a file that is not part of the copy"
                 )
-            os.link(other[-1], temporary, src_dir_fd=source_directory, dst_dir_fd=directory, follow_symlinks=False)
+            os.link(
+                target_path[-1],
+                temporary_name,
+                src_dir_fd=source_directory,
+                dst_dir_fd=directory,
+                follow_symlinks=False,
+            )
 
     @contextmanager
     def _replacing(self, directory: int) -> Iterator[str]:
         """Yield a temporary name for the current entry, and rename it into place once complete."""
-        temporary = f".swarmlet-{secrets.token_hex(8)}"
+        temporary_name = f".swarmlet-{secrets.token_hex(8)}"
         name = self._path[-1]
-        with suppress(FileNotFoundError):  # root could replace /dev/null
+        # Replace only regular files and symbolic links. Otherwise a copy run by root could replace /dev/null.
+        with suppress(FileNotFoundError):
             if stat.S_IFMT(os.lstat(name, dir_fd=directory).st_mode) not in (stat.S_IFREG, stat.S_IFLNK):
                 raise BadArchive(f"{quote_for_message('/'.join(self._path))} already exists and is not a regular file")
         try:
-            yield temporary
-            if not self._left_bytes:
-                os.rename(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
+            yield temporary_name
+            if not self._remaining_bytes:
+                os.rename(temporary_name, name, src_dir_fd=directory, dst_dir_fd=directory)
         finally:
             with suppress(FileNotFoundError):
-                os.unlink(temporary, dir_fd=directory)
+                os.unlink(temporary_name, dir_fd=directory)
 
     @contextmanager
-    def _directory(self, path: Sequence[str]) -> Iterator[int]:
-        opened = os.open(self._destination.parent, DIRECTORY)
+    def _open_directory(self, path: Sequence[str]) -> Iterator[int]:
+        """Yield a descriptor of a directory below the destination's parent, without following symbolic links."""
+        descriptor = os.open(self._destination.parent, OPEN_DIRECTORY_FLAGS)
         try:
             for name in path:
-                opened, parent = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=opened), opened
-                os.close(parent)
-            yield opened
+                descriptor, parent_descriptor = (
+                    os.open(name, OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=descriptor),
+                    descriptor,
+                )
+                os.close(parent_descriptor)
+            yield descriptor
         finally:
-            os.close(opened)
+            os.close(descriptor)

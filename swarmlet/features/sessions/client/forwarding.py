@@ -20,6 +20,7 @@ CONNECTIONS_MAX = 128
 """Further connections wait in the listen backlog."""
 ACCEPT_RETRY_S = 0.1
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+"""The SO_LINGER value (enabled, zero seconds) that makes closing a socket send a TCP reset."""
 
 
 class Connector(Protocol):
@@ -36,12 +37,12 @@ class PortForwarder:
     """Forwards a local TCP port to a service or task in background threads, until closed."""
 
     def __init__(
-        self, sessions: Connector, target: str, port: int, listen: tuple[str, int], tell: Callable[[str], object]
+        self, sessions: Connector, target: str, port: int, listen: tuple[str, int], notify: Callable[[str], object]
     ) -> None:
         self._sessions = sessions
         self._target = target
         self._port = port
-        self._notify = tell
+        self._notify = notify
         try:
             self._listener = socket.create_server(
                 listen, family=socket.AF_INET6 if ":" in listen[0] else socket.AF_INET
@@ -53,7 +54,7 @@ class PortForwarder:
         """The task that received the last connection."""
         self._connection_slots = threading.Semaphore(CONNECTIONS_MAX)
         self._closed = threading.Event()
-        self._accepted: set[socket.socket] = set()
+        self._client_sockets: set[socket.socket] = set()
         threading.Thread(target=self._accept_loop, name="port-forward", daemon=True).start()
 
     def __enter__(self) -> Self:
@@ -66,44 +67,48 @@ class PortForwarder:
         """Stop listening and close all forwarded connections."""
         self._closed.set()
         self._sessions.abort()
-        for sock in (self._listener, *self._accepted):
+        for sock in (self._listener, *self._client_sockets):
             with suppress(OSError):  # already closed
                 sock.shutdown(socket.SHUT_RDWR)
 
     def _accept_loop(self) -> None:
+        """Accept local connections until the forwarder is closed, and serve each in its own thread."""
         with self._listener:
             while self._connection_slots.acquire():
                 try:
-                    accepted, _ = self._listener.accept()
+                    client_socket, _ = self._listener.accept()
                 except OSError as error:
                     self._connection_slots.release()
                     if self._closed.wait(ACCEPT_RETRY_S):
                         return
                     self._notify(f"a connection was not accepted: {error.strerror}")
                 else:
-                    self._accepted.add(accepted)
-                    threading.Thread(target=self._serve, args=[accepted], name="port-forward", daemon=True).start()
+                    self._client_sockets.add(client_socket)
+                    threading.Thread(target=self._serve, args=[client_socket], name="port-forward", daemon=True).start()
 
-    def _serve(self, accepted: socket.socket) -> None:
+    def _serve(self, client_socket: socket.socket) -> None:
+        """Relay one local connection through a new session, preferring the task of the previous connection."""
+
         def to_client(data: bytes) -> None:
             if data:
-                accepted.sendall(data)
+                client_socket.sendall(data)
             else:
-                accepted.shutdown(socket.SHUT_WR)
+                client_socket.shutdown(socket.SHUT_WR)
 
         try:
-            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            client_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with self._sessions.connect(self._target, self._port, prefer=self.task) as session:
                 previous_task, self.task = self.task, session.task
                 if previous_task != session.task:
                     self._notify(f"port {self.address[1]} is forwarded to task {session.task}")
-                session.communicate(iter(partial(accepted.recv, PAYLOAD_BYTES_MAX), b""), to_client)
+                session.communicate(iter(partial(client_socket.recv, PAYLOAD_BYTES_MAX), b""), to_client)
         except (SwarmletError, OSError) as error:
-            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
-            if isinstance(error, SwarmletError) and not self._closed.is_set():  # else the local client has left
+            client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+            # An OSError only means that the local client has disconnected, which is not worth reporting.
+            if isinstance(error, SwarmletError) and not self._closed.is_set():
                 self._notify(f"a connection to port {self.address[1]} failed: {error}")
         finally:
-            with accepted, suppress(OSError):
-                accepted.shutdown(socket.SHUT_RD)  # wakes the reading thread
-            self._accepted.discard(accepted)
+            with client_socket, suppress(OSError):
+                client_socket.shutdown(socket.SHUT_RD)  # wakes the reading thread
+            self._client_sockets.discard(client_socket)
             self._connection_slots.release()

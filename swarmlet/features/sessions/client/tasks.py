@@ -100,34 +100,35 @@ class SessionsApi:
         target: str,
         port: int,
         listen: tuple[str, int] = ANY_LOCAL_PORT,
-        tell: Callable[[str], object] = lambda _news: None,
+        notify: Callable[[str], object] = lambda _message: None,
     ) -> PortForwarder:
         """Forward a local port to the target.
 
-        `tell` is called from background threads when the forwarder switches tasks or a connection fails.
+        `notify` is called from background threads when the forwarder switches tasks or a connection fails.
         """
-        return PortForwarder(SessionsApi(self._client), target, port, listen, tell)
+        return PortForwarder(SessionsApi(self._client), target, port, listen, notify)
 
     def download(
         self, target: str, source: str, destination: str | Path, size_bytes_max: int = DEFAULT_COPY_BYTES_MAX
     ) -> CopyReport:
         """Copy files out of a task, like `cp -r`. `DIRECTORY/.` copies only the directory's contents."""
         request = DownloadRequest(path=source)
-        local = Path(destination).resolve()
-        if not source.endswith("/.") and (local.is_dir() or os.fspath(destination).endswith("/")):
-            local /= posixpath.basename(posixpath.normpath(source))
-        if not local.parent.is_dir():
+        # As with `cp`, a destination that is a directory receives the copy under the source's own name.
+        local_path = Path(destination).resolve()
+        if not source.endswith("/.") and (local_path.is_dir() or os.fspath(destination).endswith("/")):
+            local_path /= posixpath.basename(posixpath.normpath(source))
+        if not local_path.parent.is_dir():
             raise ActionFailed(
                 "NoSuchDirectory",
-                f"local directory {quote_for_message(str(local.parent))} does not exist: create it first",
+                f"local directory {quote_for_message(str(local_path.parent))} does not exist: create it first",
             )
         task = self.resolve_task(target)
         with (
-            closing(ArchiveExtractor(local, size_bytes_max)) as unpacker,
+            closing(ArchiveExtractor(local_path, size_bytes_max)) as extractor,
             self._open(DOWNLOAD_FROM_TASK, task, request) as session,
         ):
-            session.communicate((), unpacker.feed)
-            return unpacker.finish()
+            session.communicate((), extractor.feed)
+            return extractor.finish()
 
     def upload(
         self, target: str, source: str | Path, destination: str, size_bytes_max: int = DEFAULT_COPY_BYTES_MAX
@@ -171,6 +172,7 @@ class SessionsApi:
                 session.abort()
 
     def _open(self, endpoint: Endpoint[BodyT], target: str, body: BodyT) -> OpenSession:
+        """Open a session and register it, so that `abort` can end it."""
         session = open_session(self._client, endpoint, target, body=body)
         with self._lock:
             if self._is_aborted:

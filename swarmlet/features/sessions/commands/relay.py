@@ -44,7 +44,12 @@ WorkdirOption = Annotated[str | None, typer.Option("--workdir", "-w", help="The 
 
 
 def build_command_request(
-    kind: type[RequestT], arguments: Sequence[str], stdin: bool, tty: bool, variables: Sequence[str] | None, **more: Any
+    kind: type[RequestT],
+    arguments: Sequence[str],
+    stdin: bool,
+    tty: bool,
+    variables: Sequence[str] | None,
+    **fields: Any,
 ) -> RequestT:
     """Build a session request that runs a command in a task. The default command is an interactive `sh`."""
     if not arguments:
@@ -53,7 +58,7 @@ def build_command_request(
         tty = tty or os.isatty(STDIN)
     environment = {"TERM": "xterm"} if tty else {}  # the image may have no terminfo entry for a rarer terminal
     environment |= parse_variables(variables)
-    return build_session_request(kind, stdin, tty, command=arguments, environment=environment, **more)
+    return build_session_request(kind, stdin, tty, command=arguments, environment=environment, **fields)
 
 
 def parse_variables(variables: Sequence[str] | None) -> dict[str, str]:
@@ -69,13 +74,13 @@ def parse_variables(variables: Sequence[str] | None) -> dict[str, str]:
     return environment
 
 
-def build_session_request(kind: type[RequestT], stdin: bool, tty: bool, **more: Any) -> RequestT:
+def build_session_request(kind: type[RequestT], stdin: bool, tty: bool, **fields: Any) -> RequestT:
     """Build an exec, attach or debug request with the local terminal's size."""
     if stdin and tty and not os.isatty(STDIN):
         raise ActionFailed("NoTerminal", "the input device is not a TTY: omit -t")
     rows, columns = terminal_size()
     with translate_validation_errors():
-        return kind(stdin=stdin, tty=tty, rows=rows, columns=columns, **more)
+        return kind(stdin=stdin, tty=tty, rows=rows, columns=columns, **fields)
 
 
 def resolve_task(client: ApiClient, target: str) -> str:

@@ -27,37 +27,41 @@ DEFAULT_TERMINAL_SIZE = (24, 80)
 
 
 class _Detached(Exception):
-    pass
+    """The user has typed the detach keys."""
 
 
 def terminal_size() -> tuple[int, int]:
     """Return the local terminal's (rows, columns), or 24 by 80 without a terminal."""
     sizes = (termios.tcgetwinsize(descriptor) for descriptor in (STDIN, STDOUT, STDERR) if os.isatty(descriptor))
+    # A terminal whose size is not set reports zero rows or columns, and is skipped.
     return next(filter(all, sizes), DEFAULT_TERMINAL_SIZE)
 
 
 def relay_session(session: OpenSession, request: AttachRequest, *, may_detach: bool = False) -> int:
     """Relay standard input and output to a session, and return the program's exit code (0 after detaching)."""
-    with session, ExitStack() as restoring:
-        # never closed: the reader thread uses them until the process exits
-        signals, wake = os.pipe()
-        os.set_blocking(signals, False)
-        os.set_blocking(wake, False)
+    with session, ExitStack() as cleanup:
+        # A signal such as SIGWINCH (window resized) writes a byte to this pipe, which wakes the thread that reads the
+        # input. The pipe is never closed, because that thread uses it until the process exits.
+        wakeup_reader, wakeup_writer = os.pipe()
+        os.set_blocking(wakeup_reader, False)
+        os.set_blocking(wakeup_writer, False)
         if request.tty:
-            previous_wake = signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-            restoring.callback(signal.set_wakeup_fd, previous_wake)
+            previous_wakeup_fd = signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
+            cleanup.callback(signal.set_wakeup_fd, previous_wakeup_fd)
+            # Python writes to the pipe only for signals that have a handler.
             signal.signal(signal.SIGWINCH, lambda *_: None)
-            os.write(wake, b"!")  # the window may have changed while the session was opened
+            os.write(wakeup_writer, b"!")  # the window may have changed while the session was opened
 
-        keys = _read_input(session, request, signals)
+        input_chunks = _read_input(session, request, wakeup_reader)
         if request.tty and request.stdin:
+            # Exit through an exception on these signals, so that the terminal's modes are restored.
             for number in (signal.SIGTERM, signal.SIGQUIT):
-                signal.signal(number, lambda got, _frame: sys.exit(128 + got))
-            restoring.callback(termios.tcsetattr, STDIN, termios.TCSANOW, termios.tcgetattr(STDIN))
+                signal.signal(number, lambda received, _frame: sys.exit(128 + received))
+            cleanup.callback(termios.tcsetattr, STDIN, termios.TCSANOW, termios.tcgetattr(STDIN))
             tty.setraw(STDIN, termios.TCSANOW)
-            keys = _until_detached(keys) if may_detach else keys
+            input_chunks = _until_detached(input_chunks) if may_detach else input_chunks
         try:
-            return session.communicate(keys, partial(_write, STDOUT), partial(_write, STDERR))
+            return session.communicate(input_chunks, partial(_write, STDOUT), partial(_write, STDERR))
         except _Detached:
             return 0
 
@@ -67,36 +71,38 @@ def send_input(session: OpenSession) -> None:
     session.communicate(iter(partial(os.read, STDIN, PAYLOAD_BYTES_MAX), b""), lambda _: None)
 
 
-def _read_input(session: OpenSession, request: AttachRequest, signals: int) -> Iterator[bytes]:
+def _read_input(session: OpenSession, request: AttachRequest, wakeup_reader: int) -> Iterator[bytes]:
     """Yield standard input, and send window size changes to the session in order with it."""
     size = request.rows, request.columns
     while request.stdin or request.tty:
-        watched = [signals, STDIN] if request.stdin else [signals]
+        watched = [wakeup_reader, STDIN] if request.stdin else [wakeup_reader]
         ready, _, _ = select.select(watched, [], [])
         if request.tty:
             previous_size, size = size, terminal_size()
             if size != previous_size:
                 session.resize(*size)
-        if signals in ready:
-            os.read(signals, PAYLOAD_BYTES_MAX)
+        if wakeup_reader in ready:
+            os.read(wakeup_reader, PAYLOAD_BYTES_MAX)
         elif data := os.read(STDIN, PAYLOAD_BYTES_MAX):
             yield data
         else:
             return
 
 
-def _until_detached(keys: Iterator[bytes]) -> Iterator[bytes]:
-    held = b""
-    for data in keys:
-        typed, detach_keys, _ = (held + data).partition(DETACH_KEYS)
+def _until_detached(input_chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield the input up to the detach keys, then raise `_Detached`."""
+    withheld = b""
+    for data in input_chunks:
+        typed, detach_keys, _ = (withheld + data).partition(DETACH_KEYS)
         # The first detach key is held back until the next read shows whether the second follows.
-        held = DETACH_KEYS[:1] if typed.endswith(DETACH_KEYS[:1]) else b""
-        yield typed.removesuffix(held)
+        withheld = DETACH_KEYS[:1] if typed.endswith(DETACH_KEYS[:1]) else b""
+        yield typed.removesuffix(withheld)
         if detach_keys:
             raise _Detached
 
 
 def _write(descriptor: int, data: bytes) -> None:
+    """Write all of `data` to a file descriptor."""
     while data:
         try:
             data = data[os.write(descriptor, data) :]
