@@ -3,7 +3,7 @@
 - A voter decides by the committed state and the caller's mTLS identity, never by what the caller claims.
 - The caller sends its store revision, and the voter catches up to it first. No quorum is needed.
 - A node gets a task's keys and encrypted fields only while the task is assigned to it and may still start.
-- A worker keeps its tasks' keys on disk for as long, and uses them while it has no leader.
+- A worker caches a task's keys on disk for the same period, and uses the cache while it has no leader.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.workloads.encryption.templates import decrypt_template_field
 from swarmlet.workloads.seeds import list_bundle_versions
 
-CAUGHT_UP_WITHIN_S = 2.0
+CATCH_UP_TIMEOUT_S = 2.0
 CALL_TIMEOUT_S = 5.0
 VOTERS_TRIED_MAX = 3
 AUDITED_TARGETS_MAX = 50
@@ -51,7 +51,7 @@ class _DecryptedField(Struct, frozen=True):
     value: FieldValue
 
 
-# A member gets only the keys and fields of its own tasks.
+# Any cluster member may call these RPCs, but it gets only the keys and fields of its own tasks.
 VALUE_KEYS_RPC = Rpc("secrets.value_keys", KeyRequest[str], dict[str, bytes], TrustLevel.MEMBER, CALL_TIMEOUT_S)
 ENCRYPTED_FIELD_RPCS = {
     field: Rpc(f"secrets.{field}", KeyRequest[str], _DecryptedField, TrustLevel.MEMBER, CALL_TIMEOUT_S)
@@ -63,7 +63,8 @@ class KeysRefused(SwarmletError):
     """A key request was denied, or no voter can currently serve it."""
 
 
-def _own_task(state: ClusterState, node: NodeId, task_id: TaskId) -> Task:
+def _require_assigned_task(state: ClusterState, node: NodeId, task_id: TaskId) -> Task:
+    """Return a task if it is assigned to the node and may still start. Raises `KeysRefused` otherwise."""
     stored = state.tasks.get(task_id)
     if stored is None or stored.value.node != node or state.role_of(node) is None:
         raise KeysRefused("the task is not assigned to this node")
@@ -74,7 +75,7 @@ def _own_task(state: ClusterState, node: NodeId, task_id: TaskId) -> Task:
 
 def authorized_secret_values(state: ClusterState, node: NodeId, task_id: TaskId) -> list[SecretValue]:
     """Return the secret values that a node may decrypt for one of its tasks. Raises `KeysRefused`."""
-    task = _own_task(state, node, task_id)
+    task = _require_assigned_task(state, node, task_id)
     values = state.tables[SECRET_VALUES].objects
     secrets = state.tables[SECRETS].objects
     stack = task.service.split(".")[0]
@@ -147,14 +148,17 @@ class VoterKeyRpc:
         self._network.serve(rpc, handle)
 
     async def _wait_for_revision(self, revision: int) -> None:
+        """Wait until this voter's store has reached the caller's revision. Raises `KeysRefused` if it stays behind."""
         try:
             with subscribe_to_signals(self._consensus.replica.changed) as changed:
-                async with asyncio.timeout(CAUGHT_UP_WITHIN_S):
+                async with asyncio.timeout(CATCH_UP_TIMEOUT_S):
                     while self._consensus.store.revision < revision:
                         changed.clear()
                         await changed.wait()
         except TimeoutError:
-            if self._consensus.store.revision < revision:  # writes to user-owned objects do not fire the change signal
+            # Writes to user-owned objects advance the revision without firing the change signal, so the store may have
+            # caught up even though the wait has timed out.
+            if self._consensus.store.revision < revision:
                 raise KeysRefused("the queried voter is behind") from None
 
 
@@ -162,7 +166,7 @@ class TaskKeyProvider:
     """Gets the keys and private fields of this node's tasks: from the local vault on a voter, else from a voter."""
 
     def __init__(self, calls: VoterKeyRpc, vault: Vault, cache: KeyCache) -> None:
-        self._calls = calls
+        self._voter_rpc = calls
         self._vault = vault
         self._cache = cache
         calls.serve(VALUE_KEYS_RPC, self._value_keys)
@@ -170,12 +174,16 @@ class TaskKeyProvider:
             calls.serve(rpc, partial(self._decrypt_field, field))
 
     async def value_keys(self, task: TaskId) -> dict[str, bytes]:
-        """Return the keys of a task's secrets and seeds, by value id. Raises `KeysRefused` or `SecretUndecryptable`."""
-        if self._vault.is_ready(self._calls.state):
-            return self._value_keys(self._calls.node_id, task)
-        if not self._calls.has_leader and (saved := self._cache.entries.get(task)) is not None:
-            return msgpack.decode(saved, type=dict[str, bytes])
-        keys = await self._calls.call_any_voter(VALUE_KEYS_RPC, task)
+        """Return the keys that decrypt a task's secrets, configs and project files, by value id.
+
+        Raises `KeysRefused` or `SecretUndecryptable`.
+        """
+        if self._vault.is_ready(self._voter_rpc.state):
+            return self._value_keys(self._voter_rpc.node_id, task)
+        # Without a leader the voters may be unreachable, so the keys that were cached on disk are used.
+        if not self._voter_rpc.has_leader and (cached_keys := self._cache.entries.get(task)) is not None:
+            return msgpack.decode(cached_keys, type=dict[str, bytes])
+        keys = await self._voter_rpc.call_any_voter(VALUE_KEYS_RPC, task)
         await self._cache.update({task: msgpack.encode(keys)}, self._startable_tasks)
         return keys
 
@@ -190,23 +198,27 @@ class TaskKeyProvider:
 
     async def decrypt_field(self, task: TaskId, field: SensitiveField) -> FieldValue:
         """Return one decrypted field of a task's template. Raises `KeysRefused` or `SecretUndecryptable`."""
-        if self._vault.is_ready(self._calls.state):
-            return self._decrypt_field(field, self._calls.node_id, task).value
-        return (await self._calls.call_any_voter(ENCRYPTED_FIELD_RPCS[field], task)).value
+        if self._vault.is_ready(self._voter_rpc.state):
+            return self._decrypt_field(field, self._voter_rpc.node_id, task).value
+        return (await self._voter_rpc.call_any_voter(ENCRYPTED_FIELD_RPCS[field], task)).value
 
     def _startable_tasks(self) -> set[str]:
-        return {task.id for task in self._calls.state.tasks_on(self._calls.node_id) if task.may_start}
+        return {task.id for task in self._voter_rpc.state.tasks_on(self._voter_rpc.node_id) if task.may_start}
 
     def _value_keys(self, node: NodeId, task_id: str) -> dict[str, bytes]:
-        state = self._calls.state
+        """Decrypt the keys that a node may have for one of its tasks. Only a voter can do this."""
+        state = self._voter_rpc.state
         values = authorized_secret_values(state, node, TaskId(task_id))
+        # A seed is a set of project files that a deploy copies into a volume. Merging a new version into the volume
+        # compares it with the earlier versions, so the node needs the keys of all versions.
         seeds = {mount.seed for mount in state.tasks[TaskId(task_id)].value.template.mounts if mount.seed}
         for seed in seeds:
-            versions = list_bundle_versions(state, seed).values()  # a merge compares with all of them
+            versions = list_bundle_versions(state, seed).values()
             values += [value for value in versions if not self._vault.is_data_key_missing(state, value.value_key)]
         return {value.id: self._vault.decrypt(state, value.value_key) for value in values}
 
     def _decrypt_field(self, field: SensitiveField, node: NodeId, task_id: str) -> _DecryptedField:
-        task = _own_task(self._calls.state, node, TaskId(task_id))
-        value = decrypt_template_field(self._calls.state, self._vault, task.service, task.template, field)
+        """Decrypt one template field of a task that is assigned to the node. Only a voter can do this."""
+        task = _require_assigned_task(self._voter_rpc.state, node, TaskId(task_id))
+        value = decrypt_template_field(self._voter_rpc.state, self._vault, task.service, task.template, field)
         return _DecryptedField(value)

@@ -45,21 +45,23 @@ class SecretWrites:
         self._vault = vault
         self._now = now
         self._secrets: dict[str, Secret] = {}
-        self._read: dict[str, Versioned[Secret] | None] = {}
+        """The secrets as the transaction will write them, by id."""
+        self._originals: dict[str, Versioned[Secret] | None] = {}
         """Each secret as first read, since the state may change while a deploy waits."""
-        self._values: list[tuple[SecretValue, SecretEnvelope]] = []
+        self._new_values: list[tuple[SecretValue, SecretEnvelope]] = []
         self._encryption: tuple[Transaction, Callable[[bytes], Ciphertext]] | None = None
+        """The data key's transaction, which must be committed with the values, and the function that encrypts."""
 
     def track_secret(self, secret: Secret) -> Secret:
         """Add a secret to the transaction and return its pending or stored version, or the given one if it is new."""
-        stored = self._read.setdefault(secret.id, self._state.tables[SECRETS].objects.get(secret.id))
+        stored = self._originals.setdefault(secret.id, self._state.tables[SECRETS].objects.get(secret.id))
         return self._secrets.setdefault(secret.id, stored.value if stored else secret)
 
     def find_identical_value(self, secret: str, envelope: SecretEnvelope) -> str | None:
         """Return the id of the secret's latest value with the same content, or None."""
         state = self._state
         vault = self._vault
-        candidates = [(value, pending) for value, pending in self._values if value.secret == secret]
+        candidates = [(value, pending) for value, pending in self._new_values if value.secret == secret]
         for value in secret_values_of(state, secret):
             if not vault.is_data_key_missing(state, value.value_key):
                 candidates.append((value, vault.load_envelope(state, value)))
@@ -86,6 +88,7 @@ class SecretWrites:
         """Store the envelope under `id_` as the secret's next version, encrypting its key with the data key."""
         self._encryption = self._encryption or self._vault.prepare_encryption(self._state)
         _, encrypt = self._encryption
+        # A bundle is a set of project files. Its value is an index of encrypted chunks in the registry.
         is_bundle = BUNDLE_NAME_MARK in secret.name
         secret = self.track_secret(secret)
         value = SecretValue(
@@ -98,16 +101,18 @@ class SecretWrites:
             signal=signal,
             bundle=BundleIndex.model_validate_json(envelope.decrypt()).reference if is_bundle else None,
         )
-        self._values.append((value, envelope))
+        self._new_values.append((value, envelope))
         self._secrets[secret.id] = secret.model_copy(update={"versions": value.version})
 
     def merge_into(self, change: Transaction) -> Transaction:
         """Return the change with all collected writes added; it stays empty if nothing changes."""
         tables = self._state.tables
         steps = [self._encryption[0]] if self._encryption else []
-        steps += [build_write(value, tables[SECRET_VALUES].objects.get(value.id)) for value, _ in self._values]
+        steps += [build_write(value, tables[SECRET_VALUES].objects.get(value.id)) for value, _ in self._new_values]
         for secret in self._secrets.values():
-            stored = self._read[secret.id]
+            stored = self._originals[secret.id]
+            # When the change writes anything, unchanged secrets are written too. The transaction then fails if one of
+            # them was modified after it was read.
             if change.operations or stored is None or stored.value != secret:
                 steps.append(build_write(secret, stored))
 
@@ -117,15 +122,14 @@ class SecretWrites:
 
 
 def encrypt_stack_files(
-    state: ClusterState, writes: SecretWrites, spec: StackSpec, sent: Mapping[str, SecretEnvelope]
+    state: ClusterState, writes: SecretWrites, spec: StackSpec, client_envelopes: Mapping[str, SecretEnvelope]
 ) -> StackSpec:
     """Store the stack's secret and config contents encrypted, and return its spec with references to them.
 
-    `sent` holds the values that arrived encrypted, by secret id. An unavailable external secret gets no reference, and
-    admission rejects it. Relative paths are left alone.
+    `client_envelopes` holds the values that the client has encrypted, by secret id. An external secret that does not
+    exist gets no reference, and admission rejects it. Mounts of relative paths are left unchanged.
 
-    Raises:
-        AdmissionError: If the files of a task would take too much of its node's memory.
+    Raises `AdmissionError` if the files of a task would take too much of its node's memory.
     """
 
     def encrypt(file: FileMount) -> tuple[FileMount, int]:
@@ -138,7 +142,7 @@ def encrypt_stack_files(
                 return file, 0
             value = state.tables[SECRET_VALUES].objects[writes.track_secret(stored.value).current].value
             return file.with_secret_reference(file.source, value.id), len(value.text)
-        envelope = sent.get(file.secret_id) or SecretEnvelope.encrypt(file.content)
+        envelope = client_envelopes.get(file.secret_id) or SecretEnvelope.encrypt(file.content)
         id_ = writes.set(Secret(kind=file.kind, name=file.source), envelope)
         return file.with_secret_reference(file.source, id_), len(envelope.text)
 
@@ -146,6 +150,7 @@ def encrypt_stack_files(
     for name, service in spec.services.items():
         encrypted = [encrypt(file) for file in service.template.files]
         base64_length = sum(length for _, length in encrypted)
+        # Four base64 characters encode three bytes.
         size_bytes = base64_length * 3 // 4
         if size_bytes > TASK_FILES_BYTES_MAX:
             message = f"its configs and secrets exceed {format_size(TASK_FILES_BYTES_MAX)} together: mount a directory"
@@ -161,7 +166,9 @@ def build_secret_creation(
 ) -> Transaction:
     """Return the transaction that creates a secret or config. Raises `AdmissionError` if it exists."""
     if secret.id in state.tables[SECRETS].objects:
-        raise _refused(secret, "secret-exists", f"already exists: `swarmlet {secret.kind} rotate` changes its value")
+        raise _conflict_error(
+            secret, "secret-exists", f"already exists: `swarmlet {secret.kind} rotate` changes its value"
+        )
     writes.set(secret, envelope)
     return writes.merge_into(replace(NOTHING, reason=f"create {secret.kind} {secret.name}"))
 
@@ -191,7 +198,7 @@ def build_secret_sharing(state: ClusterState, id_: str, stacks: Sequence[str]) -
     stored = require_secret(state, id_)
     after = stored.value.model_copy(update={"stacks": tuple(stacks)})
     if secret_owner_stack(after.name):
-        raise _refused(after, "secret-of-stack", "belongs to its stack: create an external one to share it")
+        raise _conflict_error(after, "secret-of-stack", "belongs to its stack: create an external one to share it")
     users = services_using_secret(state, id_)
     excluded_users = [service for service in users if not after.is_mountable_by(service.stack)]
     _refuse_in_use(after, excluded_users)
@@ -202,7 +209,7 @@ def build_secret_removal(state: ClusterState, id_: str) -> Transaction:
     """Return the transaction that deletes an unused external secret and all its values. Raises `AdmissionError`."""
     stored = require_secret(state, id_)
     if secret_owner_stack(stored.value.name):
-        raise _refused(
+        raise _conflict_error(
             stored.value, "secret-of-stack", "belongs to its stack, and is removed when no revision mounts it"
         )
     _refuse_in_use(stored.value, services_using_secret(state, id_))
@@ -239,11 +246,12 @@ def services_using_secret(state: ClusterState, secret: str) -> list[Service]:
 
 
 def _refuse_in_use(secret: Secret, users: Sequence[Service]) -> None:
+    """Raise `AdmissionError` if there are any `users`, the services that mount the secret."""
     if users:
         message = f"is mounted by {format_name_list([user.id for user in users])}: deploy without it first"
-        raise _refused(secret, "secret-in-use", message)
+        raise _conflict_error(secret, "secret-in-use", message)
 
 
-def _refused(secret: Secret, rule: str, message: str) -> AdmissionError:
+def _conflict_error(secret: Secret, rule: str, message: str) -> AdmissionError:
     text = f"the {secret.kind} '{secret.name}' {message}"
     return AdmissionError(AdmissionRefusal(rule, secret.key, text, RefusalKind.CONFLICT))

@@ -39,15 +39,15 @@ def encrypt_secret_value(keys: Sequence[str], secret: str, value: bytes) -> Encr
 
 
 def encrypt_stack_secrets(
-    client: ApiClient, stack: str, given: ComposeInputs, contents: Mapping[str, str]
+    client: ApiClient, stack: str, inputs: ComposeInputs, contents: Mapping[str, str]
 ) -> tuple[ComposeInputs, dict[str, EncryptedSecretValue]]:
     """Encrypt a stack's secret values; return the remaining plaintext inputs and the ciphertexts by secret id."""
     values = {id_: b64decode(value) for id_, value in contents.items()}
     keys = fetch_encryption_keys(client)
     plaintext_inputs = replace(
-        given,
-        variables=CachingLookup(given.variables.get),
-        contents=CachingLookup(given.contents.get),
+        inputs,
+        variables=CachingLookup(inputs.variables.get),
+        contents=CachingLookup(inputs.contents.get),
         encrypted_sizes={id_: len(value) for id_, value in values.items()},
     )
     check_stack(stack, plaintext_inputs)

@@ -1,8 +1,9 @@
 """Background secret maintenance on voters: share the data key and delete unused values.
 
-- Any key holder wraps the data key for a voter that lacks it, since that voter may be the leader.
+- The data key encrypts the cluster's secrets. Any voter that has the key wraps (encrypts) it for a voter that lacks it.
+  This is not left to the leader, because the leader may be the voter that lacks the key.
 - A value is kept while the template of a service, task or stored revision refers to it. An external secret also keeps
-  its current value, and a volume keeps the seed that it has received last (see `seeds`).
+  its current value, and a volume keeps the last version of the project files that were copied into it (`seeds`).
 """
 
 import asyncio
@@ -25,9 +26,9 @@ from swarmlet.workloads.seeds import find_seeds_in_use
 
 PAUSE_S = 1.0
 INTERVAL_S = 60.0
-# Limits for one transaction: values of each secret, and secrets.
-VALUES_AT_ONCE = 8
-FORGOTTEN_AT_ONCE = 100
+# Limits on the size of one cleanup transaction.
+VALUES_PER_SECRET_MAX = 8
+SECRETS_PER_TRANSACTION_MAX = 100
 
 log = structlog.get_logger()
 
@@ -44,7 +45,7 @@ class SecretController:
         return LeaderDuty(
             name="secrets",
             purpose="remove unused secrets",
-            begin=lambda term: partial(self._collect, term),
+            begin=lambda term: partial(self._delete_unused, term),
             has_work=lambda state: state.tables[SECRETS].objects and not state.unreadable,
             pause_s=PAUSE_S,
             interval_s=INTERVAL_S,
@@ -61,11 +62,13 @@ class SecretController:
                         await self._consensus.submit(change)
                     except INTERRUPTED as error:
                         log.info("data_key_not_shared", error=str(error))
+                        # Try again after the pause, even if the state does not change.
                         changed.set()
                 await asyncio.sleep(PAUSE_S)
                 await changed.wait()
 
-    async def _collect(self, term: Term) -> StepResult:
+    async def _delete_unused(self, term: Term) -> StepResult:
+        """Delete one batch of unused values, and ask to run again at once if the batch was committed."""
         state = term.state
         has_keys = self._vault.is_data_key_holder(state) and not self._vault.is_awaiting_data_key(state)
         if has_keys and (change := collect_unused_secrets(state)) and await term.commit(change):
@@ -91,11 +94,11 @@ class SecretController:
 
 def collect_unused_secrets(state: ClusterState) -> Transaction | None:
     """Return a transaction that deletes a batch of unused values and unmounted stack secrets, or None."""
-    steps = list(islice(_unused(state), FORGOTTEN_AT_ONCE))
+    steps = list(islice(_plan_deletions(state), SECRETS_PER_TRANSACTION_MAX))
     return replace(reduce(Transaction.merge, steps), reason="remove unused secret values") if steps else None
 
 
-def _unused(state: ClusterState) -> Iterator[Transaction]:
+def _plan_deletions(state: ClusterState) -> Iterator[Transaction]:
     """Yield a deletion for each secret that has unused values, or that its stack no longer mounts."""
     used_ids: set[str] = set()
     for template in state.tables[TEMPLATES].objects.values():
@@ -111,8 +114,9 @@ def _unused(state: ClusterState) -> Iterator[Transaction]:
                 deletions.append(stored_value.build_delete())
 
         if deletions:
-            yield reduce(Transaction.merge, deletions[:VALUES_AT_ONCE], stored.build_update())
+            yield reduce(Transaction.merge, deletions[:VALUES_PER_SECRET_MAX], stored.build_update())
         elif secret_owner_stack(secret.name) and used_ids.isdisjoint(values):
-            # Only an external secret keeps a current value that nothing mounts.
+            # The secret comes from a Compose file and nothing uses it any more, so it is deleted with all its values.
+            # An external secret, which an operator has created, is kept even if it is unused.
             deletions = [stored_value.build_delete() for stored_value in values.values()]
             yield reduce(Transaction.merge, deletions, stored.build_delete())

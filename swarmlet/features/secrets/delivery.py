@@ -45,10 +45,10 @@ class SecretDelivery:
         self._files = files
         self._bundles = bundles
         self._state = state
-        self._value_keys = value_keys
-        self._running: dict[TaskId, dict[str, int]] = {}
-        """For each running task, its versions by value id."""
-        self._started = ChangeSignal()
+        self._fetch_value_keys = value_keys
+        self._delivered_versions: dict[TaskId, dict[str, int]] = {}
+        """For each running task, the version of each secret or config that it has received, by value id."""
+        self._task_started = ChangeSignal()
         self._failures: list[str] = []
 
     async def ensure_files(self, task: Task) -> str:
@@ -61,9 +61,9 @@ class SecretDelivery:
         current_versions = self._files.versions(task.id)
         try:
             if current_versions is None:
-                await self._write_all(task, await self._value_keys(task.id))
+                await self._write_all(task, await self._fetch_value_keys(task.id))
             elif self._is_outdated(current_versions):
-                written = self._write(task, await self._value_keys(task.id), current_versions)
+                written = self._write_newer_values(task, await self._fetch_value_keys(task.id), current_versions)
                 self._files.record_versions(task.id, current_versions | {value.id: value.version for value in written})
         except ContainerFailed:
             raise
@@ -77,11 +77,11 @@ class SecretDelivery:
     def on_task_status(self, task: TaskId, status: TaskStatus | None) -> None:
         """Track a task's status, and delete its files once it has finished."""
         if status is not None and status.phase is Phase.RUNNING:
-            if task not in self._running and (versions := self._files.versions(task)) is not None:
-                self._running[task] = versions
-                self._started.notify()
+            if task not in self._delivered_versions and (versions := self._files.versions(task)) is not None:
+                self._delivered_versions[task] = versions
+                self._task_started.notify()
             return
-        self._running.pop(task, None)
+        self._delivered_versions.pop(task, None)
         if status is None or status.phase in (Phase.STOPPED, Phase.EXITED):
             self._files.remove(task)
 
@@ -102,45 +102,51 @@ class SecretDelivery:
         """Return descriptions of the rotations that are currently failing."""
         return self._failures
 
-    async def run(self, changed: ChangeSignal, send: SendSignal) -> None:
+    async def run(self, changed: ChangeSignal, send_signal: SendSignal) -> None:
         """Rotate outdated files and signal their tasks until cancelled."""
-        with subscribe_to_signals(changed, self._started) as woken:
+        with subscribe_to_signals(changed, self._task_started) as wakeup:
             while True:
-                woken.clear()
+                wakeup.clear()
                 failures = []
-                for task in self._outdated():
+                for task in self._list_outdated_tasks():
                     try:
-                        await self._rotate(task, send)
-                    except Exception as error:  # it must not hold up the other tasks
+                        await self._rotate(task, send_signal)
+                    # One task's failure must not delay the rotation for the other tasks.
+                    except Exception as error:
                         if not isinstance(error, SwarmletError | OSError):
                             log.exception("secret_rotation_failed", task=task.id)
                         failures.append(
                             f"task {task.id} of {task.service} has not received a rotated secret or config: {error}"
                         )
-                        woken.set()
+                        # Retry after the pause, even if the state does not change.
+                        wakeup.set()
                 self._failures = failures
                 await asyncio.sleep(RETRY_S if failures else MIN_INTERVAL_S)
-                await woken.wait()
+                await wakeup.wait()
 
-    def _outdated(self) -> list[Task]:
+    def _list_outdated_tasks(self) -> list[Task]:
+        """Return the running tasks that mount a secret or config that has been rotated in place."""
         tasks = self._state().tasks
         outdated = []
-        for task_id, versions in self._running.items():
+        for task_id, versions in self._delivered_versions.items():
             if task_id in tasks and self._is_outdated(versions):
                 outdated.append(tasks[task_id].value)
         return [task for task in outdated if task.desired is DesiredTaskState.RUN]
 
     def _is_outdated(self, delivered_versions: Mapping[str, int]) -> bool:
+        """Return whether the cluster has a newer version of any of the delivered values."""
         values = self._state().tables[SECRET_VALUES].objects
         return any(id_ in values and values[id_].value.version > version for id_, version in delivered_versions.items())
 
-    async def _rotate(self, task: Task, send: SendSignal) -> None:
-        keys = await self._value_keys(task.id)
-        if (current_versions := self._running.get(task.id)) is None:
+    async def _rotate(self, task: Task, send_signal: SendSignal) -> None:
+        """Write a running task's rotated files, signal the task, and record the new versions."""
+        keys = await self._fetch_value_keys(task.id)
+        # The task may have stopped while its keys were fetched.
+        if (current_versions := self._delivered_versions.get(task.id)) is None:
             return
-        written = self._write(task, keys, current_versions)
+        written = self._write_newer_values(task, keys, current_versions)
         for signal in sorted({value.signal for value in written}):
-            await send(task.id, signal)
+            await send_signal(task.id, signal)
 
         # The versions are recorded last, so that a crash repeats the signal instead of losing it.
         if self._files.versions(task.id) is not None:
@@ -149,14 +155,17 @@ class SecretDelivery:
         log.info("secrets_renewed", task=task.id, secrets=[value.secret for value in written])
 
     async def _write_all(self, task: Task, keys: Mapping[str, bytes]) -> None:
+        """Write all files of a task that has none yet: its secrets, configs and bundles (mounted project files)."""
         values = {value.id: value for value in authorized_secret_values(self._state(), task.node, task.id)}
         indexes = {file.value: _decrypt(values[file.value], keys) for file in task.template.files if file.path}
         sources = await self._bundles.unpack_all(task.template, indexes)
-        written = self._write(task, keys, {})
+        written = self._write_newer_values(task, keys, {})
         self._files.link_bundles(task.id, sources)
         self._files.record_versions(task.id, {value.id: value.version for value in written})
 
-    def _write(self, task: Task, keys: Mapping[str, bytes], delivered_versions: Mapping[str, int]) -> list[SecretValue]:
+    def _write_newer_values(
+        self, task: Task, keys: Mapping[str, bytes], delivered_versions: Mapping[str, int]
+    ) -> list[SecretValue]:
         """Write and return the configs and secrets that are newer than the task's current versions."""
         values = authorized_secret_values(self._state(), task.node, task.id)
         newer = {}

@@ -72,28 +72,32 @@ def list_secrets(snapshot: ClusterSnapshot, call: Call) -> list[SecretView]:
     principal = call.principal
 
     # The services that mount each value, as far as the caller may see them.
-    users: dict[str, set[str]] = {}
+    services_by_value: dict[str, set[str]] = {}
     for id_ in filter(principal.can_read, state.services):
         for file in state.services[id_].value.spec.template.files:
-            users.setdefault(file.value, set()).add(id_)
+            services_by_value.setdefault(file.value, set()).add(id_)
     own_stacks = [stack for stack in state.stacks if principal.can_read(stack)]
 
     def is_visible(secret: Secret) -> bool:
+        """Return whether the secret is of the requested kind, and the caller may read it or mount it in a stack."""
         may_read = principal.has_permission(Permission.READ) or any(map(principal.can_read, secret.stacks))
-        return secret.kind is _kind(call) and (may_read or any(map(secret.is_mountable_by, own_stacks)))
+        return secret.kind is _requested_kind(call) and (may_read or any(map(secret.is_mountable_by, own_stacks)))
 
     stored_secrets = (stored.value for _, stored in sorted(state.tables[SECRETS].objects.items()))
-    lost = call.agent.vault.find_lost_data_keys(state)
-    return [_view(state, secret, users, lost) for secret in stored_secrets if is_visible(secret)]
+    lost_data_keys = call.agent.vault.find_lost_data_keys(state)
+    return [_view(state, secret, services_by_value, lost_data_keys) for secret in stored_secrets if is_visible(secret)]
 
 
-def _view(state: ClusterState, secret: Secret, users: dict[str, set[str]], lost: set[DataKeyId]) -> SecretView:
+def _view(
+    state: ClusterState, secret: Secret, services_by_value: dict[str, set[str]], lost_data_keys: set[DataKeyId]
+) -> SecretView:
+    """Describe a secret and its versions, without their values."""
     versions = [
         SecretVersionView.from_sources(
             version,
             is_current=version.id == secret.current,
-            is_lost=version.value_key.by in lost,
-            services=sorted(users.get(version.id, ())),
+            is_lost=version.value_key.by in lost_data_keys,
+            services=sorted(services_by_value.get(version.id, ())),
         )
         for version in changes.secret_values_of(state, secret.id)
     ]
@@ -109,7 +113,7 @@ async def create_secret(call: Call[SecretCreation]) -> WriteReply:
     request = call.body
     if not re.fullmatch(EXTERNAL_NAME_PATTERN, call.path["name"]):
         raise web.HTTPBadRequest(text="not a valid name: use letters, digits and _ . - (a letter or digit first)")
-    secret = Secret(kind=_kind(call), name=call.path["name"], stacks=tuple(request.stacks))
+    secret = Secret(kind=_requested_kind(call), name=call.path["name"], stacks=tuple(request.stacks))
     envelope = parse_secret_value(vault, secret.id, request.value)
     return await call.commit(
         lambda state: changes.build_secret_creation(state, SecretWrites(state, vault, call.now()), secret, envelope)
@@ -123,11 +127,12 @@ async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
     owner = secret_owner_stack(call.path["name"])
     check_permission(call.principal, Permission.OPERATE if owner is None else Permission.DEPLOY, owner)
     vault = call.agent.vault
-    id_ = _id(call)
+    id_ = _requested_secret_id(call)
     request = call.body
     envelope = parse_secret_value(vault, id_, request.value)
     if call.is_dry_run:
-        # Use a random value: "nothing would change" would confirm a guess without an audit record.
+        # A dry run uses a random value. With the real value, the reply "nothing would change" would let a caller
+        # confirm a guess of the secret without leaving an audit record.
         envelope = SecretEnvelope.encrypt(os.urandom(max(envelope.size_bytes, 16)))
     await call.commit(
         lambda state: changes.build_secret_rotation(
@@ -135,6 +140,7 @@ async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
         )
     )
 
+    # Report the new revision of each service that the transaction has updated.
     revisions: dict[str, str] = {}
     for key, encoded in call.committed.final_values().items():
         if encoded and key.startswith(SERVICES):
@@ -148,14 +154,16 @@ async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
 async def allow_secret(call: Call[SecretGrant]) -> WriteReply:
     """Set the stacks that may mount a secret or config."""
     request = call.body
-    return await call.commit(lambda state: changes.build_secret_sharing(state, _id(call), request.stacks))
+    return await call.commit(
+        lambda state: changes.build_secret_sharing(state, _requested_secret_id(call), request.stacks)
+    )
 
 
 @routes.handle(endpoints.CONFIGS.remove)
 @routes.handle(endpoints.SECRETS.remove)
 async def remove_secret(call: Call) -> WriteReply:
     """Delete an external secret or config that no service mounts."""
-    return await call.commit(lambda state: changes.build_secret_removal(state, _id(call)))
+    return await call.commit(lambda state: changes.build_secret_removal(state, _requested_secret_id(call)))
 
 
 @routes.view(endpoints.CONFIGS.reveal, by_voter=True)
@@ -165,7 +173,7 @@ def reveal_secret(snapshot: ClusterSnapshot, call: Call[None, RecipientQuery]) -
     check_permission(call.principal, Permission.READ_SECRETS, secret_owner_stack(call.path["name"]))
     state = snapshot.state
     public_key = call.query.for_
-    secret = changes.require_secret(state, _id(call)).value
+    secret = changes.require_secret(state, _requested_secret_id(call)).value
     envelope = call.agent.vault.load_envelope(state, state.tables[SECRET_VALUES].objects[secret.current].value)
     return EncryptedSecretValue(text=envelope.text, keys={public_key: envelope.wrap_key_for(public_key, secret.id)})
 
@@ -185,12 +193,12 @@ async def set_recipients(call: Call[BackupRecipientsRequest]) -> WriteReply:
     request = call.body
     recipients = tuple(sorted(set(map(validate_age_recipient, request.recipients))))
 
-    def make(state: ClusterState) -> transaction.Transaction:
+    def build_transaction(state: ClusterState) -> transaction.Transaction:
         before = state.tables[RECIPIENTS].objects.get("backup")
         change = transaction.build_write(BackupRecipients(recipients=recipients), before, "set the backup recipients")
         return change.merge(vault.wrap_data_keys_for(state, people=recipients) or changes.NOTHING)
 
-    return await call.commit(make)
+    return await call.commit(build_transaction)
 
 
 def parse_secret_value(vault: Vault, secret: str, value: EncryptedSecretValue | str) -> SecretEnvelope:
@@ -207,10 +215,11 @@ def parse_secret_value(vault: Vault, secret: str, value: EncryptedSecretValue | 
     return envelope
 
 
-def _kind(call: Call) -> SecretKind:
+def _requested_kind(call: Call) -> SecretKind:
+    """Return whether the request is for a secret or a config. The two share their handlers."""
     is_config = call.endpoint.path.startswith(endpoints.CONFIGS.list.path)
     return SecretKind.CONFIG if is_config else SecretKind.SECRET
 
 
-def _id(call: Call) -> str:
-    return secret_id(_kind(call), call.path["name"])
+def _requested_secret_id(call: Call) -> str:
+    return secret_id(_requested_kind(call), call.path["name"])

@@ -38,64 +38,74 @@ class DecryptedTemplateCache:
     """In-memory cache of the decrypted template fields of local tasks."""
 
     def __init__(self, fetch: Callable[[TaskId, SensitiveField], Awaitable[FieldValue]], texts: TextSource) -> None:
-        self._fetch = fetch
-        self._texts = texts
+        self._fetch_field = fetch
+        self._string_decryptor = texts
+        """Decrypts the individually encrypted strings in probes, container options and mount options."""
         self._decrypted: dict[str, FieldValue] = {}
         """Plaintext values by ciphertext."""
 
     async def decrypt_template(self, task: Task) -> TaskTemplate:
         """Return a task's template with all fields decrypted. Raises `HostResourcesExhausted`."""
         values = {}
-        for field, text in get_field_ciphertexts(task.template).items():
-            if text not in self._decrypted:
+        for field, ciphertext in get_field_ciphertexts(task.template).items():
+            if ciphertext not in self._decrypted:
                 try:
-                    self._decrypted[text] = await self._fetch(task.id, field)
+                    self._decrypted[ciphertext] = await self._fetch_field(task.id, field)
                 except SwarmletError as error:
+                    # The message names what the task is waiting for.
                     raise HostResourcesExhausted(f"its {field} ({error})") from None
-            values[field] = self._decrypted[text]
+            values[field] = self._decrypted[ciphertext]
         try:
-            await self._texts.fetch(list_container_texts(task.template))
+            await self._string_decryptor.fetch(list_container_texts(task.template))
         except SwarmletError as error:
             raise HostResourcesExhausted(f"its container and mount options ({error})") from None
-        template = decrypt_container_texts(task.template, stack_of(task.service), self._texts.find)
+        template = decrypt_container_texts(task.template, stack_of(task.service), self._string_decryptor.find)
         return template.model_copy(update=build_decrypted_update(values))
 
     async def decrypt_probe(self, task: Task, probe: Probe) -> Probe:
         """Return one of a task's probes decrypted. Raises `SwarmletError`."""
-        await self._texts.fetch(list_encrypted_texts(probe))
-        return decrypt_texts(probe, stack_of(task.service), self._texts.find)
+        await self._string_decryptor.fetch(list_encrypted_texts(probe))
+        return decrypt_texts(probe, stack_of(task.service), self._string_decryptor.find)
 
     def cached_template(self, task: Task) -> TaskTemplate:
         """Return a task's template with the fields decrypted that this node has already fetched."""
-        texts = get_field_ciphertexts(task.template)
-        values = {field: self._decrypted[text] for field, text in texts.items() if text in self._decrypted}
-        template = decrypt_texts(task.template, stack_of(task.service), self._texts.find)
-        template = decrypt_container_texts(template, stack_of(task.service), self._texts.find)
+        ciphertexts = get_field_ciphertexts(task.template)
+        values = {
+            field: self._decrypted[ciphertext]
+            for field, ciphertext in ciphertexts.items()
+            if ciphertext in self._decrypted
+        }
+        template = decrypt_texts(task.template, stack_of(task.service), self._string_decryptor.find)
+        template = decrypt_container_texts(template, stack_of(task.service), self._string_decryptor.find)
         return template.model_copy(update=build_decrypted_update(values))
 
     async def run(self, node: NodeId, state: Callable[[], ClusterState], changed: ChangeSignal) -> None:
         """Prefetch the fields of all local tasks, including adopted ones, and evict unused ones, until cancelled."""
-        with subscribe_to_signals(changed) as woken:
+        with subscribe_to_signals(changed) as wakeup:
             while True:
-                woken.clear()
+                wakeup.clear()
+                # Keep only the decrypted fields of tasks that may still start.
                 tasks_by_ciphertext = {}
                 for task in state().tasks_on(node):
                     if task.may_start:
-                        for text in get_field_ciphertexts(task.template).values():
-                            tasks_by_ciphertext[text] = task
+                        for ciphertext in get_field_ciphertexts(task.template).values():
+                            tasks_by_ciphertext[ciphertext] = task
                 self._decrypted = {
-                    text: value for text, value in self._decrypted.items() if text in tasks_by_ciphertext
+                    ciphertext: value
+                    for ciphertext, value in self._decrypted.items()
+                    if ciphertext in tasks_by_ciphertext
                 }
 
+                # Fetch the missing fields. After a failure, run again even if the state does not change.
                 pause_s = MIN_INTERVAL_S
-                for text, task in tasks_by_ciphertext.items():
-                    if text in self._decrypted:
+                for ciphertext, task in tasks_by_ciphertext.items():
+                    if ciphertext in self._decrypted:
                         continue
                     try:
                         await self.decrypt_template(task)
                     except HostResourcesExhausted as error:
                         log.debug("template_decryption_failed", task=task.id, problem=str(error))
                         pause_s = RETRY_S
-                        woken.set()
+                        wakeup.set()
                 await asyncio.sleep(pause_s)
-                await woken.wait()
+                await wakeup.wait()

@@ -1,8 +1,8 @@
-"""Gives a node the plaintext of the encrypted texts that it needs: its tasks' probes and options, and ingress rules.
+"""Decrypts the encrypted strings ("texts") that a node needs: in its tasks' probes and options, and in ingress rules.
 
-- A voter decrypts them itself. A worker asks a voter, which decides by the committed state.
-- A worker gets a task's texts only if it runs that task, and those of rules only if `ingress.nodes` allows it.
-- It keeps them on disk, since it must probe and serve after a boot at which no voter is reachable.
+- A voter decrypts the strings itself. A worker asks a voter, which checks the request against the committed state.
+- A worker gets a task's strings only if it runs that task, and ingress strings only if `ingress.nodes` allows it.
+- A worker caches the results on disk, so that it can probe and serve after a reboot even if no voter is reachable.
 """
 
 from collections.abc import Collection, Sequence
@@ -24,66 +24,80 @@ class TextDecryptor:
 
     def __init__(self, calls: VoterKeyRpc, vault: Vault, cache: KeyCache) -> None:
         self.ingress_nodes: Sequence[str] = ()
-        self._calls = calls
+        self._voter_rpc = calls
         self._vault = vault
         self._cache = cache
-        self._fetched = {text: plaintext.decode() for text, plaintext in cache.entries.items()}
+        self._plaintext_by_ciphertext = {
+            ciphertext: plaintext.decode() for ciphertext, plaintext in cache.entries.items()
+        }
         calls.serve(TEXTS_RPC, self._respond)
 
-    def find(self, text: str) -> str | None:
-        """Return the plaintext of an encrypted text, if this node has it without asking."""
-        return self._fetched.get(text) or decrypt_text(self._calls.state, self._vault, text)
+    def find(self, ciphertext: str) -> str | None:
+        """Return the plaintext from the cache or the local vault, or None if a voter must be asked."""
+        return self._plaintext_by_ciphertext.get(ciphertext) or decrypt_text(
+            self._voter_rpc.state, self._vault, ciphertext
+        )
 
-    async def fetch(self, texts: Collection[str]) -> None:
-        """Get the texts that `find` lacks from a voter. Raises `KeysRefused` unless it returns all of them."""
-        missing = {text for text in texts if self.find(text) is None}
+    async def fetch(self, ciphertexts: Collection[str]) -> None:
+        """Have a voter decrypt the strings that `find` cannot. Raises `KeysRefused` unless all are returned."""
+        missing = {ciphertext for ciphertext in ciphertexts if self.find(ciphertext) is None}
         while missing:
-            granted = await self._calls.call_any_voter(TEXTS_RPC, _select_batch(missing))
-            if missing.isdisjoint(granted):
+            decrypted = await self._voter_rpc.call_any_voter(TEXTS_RPC, _select_batch(missing))
+            if missing.isdisjoint(decrypted):
                 raise KeysRefused("the voter did not decrypt them")
-            missing -= granted.keys()
+            missing -= decrypted.keys()
 
             # Forget the texts that are no longer in use, in memory and on disk.
-            needed = self._list_allowed(self._calls.node_id, serves_ingress=True) | granted.keys()
-            self._fetched = {text: value for text, value in (self._fetched | granted).items() if text in needed}
-            await self._cache.update({text: value.encode() for text, value in granted.items()}, lambda: self._fetched)
+            needed = self._list_allowed_ciphertexts(self._voter_rpc.node_id, serves_ingress=True) | decrypted.keys()
+            self._plaintext_by_ciphertext = {
+                ciphertext: value
+                for ciphertext, value in (self._plaintext_by_ciphertext | decrypted).items()
+                if ciphertext in needed
+            }
+            await self._cache.update(
+                {ciphertext: value.encode() for ciphertext, value in decrypted.items()},
+                lambda: self._plaintext_by_ciphertext,
+            )
 
-    def _respond(self, node: NodeId, texts: list[str]) -> dict[str, str]:
-        identity = self._calls.state.identities.get(node)
+    def _respond(self, node: NodeId, ciphertexts: list[str]) -> dict[str, str]:
+        """Decrypt the requested strings that the calling node may read. Raises `KeysRefused` if there are none."""
+        identity = self._voter_rpc.state.identities.get(node)
         if identity is None or identity.value.is_removed:
             raise KeysRefused("this node is not a cluster member")
         serves_ingress = not self.ingress_nodes or identity.value.name in self.ingress_nodes
-        allowed = self._list_allowed(node, serves_ingress=serves_ingress).intersection(texts)
+        allowed = self._list_allowed_ciphertexts(node, serves_ingress=serves_ingress).intersection(ciphertexts)
         if not allowed:
             raise KeysRefused("neither its tasks nor the ingress on this node use them")
 
         plaintexts = {}
-        for text in allowed:
-            plaintext = self.find(text)
+        for ciphertext in allowed:
+            plaintext = self.find(ciphertext)
             if plaintext is not None:
-                plaintexts[text] = plaintext
+                plaintexts[ciphertext] = plaintext
         return plaintexts
 
-    def _list_allowed(self, node: NodeId, *, serves_ingress: bool) -> set[str]:
-        state = self._calls.state
-        parts: list[object] = []
+    def _list_allowed_ciphertexts(self, node: NodeId, *, serves_ingress: bool) -> set[str]:
+        """Return the encrypted strings of a node's tasks and, if the node serves ingress, of all ingress rules."""
+        state = self._voter_rpc.state
+        specs: list[object] = []
         container_texts: set[str] = set()
         for task in state.tasks_on(node):
-            parts += [task.template.health_check, task.template.readiness]
+            specs += [task.template.health_check, task.template.readiness]
             container_texts |= list_container_texts(task.template)
             if task.service in state.services:
-                parts.append(state.services[task.service].value.spec.autoscale)
+                specs.append(state.services[task.service].value.spec.autoscale)
         if serves_ingress:
-            parts += [(stored.value.spec.ingress, stored.value.spec.middlewares) for stored in state.services.values()]
-        return list_encrypted_texts(tuple(parts)) | container_texts
+            specs += [(stored.value.spec.ingress, stored.value.spec.middlewares) for stored in state.services.values()]
+        return list_encrypted_texts(tuple(specs)) | container_texts
 
 
-def _select_batch(texts: Collection[str]) -> list[str]:
+def _select_batch(ciphertexts: Collection[str]) -> list[str]:
+    """Return the strings for one request, stopping once their total length reaches `BATCH_CHARACTERS_MAX`."""
     batch = []
     length = 0
-    for text in texts:
-        batch.append(text)
-        length += len(text)
+    for ciphertext in ciphertexts:
+        batch.append(ciphertext)
+        length += len(ciphertext)
         if length >= BATCH_CHARACTERS_MAX:
             break
     return batch

@@ -90,6 +90,7 @@ def list_secrets(context: typer.Context) -> None:
 
 
 def _lost_value_note(secret: SecretView, kind: SecretKind) -> str:
+    """Return a hint for the listing if a needed version can no longer be decrypted, or an empty string."""
     if any(version.is_lost and version.is_current for version in secret.versions):
         stack = secret_owner_stack(secret.name)
         step = f"deploy {stack} again" if stack else f"set it again with 'swarmlet {kind} rotate {secret.name}'"
@@ -139,7 +140,7 @@ def create(
     kind = _secret_kind(context)
     plaintext = token_hex(32).encode() if generate else _read_value(file, command)
     value = _encrypt_value(client, kind, name, plaintext)
-    # The agent validates it, so that no error here quotes a value.
+    # Skip client-side validation, whose error messages could quote the value. The agent validates the request.
     request = SecretCreation.model_construct(value=value, stacks=stacks)
     reply = client.call(_select_endpoints(context).create, name, body=request)
     print_result(reply, f"{name}: created for {', '.join(stacks) or 'no stack'}")
@@ -159,8 +160,8 @@ def rotate(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Store a new version, then roll out or signal the services that mount it."""
-    number = 0 if signal is None else signal_number(signal)
-    if number is None:
+    signal_code = 0 if signal is None else signal_number(signal)
+    if signal_code is None:
         raise typer.BadParameter(
             f"{signal} is not a valid signal, expected a name like HUP or USR1", param_hint="--signal"
         )
@@ -168,7 +169,7 @@ def rotate(
     kind = _secret_kind(context)
     progress = ProgressPrinter()
     value = _encrypt_value(client, kind, name, _read_value(file, command))
-    request = SecretRotation.model_construct(value=value, signal=number)
+    request = SecretRotation.model_construct(value=value, signal=signal_code)
     reply = client.call(_select_endpoints(context).rotate, name, body=request)
 
     if not detach:
@@ -178,8 +179,8 @@ def rotate(
                 wait_converged(poll, timeout, progress, {service: revision})
 
     messages = [f"{name}: {'rotated' if reply.changed else 'it has that value already'}"]
-    if number and reply.changed:
-        messages.append(f"its tasks get the new file and {signal_name(number)}")
+    if signal_code and reply.changed:
+        messages.append(f"its tasks get the new file and {signal_name(signal_code)}")
     if reply.revisions:
         messages.append(f"{'rolling' if detach else 'rolled'} out {', '.join(reply.revisions)}")
     print_result(reply, "; ".join(messages))
@@ -213,6 +214,7 @@ def _select_endpoints(context: typer.Context) -> SecretEndpoints:
 
 
 def _secret_kind(context: typer.Context) -> SecretKind:
+    """Return whether the user ran `swarmlet secret` or `swarmlet config`."""
     assert context.parent is not None
     return SecretKind(str(context.parent.info_name))
 
@@ -224,6 +226,7 @@ def _encrypt_value(client: ApiClient, kind: SecretKind, name: str, value: bytes)
 
 
 def _read_value(file: Path | None, command: str | None) -> bytes:
+    """Read a value from a file, a command's output, a prompt or standard input, and check its size."""
     if file is not None and command is not None:
         raise typer.BadParameter("pass --file or --command, not both")
     if command is not None:
