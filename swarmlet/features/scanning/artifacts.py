@@ -11,7 +11,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 DATABASE_REPOSITORY = f"{SYSTEM_NAMESPACE}/vulnerability-database"
-# They protect the archives from garbage collection.
+# These tags keep the registry's garbage collection from deleting the database archives.
 CURRENT_TAG = "current"
 CANDIDATE_TAG = "candidate"
 SYFT_JSON = "application/vnd.syft+json"
@@ -21,12 +21,13 @@ DATABASE = "application/vnd.swarmlet.grype-database.v6"
 
 async def read_layer(distributor: Distributor, state: ClusterState, repository: str, digest: str, index: int) -> bytes:
     """Return a layer of an SBOM or a report, given its manifest's digest."""
+    # An artifact's first blob is its config, and the layers follow.
     layer = require_manifest(state, repository, digest).blobs[1 + index]
     return await distributor.read_bytes(repository, layer.digest, OUTPUT_BYTES_MAX)
 
 
 def build_candidate(state: ClusterState, manifest: ImageManifest) -> Transaction:
-    """Record an uploaded database, which the scanner then checks and uses."""
+    """Build the transaction that records an uploaded database as the candidate, for the scanner to check and use."""
     candidate = VulnerabilityDatabase(digest=manifest.digest)
     update = build_scanner_update(state, "vulnerability database received", candidate=candidate, tool_failure=None)
     return update.merge(build_manifest_record(state, manifest, [CANDIDATE_TAG]))

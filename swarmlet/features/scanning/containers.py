@@ -29,7 +29,7 @@ from swarmlet.node.runtime.podman.streams import log_lines
 RUN_TIMEOUT_S = 900
 IONICE_TIMEOUT_S = 10
 CPU_SHARES = 256
-"""A quarter of a task's or less. With the minimum, one busy task could keep every scan from finishing."""
+"""The scan's CPU weight: at most a quarter of a task's. At the minimum weight, a busy task could starve all scans."""
 OUTPUT_LINES = 20
 KILLED_EXIT_CODE = 128 + signal.SIGKILL
 
@@ -40,7 +40,7 @@ async def _pull_tool(runtime: Runtime, image: str) -> None:
         async with asyncio.timeout(RUN_TIMEOUT_S):
             await runtime.ensure_image(image)
     except (ContainerRuntimeError, TimeoutError) as error:
-        # Every deploy repeats this in a warning.
+        # The cause is shortened, because every deploy repeats this message in a warning.
         cause = textwrap.shorten(str(error), 300, placeholder=" …") or f"pulling {image} timed out"
         raise ScannerUnavailable(
             f"the scanner is unavailable ({cause}): add its image with 'swarmlet image load', "
@@ -85,18 +85,21 @@ async def run_tool(runtime: PodmanRuntime, node: NodeId, run: ToolRun, memory_by
 
 async def _lower_io_priority(pid: int) -> None:
     """Put all threads of a container's process into the idle I/O class, if possible. Podman has no such option."""
-    if pid:  # 0 once it has exited, which would mean the agent's own process group
+    # The pid is 0 if the process has exited already. To ionice, 0 would mean the agent's own process group.
+    if pid:
         with suppress(OSError):
             await run_child(("ionice", "--class", "idle", "--pgid", str(pid)), IONICE_TIMEOUT_S)
 
 
 def _build_payload(name: str, run: ToolRun, image: str, memory_bytes: int, host: EngineHost) -> dict[str, object]:
+    """Build Podman's request to create the sandboxed container for one run of a tool."""
     memory_bytes = min(memory_bytes, host.limits.memory_bytes or memory_bytes)
     shares = 0 if host.is_rootless else CPU_SHARES
     template = TaskTemplate(
         image=image,
         command=run.arguments,
-        # Go collects garbage harder near this limit, instead of being killed at the container's.
+        # The tools are Go programs. Near GOMEMLIMIT they collect garbage more often, which keeps them below the
+        # container's memory limit.
         environment={**run.environment, "HOME": TOOL_TMP, "GOMEMLIMIT": str(memory_bytes * 3 // 4), "NO_COLOR": "1"},
         user="0",  # the owner of the mounts
         working_dir="/",
@@ -114,7 +117,8 @@ def _build_payload(name: str, run: ToolRun, image: str, memory_bytes: int, host:
             mounts.append({"type": "bind", "source": str(source), "destination": target, "options": options})
 
     spec = ContainerSpec(TaskId(""), ServiceId(""), name, apply_container_defaults(template, host.limits))
-    # Blank the identity labels, or the image's could make it pass for a task's container.
+    # A container inherits its image's labels. Blank the labels that identify a task's container, so that an image
+    # cannot make the agent mistake this container for a task.
     labels = {CLUSTER_LABEL: "", NODE_LABEL: "", **declared_annotations_label(template)}
     overrides = {"labels": labels, "image_volume_mode": "ignore", "timeout": 2 * RUN_TIMEOUT_S}
     return container_payload(spec, "", NodeId(""), "", mounts) | overrides

@@ -34,7 +34,10 @@ class _Listing(msgspec.Struct):
 async def download_database(
     outbound: OutboundRules, distributor: Distributor, base_url: str, newer_than: float
 ) -> ImageBlob | None:
-    """Store the server's latest archive, unless it was built no later than a Unix time. Raises `ScanFailed`."""
+    """Store the server's latest archive in the registry, or return None if it is not newer. Raises `ScanFailed`.
+
+    `newer_than` is the Unix time at which the current database was built.
+    """
     url = f"{base_url.rstrip('/')}/v6/latest.json"
     try:
         async with open_client(outbound.trust_configured_url(base_url), STALL_S) as client:
@@ -62,6 +65,7 @@ async def download_database(
 
 @asynccontextmanager
 async def _open_file(client: HttpClient, url: str) -> AsyncIterator[aiohttp.ClientResponse]:
+    """Send a GET request, following redirects, and yield the response. Raises `RequestFailed`."""
     with translate_errors(url):
         async with asyncio.timeout(TIMEOUT_S), await client.get_following_redirects(URL(url)) as response:
             if not response.ok:

@@ -31,8 +31,8 @@ from swarmlet.workloads.admission.policies.vulnerabilities import (
 
 RETRY = Backoff(60.0, 6 * 3600.0)
 REASON_CHARS_MAX = 600
-TURN_MEMORY_S = 86_400
-ROOM_STEP_BYTES = 256 << 20
+TURN_RETENTION_S = 86_400
+FREE_MEMORY_UNIT_BYTES = 256 << 20
 """Smaller differences in free memory do not count when the scanner is chosen."""
 
 
@@ -53,7 +53,7 @@ class Step(Struct, frozen=True):
     due_at: float = 0.0
     scan: ImageScan | None = None
     stack: str | None = None
-    """The stack whose turn a scan uses."""
+    """The stack that a scan is charged to. The scanner serves stacks in rotation (see `end_turn`)."""
 
 
 def list_scanners(state: ClusterState, observed: ObservedState) -> list[NodeId]:
@@ -68,24 +68,25 @@ def list_scanners(state: ClusterState, observed: ObservedState) -> list[NodeId]:
 
 
 def may_scan(state: ClusterState, observed: ObservedState, node: NodeId) -> bool:
-    """Return whether a node is the scanner or should take over. If no voter had room, all keep trying.
+    """Return whether a node is the cluster's scanner, or should become it because it has the most free memory.
 
-    Gossip differs between nodes, so it only decides who takes over. The store decides who scans.
+    If every voter has reported a lack of memory or disk space, all of them keep trying. Nodes may disagree about free
+    memory, which they learn by gossip, so a node scans only after it has recorded itself as the scanner in the store.
     """
     scanner = get_scanner_state(state)
     candidates = list_scanners(state, observed)
 
-    def rate(candidate: NodeId) -> int:
+    def score_free_memory(candidate: NodeId) -> int:
         facts = observed.nodes[candidate].facts
         usage = observed.usage.get(candidate, NodeUsage())
         assert facts is not None
         used_bytes = sum(kibibytes for _, kibibytes in usage.tasks.values()) * 1024
-        room_bytes = facts.memory_bytes - used_bytes - count_unused_reservations(state, observed, candidate)
-        room_steps = room_bytes // ROOM_STEP_BYTES
-        # A successor must unpack the database again, so it needs far more room.
-        return 2 * max(room_steps, 2) if candidate == scanner.node else room_steps
+        free_bytes = facts.memory_bytes - used_bytes - count_unused_reservations(state, observed, candidate)
+        free_units = free_bytes // FREE_MEMORY_UNIT_BYTES
+        # The current scanner's score is doubled, because a successor would have to unpack the database again.
+        return 2 * max(free_units, 2) if candidate == scanner.node else free_units
 
-    best = max((id_ for id_ in candidates if id_ not in scanner.shortages), key=rate, default=None)
+    best = max((id_ for id_ in candidates if id_ not in scanner.shortages), key=score_free_memory, default=None)
     return node in candidates and (best is None or node in (scanner.node, best))
 
 
@@ -101,7 +102,7 @@ def count_unused_reservations(state: ClusterState, observed: ObservedState, node
 
 
 def describe_shortage(state: ClusterState, observed: ObservedState) -> str:
-    """Return what each voter lacks if none of them has room to scan, or else an empty string."""
+    """Return what each voter lacks if none has the memory and disk space to scan, or else an empty string."""
     shortages = get_scanner_state(state).shortages
     candidates = list_scanners(state, observed)
     if not shortages.keys() >= set(candidates):
@@ -118,9 +119,9 @@ def list_architectures(observed: ObservedState) -> tuple[str, ...]:
 def plan_next_step(
     state: ClusterState, architectures: tuple[str, ...], now: float, turns: Mapping[str, float] = {}
 ) -> Step | None:
-    """Return the most urgent step that is due, or else the one that is due soonest.
+    """Return the most urgent step that is due, or else the step that is due soonest.
 
-    Of the scans that are due, that of the stack with the earliest of the `turns` (see `end_turn`) comes first.
+    Among the scans that are due, the stack with the earliest time in `turns` goes first (see `end_turn`).
     """
 
     def rank(step: Step) -> tuple[float, float]:
@@ -130,11 +131,12 @@ def plan_next_step(
 
 
 def end_turn(turns: Mapping[str, float], stack: str, started_at: float, now: float) -> dict[str, float]:
-    """Return the turns after a stack's scan. The stack yields to others for as long as it has kept the scanner.
+    """Return the stacks' places in the scan queue after one stack's scan. A place is a time; the earliest goes first.
 
-    Plain round robin would put a slow scan of one stack before each image of another stack's deploy.
+    The stack's new place lies as far in the future as its scan took, so other stacks get the scanner for as long. With
+    plain round robin, a stack with slow scans would delay every single image of another stack's deploy.
     """
-    recent = {name: turn for name, turn in turns.items() if turn > now - TURN_MEMORY_S}
+    recent = {name: turn for name, turn in turns.items() if turn > now - TURN_RETENTION_S}
     return recent | {stack: now + (now - started_at)}
 
 
@@ -161,7 +163,7 @@ def build_scanner_update(state: ClusterState, reason: str = "", **fields: FieldO
 
 
 def build_takeover(state: ClusterState, node: NodeId, grype_image: str) -> Transaction | None:
-    """Record that a node has room and scans with an image of grype. Returns None if that is recorded already."""
+    """Build the transaction that makes a node the scanner and records its grype image, or None if both are recorded."""
     scanner = get_scanner_state(state)
     if (scanner.node, scanner.grype_image) == (node, grype_image) and node not in scanner.shortages:
         return None
@@ -169,7 +171,8 @@ def build_takeover(state: ClusterState, node: NodeId, grype_image: str) -> Trans
         other: shortage for other, shortage in scanner.shortages.items() if other != node and state.role_of(other)
     }
     fields: dict[str, object] = {"node": node, "shortages": shortages, "grype_image": grype_image}
-    if scanner.grype_image not in ("", grype_image):  # it may accept the database that its predecessor rejected
+    # A different grype image may accept a database that the previous image rejected, so clear the failures.
+    if scanner.grype_image not in ("", grype_image):
         fields |= {"checked_at": 0.0, "database_failure": None, "tool_failure": None, "version_problem": ""}
     return build_scanner_update(state, "", **fields)
 
@@ -195,7 +198,7 @@ def _list_steps(state: ClusterState, architectures: tuple[str, ...]) -> Iterator
     """Yield all steps, the most urgent first."""
     scanner = get_scanner_state(state)
 
-    # Each scan is paired with a stack that needs it: one that has requested it, or that runs the image.
+    # Pair each scan with every stack that needs it, because the stack has requested the scan or runs the image.
     needed_scans = list[tuple[ImageScan, str]]()
     for stored in state.tables[IMAGE_SCANS].objects.values():
         scan = stored.value
@@ -215,6 +218,8 @@ def _list_steps(state: ClusterState, architectures: tuple[str, ...]) -> Iterator
     elif needed_scans:
         yield Step(Action.CHECK_DATABASE, scanner.next_check_at)
 
+    # Scan an image on request, after a failure, or when its result is outdated: the database has changed, a node with a
+    # new architecture has joined, or the stored reports were deleted.
     for scan, stack in needed_scans:
         is_outdated = scanner.database is not None and (
             scan.database != scanner.database.digest

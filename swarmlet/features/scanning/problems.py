@@ -6,7 +6,10 @@ from swarmlet.workloads.admission.policies import vulnerabilities
 
 
 def list_scanner_problems(snapshot: ClusterSnapshot) -> list[str]:
-    """Return the problems for `swarmlet status`. A missing database is none: many clusters do without."""
+    """Return the scanner's problems for `swarmlet status`.
+
+    A missing vulnerability database is not reported, because many clusters run without one.
+    """
     shortage = find_shortage(snapshot)
     version_problem = vulnerabilities.get_scanner_state(snapshot.state).version_problem
     problems = []
@@ -18,7 +21,10 @@ def list_scanner_problems(snapshot: ClusterSnapshot) -> list[str]:
 
 
 def find_shortage(snapshot: ClusterSnapshot) -> str:
-    """Return what the voters lack, if work is waiting for it. Without work, they do not measure again."""
+    """Describe the memory or disk space that the voters lack for a scan, but only while a scan is due.
+
+    Voters measure their resources only when work is due, so at other times the recorded shortage may be outdated.
+    """
     if not (shortage := planning.describe_shortage(snapshot.state, snapshot.observed)):
         return ""
     step = planning.plan_next_step(snapshot.state, planning.list_architectures(snapshot.observed), snapshot.now)

@@ -26,9 +26,14 @@ UNSUPPORTED_INVENTORY = msgspec.json.encode(
         "schema": {"version": "16.0.0", "url": "https://raw.githubusercontent.com/anchore/syft/main/schema/json/"},
     }
 )
-"""An SBOM that no database covers. A grype that does not log so for it cannot be trusted to log so for an image."""
+"""A test SBOM of a distribution that no database covers.
+
+grype must log `UNSUPPORTED_DISTRIBUTION_LOG` for it. A release that does not would also stay silent about a real image
+with an unsupported distribution, and that image would seem clean.
+"""
 
 
+# The fields that are read from the JSON output of syft and grype.
 class _Location(Struct):
     path: str
 
@@ -79,7 +84,8 @@ def parse_report(inventory: bytes, output: bytes, debug_log: bytes, platform: st
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from error
 
-    # grype reports no findings when it could check nothing, which must not pass for a clean image.
+    # grype also reports no findings when it could not check anything. `gap` explains why the result may be incomplete,
+    # so that such an image is not mistaken for a clean one.
     gap = ""
     if not package_types:
         gap = "syft recognized no package in it: keep the package manager's metadata in the image"
@@ -91,7 +97,7 @@ def parse_report(inventory: bytes, output: bytes, debug_log: bytes, platform: st
         name = quote_for_message(f"{parsed.distro.name} {parsed.distro.version}".strip()[:60])
         gap = f"the vulnerability database does not cover its distribution {name}: use another base image"
     findings = (_to_finding(match, platform) for match in parsed.matches)
-    return ScanReport(findings=tuple(sorted(findings, key=_order)), gap=gap)
+    return ScanReport(findings=tuple(sorted(findings, key=_severity_sort_key)), gap=gap)
 
 
 def summarize_reports(reports: Sequence[ScanReport]) -> tuple[tuple[FindingGroup, ...], str]:
@@ -101,10 +107,10 @@ def summarize_reports(reports: Sequence[ScanReport]) -> tuple[tuple[FindingGroup
     for report in reports:
         findings += report.findings
 
-    # The inner dictionaries are ordered sets.
+    # Group by (severity, has a fix). The inner dictionaries serve as ordered sets of vulnerability names.
     names_by_group: dict[tuple[Severity, bool], dict[str, None]] = defaultdict(dict)
     summary_chars = 0
-    for finding in sorted(findings, key=_order):
+    for finding in sorted(findings, key=_severity_sort_key):
         # Slashes and spaces are the summary's separators, so an id must contain neither.
         name = "/".join(re.sub(r"[^\w:.-]", "-", part) for part in (finding.id, *finding.aliases))
         group = (finding.severity, bool(finding.fixed_in))
@@ -149,5 +155,5 @@ def _to_finding(match: _Match, platform: str) -> Finding:
     )
 
 
-def _order(finding: Finding) -> tuple[int, str, str]:
+def _severity_sort_key(finding: Finding) -> tuple[int, str, str]:
     return -finding.severity.rank, finding.id, finding.package

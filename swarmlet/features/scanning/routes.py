@@ -42,17 +42,18 @@ routes = Routes()
 @routes.view(endpoints.LIST_SCANS, in_thread=True)
 def list_scans(snapshot: ClusterSnapshot, call: Call[None, VulnerabilityQuery]) -> list[schema.ScanSummary]:
     """List the vulnerability status of each image that a service runs."""
-    requested = call.query.vulnerability.upper()
+    vulnerability_id = call.query.vulnerability.upper()
     rows = []
     for service, images in sorted(vulnerabilities.list_running_images(snapshot.state).items()):
         for image in images:
             row = _summarize(snapshot, image, service)
             scan = vulnerabilities.get_scan(snapshot.state, image)
             groups = scan.groups if scan else ()
+            # A group lists its vulnerabilities as `ID/ALIAS`, separated by spaces.
             ids_by_group = (group.vulnerabilities.upper().replace("/", " ").split() for group in groups)
-            if requested and any(requested in ids for ids in ids_by_group):
+            if vulnerability_id and any(vulnerability_id in ids for ids in ids_by_group):
                 row.is_affected = True
-            elif requested and row.status in (ScanStatus.CLEAN, ScanStatus.VULNERABLE):
+            elif vulnerability_id and row.status in (ScanStatus.CLEAN, ScanStatus.VULNERABLE):
                 continue  # only a complete scan rules the vulnerability out
             rows.append(row)
     return rows
@@ -65,11 +66,12 @@ async def request_scan(call: Call[ScanRequest]) -> WriteReply:
     request = call.body
     await agent.consensus.read_barrier()
     snapshot = agent.take_snapshot()
-    image, _ = _resolve(call, snapshot, request.image, Permission.DEPLOY)
+    image, _ = _resolve_image(call, snapshot, request.image, Permission.DEPLOY)
     if request.stack:
         check_permission(call.principal, Permission.DEPLOY, request.stack)
 
-    # Omitting the stack must not give its deployer a second turn.
+    # The scanner serves stacks in rotation. A request without a stack is charged to one of the caller's stacks, so that
+    # omitting the stack does not earn the caller a second place in the rotation.
     granted_stacks: list[str] = []
     for grant in call.principal.grants:
         granted_stacks += grant.stacks
@@ -84,7 +86,7 @@ async def request_scan(call: Call[ScanRequest]) -> WriteReply:
 async def get_report(snapshot: ClusterSnapshot, call: Call[None, ScanQuery]) -> web.Response:
     """Return the findings of an image's latest scan."""
     distributor = call.agent.get(ImageServices).distributor
-    image, service = _resolve(call, snapshot, call.query.image, Permission.READ)
+    image, service = _resolve_image(call, snapshot, call.query.image, Permission.READ)
     summary = _summarize(snapshot, image, service)
     scan = vulnerabilities.get_scan(snapshot.state, image)
 
@@ -93,10 +95,11 @@ async def get_report(snapshot: ClusterSnapshot, call: Call[None, ScanQuery]) -> 
     if scan is not None and not has_referrers(snapshot.state, scan):
         summary.status = ScanStatus.PENDING
         summary.reason = "waiting for the scan, because its report was deleted"
-    elif scan is not None and summary.status is not ScanStatus.PENDING:  # clients poll meanwhile
-        platforms = [part.platform for part in scan.platforms]
+    # Clients poll while a scan is pending, so the reports are read only afterwards.
+    elif scan is not None and summary.status is not ScanStatus.PENDING:
+        platforms = [platform_scan.platform for platform_scan in scan.platforms]
         read = partial(artifacts.read_layer, distributor, snapshot.state, scan.repository)
-        contents = [await read(part.report, 0) for part in scan.platforms if part.report]
+        contents = [await read(platform_scan.report, 0) for platform_scan in scan.platforms if platform_scan.report]
 
     def respond() -> web.Response:
         findings = []
@@ -114,15 +117,26 @@ async def get_sbom(snapshot: ClusterSnapshot, call: Call[None, SbomQuery]) -> we
     """Return the CycloneDX SBOM of a scanned image."""
     query = call.query
     state = snapshot.state
-    image, _ = _resolve(call, snapshot, query.image, Permission.INSPECT)
+    image, _ = _resolve_image(call, snapshot, query.image, Permission.INSPECT)
     scan = vulnerabilities.get_scan(state, image)
-    parts = [part for part in (scan.platforms if scan else ()) if query.platform in ("", part.platform)]
-    if len({part.platform for part in parts}) > 1:
-        raise web.HTTPConflict(text=f"pass --platform with one of {', '.join(part.platform for part in parts)}")
-    if scan is None or not parts or (manifest := find_manifest(state, scan.repository, parts[0].sbom)) is None:
+    platform_scans = [
+        platform_scan
+        for platform_scan in (scan.platforms if scan else ())
+        if query.platform in ("", platform_scan.platform)
+    ]
+    if len({platform_scan.platform for platform_scan in platform_scans}) > 1:
+        raise web.HTTPConflict(
+            text=f"pass --platform with one of {', '.join(platform_scan.platform for platform_scan in platform_scans)}"
+        )
+    if (
+        scan is None
+        or not platform_scans
+        or (manifest := find_manifest(state, scan.repository, platform_scans[0].sbom)) is None
+    ):
         raise NotFound(f"{quote_for_message(query.image)} has no such SBOM: see 'swarmlet image scan IMAGE'")
 
     distributor = call.agent.get(ImageServices).distributor
+    # The artifact's first blob is its config, and the second is the CycloneDX document.
     layer = manifest.blobs[1].digest
     await distributor.ensure(scan.repository, layer)
     async with (
@@ -175,7 +189,7 @@ async def import_database(call: Call[DatabaseImportRequest]) -> DatabasePartView
     return schema.DatabasePartView(digest=manifest.digest)
 
 
-def _resolve(call: Call, snapshot: ClusterSnapshot, name: str, permission: Permission) -> tuple[str, str]:
+def _resolve_image(call: Call, snapshot: ClusterSnapshot, name: str, permission: Permission) -> tuple[str, str]:
     """Return the image that a name or a service refers to, pinned if it is in the registry, and the service if any."""
     principal = call.principal
     service = snapshot.state.services.get(ServiceId(name))
@@ -183,7 +197,8 @@ def _resolve(call: Call, snapshot: ClusterSnapshot, name: str, permission: Permi
         check_permission(principal, permission, service.value.stack)
         return service.value.spec.template.image, name
     image = find_image(snapshot.state, name)
-    # Every deployer may run any upstream image, and needs its scan to do so.
+    # Any deployer may run an image from an upstream registry, and needs its scan to do so. In all other cases the image
+    # must be visible to the caller.
     if image is None or is_pushed(image.repository) or not principal.has_permission_in_any_scope(Permission.DEPLOY):
         image, _ = VisibleImages(snapshot, principal).find(name)
         if permission is not Permission.READ and is_pushed(image.repository):
@@ -192,6 +207,7 @@ def _resolve(call: Call, snapshot: ClusterSnapshot, name: str, permission: Permi
 
 
 def _summarize(snapshot: ClusterSnapshot, image: str, service: str) -> schema.ScanSummary:
+    """Summarize an image's scan: its status, the number of vulnerabilities by severity, and the policy violations."""
     state = snapshot.state
     assessment = vulnerabilities.assess_image(snapshot.state, image, snapshot.now)
     status = assessment.status
@@ -205,7 +221,7 @@ def _summarize(snapshot: ClusterSnapshot, image: str, service: str) -> schema.Sc
         for group in scan.groups:
             counts[group.severity] += len(group.vulnerabilities.split())
 
-        # Clients wait for a pending scan, so one that nothing will run is reported as unknown.
+        # Clients wait while a scan is pending. A scan that no node is going to run is therefore reported as unknown.
         action = vulnerabilities.get_vulnerability_policy(state, subject.partition(".")[0]).action
         is_scan_expected = scan.requested_by or (service and action is not VulnerabilityAction.IGNORE)
         if status is ScanStatus.PENDING and not list_scanners(state, snapshot.observed):

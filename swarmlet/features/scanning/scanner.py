@@ -52,16 +52,16 @@ from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission.policies.vulnerabilities import get_scanner_state
 
 PLANNING_PAUSE_S = 0.5
-"""Limits the cost of planning in a busy cluster."""
+"""The shortest pause between planning passes, which limits their cost when the cluster state changes often."""
 IDLE_S = 60.0
-"""Bounds the time to take over from a scanner that has failed."""
+"""The longest pause between planning passes, which bounds the time to take over from a failed scanner node."""
 INTERRUPTED_PAUSE_S = 10.0
 COMMIT_ATTEMPTS_MAX = 10
 PLATFORMS_MAX = 8
 UNPACKED_FACTOR = 2
-"""syft needs a copy of the layers and their content, which is at least as large."""
+"""The disk space for a scan, as a multiple of the image's size: syft needs the layers and their unpacked content."""
 IMAGE_TIMEOUT_S = 900
-"""For all of an image's downloads and platforms, because other stacks wait meanwhile."""
+"""The time limit for downloading and scanning all platforms of one image. Other stacks' scans wait meanwhile."""
 
 log = structlog.get_logger()
 
@@ -88,24 +88,26 @@ class Scanner:
         self.tools = tools
         self.url = url
         self.counters = {"steps": 0, "failures": 0}
-        self._turns: dict[str, float] = {}
+        self._stack_turns: dict[str, float] = {}
+        """For each recently served stack, its place in the scan queue as a monotonic time. The earliest goes first."""
 
     async def run(self) -> None:
         """Work until cancelled."""
         with subscribe_to_signals(self._consensus.replica.changed) as changed:
             while True:
                 changed.clear()
-                step = self._plan()
+                step = self._plan_step()
                 if step is None or step.due_at > self._clocks.now():
-                    if self._scanner.node not in (None, self._consensus.node_id):
+                    # If another node has become the scanner, free the disk space of the local database.
+                    if self._scanner_state.node not in (None, self._consensus.node_id):
                         await self.tools.remove_database()
                     await wait_for_event(changed, min(step.due_at - self._clocks.now(), IDLE_S) if step else IDLE_S)
                     await asyncio.sleep(PLANNING_PAUSE_S)
                     continue
                 try:
                     await self._consensus.read_barrier()  # without a quorum, the result could not be stored
-                    if step == self._plan():
-                        await self._take(step)
+                    if step == self._plan_step():
+                        await self._execute_step(step)
                 except (SwarmletError, OSError) as error:
                     log.info("scanning_interrupted", error=str(error))
                     await asyncio.sleep(INTERRUPTED_PAUSE_S)
@@ -115,33 +117,37 @@ class Scanner:
         return self._consensus.replica.state
 
     @property
-    def _scanner(self) -> ScannerState:
+    def _scanner_state(self) -> ScannerState:
         return get_scanner_state(self._state)
 
-    def _plan(self) -> Step | None:
+    def _plan_step(self) -> Step | None:
+        """Return the next step, or None if there is no work or this node is not the one that should scan."""
         observed = self._membership.observed()
         if not may_scan(self._state, observed, self._consensus.node_id):
             return None
-        if self._scanner.version_problem and self._scanner.grype_image != self.tools.grype_image:
-            return Step(Action.CHECK_DATABASE)  # see at once whether the new setting has helped
-        return plan_next_step(self._state, list_architectures(observed), self._clocks.now(), self._turns)
+        if self._scanner_state.version_problem and self._scanner_state.grype_image != self.tools.grype_image:
+            # The old grype image was too old for the database. Check at once whether the new one can load it.
+            return Step(Action.CHECK_DATABASE)
+        return plan_next_step(self._state, list_architectures(observed), self._clocks.now(), self._stack_turns)
 
-    async def _take(self, step: Step) -> None:
+    async def _execute_step(self, step: Step) -> None:
+        """Run one step, or first register this node as the scanner. Record any failure in the cluster state."""
         self.counters["steps"] += 1
         scan = step.scan
-        candidate = self._scanner.candidate
+        candidate = self._scanner_state.candidate
         started_at = time.monotonic()
         node = self._consensus.node_id
         takeover = build_takeover(self._state, node, self.tools.grype_image)
         is_check_without_url = step.action is Action.CHECK_DATABASE and not self.url
-        needs_room = step.action is not Action.FORGET and not is_check_without_url
+        needs_resources = step.action is not Action.FORGET and not is_check_without_url
         try:
-            if needs_room:
+            if needs_resources:
                 await self.tools.check_room()
 
             if takeover is not None:
                 await self._consensus.submit(takeover)
-                await asyncio.sleep(PLANNING_PAUSE_S)  # two voters may take turns until their gossip agrees
+                # Until gossip converges, two voters may keep taking the role from each other. The pause slows that.
+                await asyncio.sleep(PLANNING_PAUSE_S)
             elif step.action is Action.CHECK_DATABASE:
                 await self._check_database()
             elif scan is None:
@@ -152,8 +158,8 @@ class Scanner:
             else:
                 await self._scan(scan)
         except NoRoom as shortage:
-            if self._scanner.shortages.get(node) != str(shortage):
-                await self._update(shortages=self._scanner.shortages | {node: str(shortage)})
+            if self._scanner_state.shortages.get(node) != str(shortage):
+                await self._update_scanner_state(shortages=self._scanner_state.shortages | {node: str(shortage)})
             await asyncio.sleep(INTERRUPTED_PAUSE_S)
         except Exception as error:  # a hostile image must not stop the agent, even if it finds a bug
             self.counters["failures"] += 1
@@ -163,28 +169,31 @@ class Scanner:
         finally:
             await self.tools.clean()
             if step.stack is not None:
-                self._turns = end_turn(self._turns, step.stack, started_at, time.monotonic())
+                self._stack_turns = end_turn(self._stack_turns, step.stack, started_at, time.monotonic())
 
     async def _record_failure(self, step: Step, candidate: VulnerabilityDatabase | None, error: Exception) -> None:
-        scanner = self._scanner
+        """Store a failure and its retry time with whatever is at fault: the tools, one image, or the database."""
+        scanner = self._scanner_state
         now = self._clocks.now()
         reason = str(error) or type(error).__name__
         if isinstance(error, ScannerUnavailable):
-            await self._update(tool_failure=count_failure(scanner.tool_failure, reason, now))
+            await self._update_scanner_state(tool_failure=count_failure(scanner.tool_failure, reason, now))
         elif step.scan is not None:
             reason = f"the scan failed ({reason}): try again with 'swarmlet image scan IMAGE'"
             failure = count_failure(step.scan.failure, reason, now)
             failed_scan = step.scan.model_copy(update={"failure": failure, "requested_by": ()})
             await self._commit(lambda _: Transaction((), (put(failed_scan.key, failed_scan),)))
+        # A database step has failed. If another candidate has been imported meanwhile, the failure is obsolete.
         elif scanner.candidate == candidate:
             failure = count_failure(scanner.database_failure, reason, now)
             version_problem = failure.reason if isinstance(error, DatabaseTooNew) else scanner.version_problem
-            await self._update(candidate=None, database_failure=failure, version_problem=version_problem)
+            await self._update_scanner_state(candidate=None, database_failure=failure, version_problem=version_problem)
 
     # The database
 
     async def _check_database(self) -> None:
-        current = self._scanner.database
+        """Download a newer vulnerability database if there is one, and record it as the candidate."""
+        current = self._scanner_state.database
         if not self.url and current is None:
             raise ScanFailed("scanning.database_url is empty")
         built_at = current.built_at if current else 0.0
@@ -193,10 +202,11 @@ class Scanner:
             manifest = await upload_artifact(self._distributor, DATABASE_REPOSITORY, [(artifacts.DATABASE, blob)])
             await self._commit(lambda state: artifacts.build_candidate(state, manifest))
         else:
-            await self._update(checked_at=self._clocks.now(), database_failure=None)
+            await self._update_scanner_state(checked_at=self._clocks.now(), database_failure=None)
 
     async def _accept_database(self, candidate: VulnerabilityDatabase) -> None:
-        unpacked = await self._unpack(candidate)
+        """Have grype validate the candidate database, then make it the cluster's current database."""
+        unpacked = await self._unpack_database(candidate)
         database = candidate.model_copy(update={"built_at": unpacked.built_at})
 
         def build(state: ClusterState) -> Transaction:
@@ -216,22 +226,26 @@ class Scanner:
 
         await self._commit(build)
 
-    async def _unpack(self, database: VulnerabilityDatabase) -> UnpackedDatabase:
-        # Two would double the disk space. If the new one is rejected, the next scan unpacks the old one again.
+    async def _unpack_database(self, database: VulnerabilityDatabase) -> UnpackedDatabase:
+        """Fetch a database's archive from the registry and unpack it on this node."""
+        # The old database is removed first, because keeping both would double the disk space. If grype rejects the new
+        # database, the next scan unpacks the old one again.
         await self.tools.remove_database()
         await self.tools.reset()
+        # The first blob is the artifact's config. The other blobs, concatenated, are the archive.
         parts = require_manifest(self._state, DATABASE_REPOSITORY, database.digest).blobs[1:]
         archive = self.tools.input / "archive"
-        await self._copy(DATABASE_REPOSITORY, (part.digest for part in parts), archive)
+        await self._copy_blobs(DATABASE_REPOSITORY, (part.digest for part in parts), archive)
         return await self.tools.unpack_database(archive, database.digest)
 
     # Images
 
     async def _scan(self, scan: ImageScan) -> None:
-        database = self._scanner.database
+        """Scan one image within `IMAGE_TIMEOUT_S`, first unpacking the database if this node lacks it."""
+        database = self._scanner_state.database
         if database is not None and not await self.tools.has_database(database.digest):
             try:
-                await self._unpack(database)
+                await self._unpack_database(database)
             except NoRoom:
                 raise
             except (SwarmletError, OSError) as error:
@@ -245,6 +259,10 @@ class Scanner:
             raise ScanFailed(f"it did not finish within {IMAGE_TIMEOUT_S} s") from None
 
     async def _scan_platforms(self, scan: ImageScan, database: VulnerabilityDatabase | None) -> None:
+        """Create an SBOM and a vulnerability report for each platform of an image, and commit the result.
+
+        Both are stored in the registry as OCI referrers: artifacts that point to the image's manifest.
+        """
         architectures = list_architectures(self._membership.observed())
         platforms = []
         reports = []
@@ -258,7 +276,7 @@ class Scanner:
                 report = await self.tools.match(inventory, database.digest, image.platform)
                 reports.append(report)
                 content = await asyncio.to_thread(report.model_dump_json)
-                referrers.append(await self._attach(image, {artifacts.REPORT: content.encode()}))
+                referrers.append(await self._upload_referrer(image, {artifacts.REPORT: content.encode()}))
                 report_digest = referrers[-1].digest
             platforms.append(
                 PlatformScan(subject=image.digest, platform=image.platform, sbom=sbom.digest, report=report_digest)
@@ -312,16 +330,17 @@ class Scanner:
         await asyncio.to_thread((layout / "index.json").write_text, json.dumps(index))
         await asyncio.to_thread((layout / "oci-layout").write_text, '{"imageLayoutVersion": "1.0.0"}')
         for digest in digests_of(image):
-            await self._copy(image.repository, [digest], layout / "blobs" / digest.replace(":", "/"))
+            await self._copy_blobs(image.repository, [digest], layout / "blobs" / digest.replace(":", "/"))
 
         cyclonedx, inventory = await self.tools.catalog(image.repository, image.digest)
-        return await self._attach(image, {CYCLONEDX: cyclonedx, artifacts.SYFT_JSON: inventory}), inventory
+        return await self._upload_referrer(image, {CYCLONEDX: cyclonedx, artifacts.SYFT_JSON: inventory}), inventory
 
-    async def _attach(self, image: ImageManifest, contents: dict[str, bytes]) -> ImageManifest:
+    async def _upload_referrer(self, image: ImageManifest, contents: dict[str, bytes]) -> ImageManifest:
+        """Upload an artifact that refers to an image. `contents` maps each layer's media type to its content."""
         layers = [(type_, await self._distributor.add(image.repository, part)) for type_, part in contents.items()]
         return await upload_artifact(self._distributor, image.repository, layers, image)
 
-    async def _copy(self, repository: str, digests: Iterable[str], target: Path) -> None:
+    async def _copy_blobs(self, repository: str, digests: Iterable[str], target: Path) -> None:
         """Concatenate blobs into a file. The tools get copies, so that they cannot reach the store."""
         with await asyncio.to_thread(target.open, "wb") as file:
             for digest in digests:
@@ -330,10 +349,11 @@ class Scanner:
                         await self.tools.check_free_space()
                         await asyncio.to_thread(file.write, chunk)
 
-    async def _update(self, **fields: FieldOf[ScannerState]) -> None:
+    async def _update_scanner_state(self, **fields: FieldOf[ScannerState]) -> None:
         await self._commit(lambda state: build_scanner_update(state, "", **fields))
 
     async def _commit(self, build: Callable[[ClusterState], Transaction]) -> None:
+        """Build and submit a transaction, building it again from the latest state after each conflict."""
         for _ in range(COMMIT_ATTEMPTS_MAX):
             if (await self._consensus.submit(build(self._state))).succeeded:
                 return
@@ -348,6 +368,7 @@ def _build_result(
     reports: list[ScanReport],
     now: float,
 ) -> ImageScan:
+    """Build the record of a finished scan, marking the vulnerabilities that the image's first scan did not find."""
     groups, gap = summarize_reports(reports)
     original_names = set(list_vulnerabilities(previous.groups)) - set(previous.new.split())
     new_names = []

@@ -24,16 +24,16 @@ from swarmlet.model.scans import ScanReport
 
 OUTPUT_BYTES_MAX = 128 << 20
 FREE_BYTES_MIN = 512 << 20
-"""A tool is stopped when it leaves less on the disk. A small layer can unpack to any size."""
+"""A tool is stopped when less disk space than this is free, because a small layer can unpack to any size."""
 DATABASE_BYTES = 2 << 30
 """An unpacked database with its archive and temporary files, and some growth."""
 MEMORY_BYTES_MIN = 320 << 20
 """The least memory with which a tool starts."""
 HEADROOM_BYTES = 64 << 20
-"""The free memory that a tool's limit leaves to the node."""
+"""A tool's memory limit is the node's free memory minus this margin."""
 POLL_S = 0.25
 ARCHIVE_SUFFIXES = {b"\x28\xb5\x2f\xfd": ".tar.zst", b"\x1f\x8b": ".tar.gz", b"\xfd7zXZ": ".tar.xz", b"SQLite": ".db"}
-"""By magic number. grype selects the format by the file's name."""
+"""The file name suffix for each archive format's magic number. grype selects the format by the file's name."""
 GRYPE_ENVIRONMENT = {
     "GRYPE_CHECK_FOR_APP_UPDATE": "false",
     "GRYPE_DB_AUTO_UPDATE": "false",
@@ -59,7 +59,7 @@ class DatabaseTooNew(ScanFailed):
 
 
 class NoRoom(SwarmletError):
-    """This node lacks memory or disk space for any scan. The message follows the node's name."""
+    """This node lacks the memory or disk space for any scan. The message is shown after the node's name."""
 
 
 class UnpackedDatabase(Struct, frozen=True):
@@ -78,7 +78,7 @@ class ToolRun(Struct, frozen=True):
     read_only: Mapping[str, Path]
     writable: Mapping[str, Path]
     memory_bytes: int
-    """How much the node can spare."""
+    """How much memory the node can spare for this run."""
 
 
 RunTool = Callable[[ToolRun], Awaitable[str]]
@@ -86,7 +86,10 @@ RunTool = Callable[[ToolRun], Awaitable[str]]
 
 
 class ScanTools:
-    """syft and grype. A method reads what the caller has put into `input`, after `reset`."""
+    """Runner of syft (lists an image's packages) and grype (finds their vulnerabilities).
+
+    The caller first calls `reset`, then puts the files to process into the directory `input`.
+    """
 
     def __init__(
         self, directory: Path, run: RunTool, syft_image: str, grype_image: str, free_memory: Callable[[], int]
@@ -102,7 +105,7 @@ class ScanTools:
         self._output = self._scratch / "output"
         self._temporary = self._scratch / "tmp"
         self._tested_database = ""
-        """The last database with which grype has reported an unsupported distribution."""
+        """The digest of the database with which grype last passed the self-test in `match`."""
 
     async def clean(self) -> None:
         """Delete the scratch directory."""
@@ -117,39 +120,44 @@ class ScanTools:
     async def catalog(self, name: str, digest: str) -> tuple[bytes, bytes]:
         """Return the SBOM of the OCI layout in `input`, as CycloneDX and in syft's own format.
 
-        grype needs the second: CycloneDX does not say which files a package owns, so its findings would differ.
+        grype needs syft's format: CycloneDX does not say which files a package owns, so the findings would differ.
         """
         outputs = ("-o", "cyclonedx-json=/output/cyclonedx.json", "-o", "syft-json=/output/syft.json")
         arguments = ("scan", "oci-dir:/input", "--source-name", name, "--source-version", digest, *outputs)
         environment = {"SYFT_CHECK_FOR_APP_UPDATE": "false", "SYFT_FILE_METADATA_SELECTION": "none"}
-        await self._run(self.syft_image, arguments, environment)
+        await self._run_monitored(self.syft_image, arguments, environment)
         return await self._read_output("cyclonedx.json"), await self._read_output("syft.json")
 
     async def match(self, inventory: bytes, database: str, platform: str) -> ScanReport:
         """Return the vulnerabilities of the packages in syft's JSON, according to an unpacked database."""
+        # Self-test: grype must report that it cannot check an SBOM of an unknown distribution.
         if self._tested_database != database:
             try:
-                probe = await self._match(UNSUPPORTED_INVENTORY, database, platform)
+                self_test_report = await self._match(UNSUPPORTED_INVENTORY, database, platform)
             except ScanFailed:
                 await self.remove_database()  # it may be damaged, so unpack it again
                 raise
-            if not probe.gap:
+            if not self_test_report.gap:
                 raise ScannerUnavailable(
                     f"{self.grype_image} does not report an unsupported distribution, so such an image would seem "
                     "clean: use the default scanning.grype_image"
                 )
-        self._tested_database = ""  # after a failure, the probe shows whether the image or the database is at fault
+        # If this run fails, the next call repeats the self-test, which shows whether the database is damaged.
+        self._tested_database = ""
         report = await self._match(inventory, database, platform)
         self._tested_database = database
         return report
 
     async def _match(self, inventory: bytes, database: str, platform: str) -> ScanReport:
+        """Run grype once on a package list in syft's format, and parse its report."""
         await asyncio.to_thread((self.input / "syft.json").write_bytes, inventory)
         for name in ("grype.json", "log"):  # grype appends to its log
             await asyncio.to_thread((self._output / name).unlink, missing_ok=True)
         environment = {**GRYPE_ENVIRONMENT, "GRYPE_LOG_LEVEL": "debug", "GRYPE_LOG_FILE": "/output/log"}
         arguments = ("sbom:/input/syft.json", "-o", "json=/output/grype.json")
-        await self._run(self.grype_image, arguments, environment, read_only={"/db": self._path_of(database)})
+        await self._run_monitored(
+            self.grype_image, arguments, environment, read_only={"/db": self._database_path(database)}
+        )
         output = await self._read_output("grype.json")
         debug_log = await self._read_output("log")
         try:
@@ -159,15 +167,16 @@ class ScanTools:
 
     async def has_database(self, digest: str) -> bool:
         """Return whether a database is unpacked on this node."""
-        return await asyncio.to_thread(self._path_of(digest).exists)
+        return await asyncio.to_thread(self._database_path(digest).exists)
 
     async def unpack_database(self, archive: Path, digest: str) -> UnpackedDatabase:
         """Unpack and validate an archive in `input`, after `remove_database`."""
 
         def prepare() -> str:
+            """Rename the archive so that its suffix matches its format, and return the new name."""
             with archive.open("rb") as file:
-                start = file.read(8)
-            suffix = next((suffix for magic, suffix in ARCHIVE_SUFFIXES.items() if start.startswith(magic)), None)
+                header = file.read(8)
+            suffix = next((suffix for magic, suffix in ARCHIVE_SUFFIXES.items() if header.startswith(magic)), None)
             if suffix is None:
                 raise ScanFailed("it is neither a .tar.zst, .tar.gz or .tar.xz archive nor a vulnerability.db")
             return archive.rename(self.input / f"vulnerability{suffix}").name
@@ -176,12 +185,18 @@ class ScanTools:
         mount = {"/db": self._output}
         too_old = f"{self.grype_image} is too old for the vulnerability database"
         try:
-            await self._run(self.grype_image, ("db", "import", f"/input/{name}"), GRYPE_ENVIRONMENT, writable=mount)
-            status = await self._run(self.grype_image, ("db", "status", "-q", "-o", "json"), GRYPE_ENVIRONMENT, mount)
+            await self._run_monitored(
+                self.grype_image, ("db", "import", f"/input/{name}"), GRYPE_ENVIRONMENT, writable=mount
+            )
+            status = await self._run_monitored(
+                self.grype_image, ("db", "status", "-q", "-o", "json"), GRYPE_ENVIRONMENT, mount
+            )
         except ScanFailed as error:
             if re.search(INCOMPATIBLE_OUTPUT, str(error)):
                 raise DatabaseTooNew(f"{too_old}, and cannot load it: {UPGRADE_HINT} ({error})") from error
             raise
+
+        # Compare the database's schema version with the version that this release of grype knows.
         try:
             database_status = json.loads(status)
             import_record = json.loads(await self._read_output("6/import.json"))
@@ -198,7 +213,7 @@ class ScanTools:
 
         def install() -> None:
             self._databases.mkdir(exist_ok=True)
-            self._output.rename(self._path_of(digest))
+            self._output.rename(self._database_path(digest))
 
         await asyncio.to_thread(install)
         return UnpackedDatabase(built_at, problem if database_schema > known_schema else "")
@@ -208,11 +223,13 @@ class ScanTools:
         self._tested_database = ""
         await asyncio.to_thread(remove_tree, self._databases)
 
-    def _path_of(self, digest: str) -> Path:
-        # Another release of grype would migrate the database, which it gets read-only.
+    def _database_path(self, digest: str) -> Path:
+        """Return the directory of an unpacked database."""
+        # The path also depends on grype's image. Another release of grype would try to migrate an existing database,
+        # which is mounted read-only.
         return self._databases / sha256(f"{digest} {self.grype_image}".encode()).hexdigest()
 
-    async def _run(
+    async def _run_monitored(
         self,
         image: str,
         arguments: tuple[str, ...],
@@ -220,21 +237,23 @@ class ScanTools:
         read_only: Mapping[str, Path] = {},
         writable: Mapping[str, Path] = {},
     ) -> str:
+        """Run a tool with the scratch directories mounted, and return the end of its output."""
         writable = {"/output": self._output, TOOL_TMP: self._temporary, **writable}
         spare_bytes = self._require_memory(MEMORY_BYTES_MIN + HEADROOM_BYTES) - HEADROOM_BYTES
         run = ToolRun(image, arguments, environment, {"/input": self.input, **read_only}, writable, spare_bytes)
 
         # Watch the disk and the memory while the tool runs. A failed check cancels it.
-        running = asyncio.ensure_future(self._run_tool(run))
+        tool_task = asyncio.ensure_future(self._run_tool(run))
         try:
-            while not running.done():
+            while not tool_task.done():
                 await self.check_free_space()
-                self._require_memory(HEADROOM_BYTES // 2)  # yield to a task that has grown or been placed here
-                await asyncio.wait([running], timeout=POLL_S)
-            return running.result()
+                # Tasks have priority: stop the scan if a new or growing task needs the memory.
+                self._require_memory(HEADROOM_BYTES // 2)
+                await asyncio.wait([tool_task], timeout=POLL_S)
+            return tool_task.result()
         finally:
-            running.cancel()
-            await asyncio.gather(running, return_exceptions=True)
+            tool_task.cancel()
+            await asyncio.gather(tool_task, return_exceptions=True)
 
     async def check_room(self) -> None:
         """Raise `NoRoom` unless this node has the memory to run a tool, and the disk space for a database."""
@@ -253,11 +272,13 @@ class ScanTools:
     def _require_memory(self, needed_bytes: int) -> int:
         """Return the free memory in bytes, or raise `NoRoom` if it is less than needed."""
         if (free_bytes := self._free_memory()) < needed_bytes:
-            lack = f"{format_size(MEMORY_BYTES_MIN + HEADROOM_BYTES)} of memory that tasks neither use nor reserve"
-            raise NoRoom(f"lacks {lack}: lower their reservations, or add memory")
+            shortage = f"{format_size(MEMORY_BYTES_MIN + HEADROOM_BYTES)} of memory that tasks neither use nor reserve"
+            raise NoRoom(f"lacks {shortage}: lower their reservations, or add memory")
         return free_bytes
 
     async def _read_output(self, name: str) -> bytes:
+        """Read a file that a tool has written. Raises `ScanFailed` unless it is a regular file of bounded size."""
+
         def read() -> bytes:
             # A link could lead to any file of the host, and a FIFO would block.
             descriptor = os.open(self._output / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -271,4 +292,5 @@ class ScanTools:
 
 
 def _parse_schema(version: str) -> list[int]:
+    """Parse a version such as `v6.1.0` into its major, minor and patch numbers."""
     return [int(number) for number in re.findall(r"\d{1,6}", version)[:3]]

@@ -89,7 +89,8 @@ def sbom(
     if not client.latest.call(GET_SCAN, query=ScanQuery(image=image)).platforms:
         view = wait_for_scan(client, image)
         if not view.platforms:
-            reason = view.reason.split(REASON_SEPARATOR, 1)[-1]  # an SBOM needs no database
+            # The reason may begin with a problem of the database. Drop that part, since an SBOM needs no database.
+            reason = view.reason.split(REASON_SEPARATOR, 1)[-1]
             raise ActionFailed("NoSbom", f"{image} has no SBOM, as {reason}")
     sys.stdout.buffer.write(client.latest.call(GET_SBOM, query=SbomQuery(image=image, platform=platform or "")))
 
@@ -120,6 +121,7 @@ def import_database(
     for view in poll_until_timeout(
         partial(client.latest.call, GET_VULNERABILITY_DATABASE), None, progress, SCAN_TIMEOUT_S
     ):
+        # The upload stays the candidate until grype has checked it. Then it is either in use or rejected.
         if view.candidate != digest and view.digest == digest:
             print_result(view, _format_database(view))
             return
@@ -135,6 +137,7 @@ def _format_counts(summary: ScanSummary) -> str:
 
 
 def _format_database(view: DatabaseView) -> list[str]:
+    """Return the lines that describe the database's age and any problems."""
     stale = ", which is too old: all results are unknown" if view.is_stale else ""
     hint = f": {IMPORT_HINT}" if view.database_problem and not view.candidate else ""
     if view.digest:

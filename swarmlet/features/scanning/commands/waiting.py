@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from swarmlet.features.scanning.schema import ScanView
 
 SCAN_TIMEOUT_S = 1800.0
-"""How long a scan may show no change. The first one downloads and unpacks the database."""
+"""How long to wait for a scan without any progress. The first scan also downloads and unpacks the database."""
 SARIF_RATINGS = {
     Severity.NEGLIGIBLE: ("note", "0.1"),
     Severity.LOW: ("note", "2.0"),
@@ -27,7 +27,7 @@ SARIF_RATINGS = {
     Severity.CRITICAL: ("error", "9.5"),
     Severity.UNRATED: ("warning", ""),
 }
-"""The level, and the score by which GitHub sorts results."""
+"""For each severity, the SARIF level and the score by which GitHub sorts results."""
 GRYPE_URL = "https://github.com/anchore/grype"
 
 
@@ -44,7 +44,8 @@ def wait_for_scan(client: ApiClient, image: str, *, may_request: bool = True) ->
     ):
         if view.status is not ScanStatus.PENDING:
             return view
-        if view.reason not in shown_reasons:  # not on standard output, which may be an SBOM
+        # Print each reason once, on standard error, because standard output may be reserved for an SBOM.
+        if view.reason not in shown_reasons:
             shown_reasons.add(view.reason)
             progress.measure(view.reason)
             print(f"{image.partition('@')[0]}: {view.reason}", file=sys.stderr, flush=True)
@@ -52,18 +53,20 @@ def wait_for_scan(client: ApiClient, image: str, *, may_request: bool = True) ->
 
 
 def scan_refused_images(client: ApiClient, stack: str, refused: Sequence[str]) -> None:
-    """Request and await the scans for whose lack a change was refused. `refused` holds their store keys."""
+    """Request and wait for the missing scans that made the cluster refuse a change. `refused` has their store keys."""
     images = dict.fromkeys(key.removeprefix(IMAGE_SCANS) for key in refused)
-    for image in images:  # all at once, or another stack's scan would start between any two
+    # Request all scans before waiting for any. Otherwise another stack's scan would start between each two.
+    for image in images:
         _request_scan(client, image, stack)
     for image in images:
         wait_for_scan(client, image, may_request=False)
 
 
 def _request_scan(client: ApiClient, image: str, stack: str = "") -> None:
+    """Request a scan. Refusals are ignored, because the scan's status then tells the user why there is no result."""
     try:
         client.call(REQUEST_SCAN, body=ScanRequest.model_construct(image=image, stack=stack))
-    except ApiError as error:  # the scan's own reason explains these
+    except ApiError as error:
         if error.problem.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
             raise
 
