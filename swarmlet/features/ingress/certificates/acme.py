@@ -36,9 +36,9 @@ REQUEST_TIMEOUT_S = 30.0
 RESPONSE_BYTES_MAX = 1024 * 1024
 ATTEMPTS_MAX = 10
 """The most attempts for one request whose nonce is rejected."""
-NONCES_KEPT_MAX = 20
+CACHED_NONCES_MAX = 20
 AUTHORIZATIONS_MAX = 100
-"""Each is a request, and an order has one for each name."""
+"""An order has one authorization per domain name, and fetching each authorization takes one request."""
 HEADERS = {"User-Agent": f"swarmlet/{swarmlet.__version__}", "Content-Type": "application/jose+json"}
 ERROR_TYPE_PREFIX = "urn:ietf:params:acme:error:"
 NO_ACCOUNT = "accountDoesNotExist"
@@ -200,6 +200,7 @@ class AcmeClient:
         except CaRejectedRequest as error:
             if error.kind != ALREADY_REPLACED:
                 raise
+        # The CA has recorded another order as the certificate's replacement, so order again without `replaces`.
         return _parse_order_status(await self._post_signed(directory.new_order, payload))
 
     async def fetch_order(self, url: str) -> AcmeOrderStatus:
@@ -234,6 +235,7 @@ class AcmeClient:
     # Requests
 
     async def _fetch_directory(self) -> _Directory:
+        """Return the CA's directory of endpoint URLs, fetching it on first use."""
         if self._directory is None:
             self._directory = (await self._send("GET", self._url)).read(_Directory)
         return self._directory
@@ -254,9 +256,10 @@ class AcmeClient:
         raise CaUnreachable("it rejects its own nonces")
 
     async def _send(self, method: str, url: str, body: bytes = b"") -> _Reply:
+        """Send one HTTP request and save the response's nonce. Raises `CaUnreachable` or `CaRejectedRequest`."""
         if self._session is None:
             tls_context = await asyncio.to_thread(ssl.create_default_context, cafile=self._ca_file)
-            # A concurrent request may have opened it meanwhile.
+            # A concurrent request may have created the session during the await.
             self._session = self._session or (HttpClient(self._outbound, REQUEST_TIMEOUT_S), tls_context)
         client, tls_context = self._session
         try:
@@ -274,13 +277,14 @@ class AcmeClient:
 
         # Error responses carry a nonce too, which the retry after `badNonce` needs.
         if nonce := reply.headers.get("Replay-Nonce"):
-            self._nonces = [*self._nonces, nonce][-NONCES_KEPT_MAX:]
+            self._nonces = [*self._nonces, nonce][-CACHED_NONCES_MAX:]
         if reply.status >= HTTPStatus.MULTIPLE_CHOICES:
             raise _error_from_reply(reply)
         return reply
 
 
 def _error_from_reply(reply: _Reply) -> SwarmletError:
+    """Convert an error response: to `CaUnreachable` for an outage or overload, otherwise to `CaRejectedRequest`."""
     problem = reply.read(_Problem) if "json" in reply.headers.get("Content-Type", "") else _Problem()
     detail = problem.detail or f"it returned status {reply.status}"
     if reply.status >= 500 or (reply.status == HTTPStatus.TOO_MANY_REQUESTS and not problem.type):
@@ -291,12 +295,14 @@ def _error_from_reply(reply: _Reply) -> SwarmletError:
     return CaRejectedRequest(problem.type.removeprefix(ERROR_TYPE_PREFIX), detail, names, reply.not_before_s)
 
 
-def _parse_order_status(order: _Reply, url: str = "", questions: Sequence[AcmeAuthorization] = ()) -> AcmeOrderStatus:
+def _parse_order_status(
+    order: _Reply, url: str = "", authorizations: Sequence[AcmeAuthorization] = ()
+) -> AcmeOrderStatus:
     parsed = order.read(_Order)
     return AcmeOrderStatus(
         url=url or order.headers.get("Location", ""),
         status=parsed.status,
-        questions=tuple(questions),
+        authorizations=tuple(authorizations),
         finalize_url=parsed.finalize,
         certificate_url=parsed.certificate,
         problem=parsed.error.detail if parsed.error else "",
@@ -322,12 +328,12 @@ def sign_jws(
 ) -> bytes:
     """Build a signed JWS request body. Without an account URL, it embeds the public key."""
     key_header = {"kid": account} if account else {"jwk": _public_jwk(key)}
-    head = base64_url(json.dumps({"alg": "ES256", "nonce": nonce, "url": url, **key_header}).encode())
+    protected_header = base64_url(json.dumps({"alg": "ES256", "nonce": nonce, "url": url, **key_header}).encode())
     body = "" if payload is None else base64_url(json.dumps(payload).encode())
-    # JWS needs the two numbers side by side, not in DER (RFC 7518, 3.4).
-    r, s = decode_dss_signature(key.sign(f"{head}.{body}".encode(), ECDSA(SHA256())))
+    # JWS encodes an ECDSA signature as its two 32-byte integers concatenated, not in DER (RFC 7518, 3.4).
+    r, s = decode_dss_signature(key.sign(f"{protected_header}.{body}".encode(), ECDSA(SHA256())))
     signature = base64_url(r.to_bytes(32) + s.to_bytes(32))
-    return json.dumps({"protected": head, "payload": body, "signature": signature}).encode()
+    return json.dumps({"protected": protected_header, "payload": body, "signature": signature}).encode()
 
 
 def jwk_thumbprint(key: EllipticCurvePrivateKey) -> str:

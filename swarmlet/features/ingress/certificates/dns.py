@@ -39,18 +39,19 @@ class DnsChallengeRecords:
         """Create the TXT records for the DNS-01 challenges. Raises `DnsChallengeFailed`."""
         for challenge in challenges:
             if challenge.method is ChallengeType.DNS:
-                await self._call("present", challenge)
+                await self._run_program("present", challenge)
 
     async def clean_up(self, challenges: Iterable[Challenge]) -> None:
         """Remove the TXT records. Failures are only logged, since leftover records are harmless."""
         for challenge in challenges:
             if challenge.method is ChallengeType.DNS:
                 try:
-                    await self._call("cleanup", challenge)
+                    await self._run_program("cleanup", challenge)
                 except DnsChallengeFailed as error:
                     log.warning("dns_record_cleanup_failed", host=challenge.name, problem=str(error))
 
-    async def _call(self, action: str, challenge: Challenge) -> None:
+    async def _run_program(self, action: str, challenge: Challenge) -> None:
+        """Run the user's program with the action `present` or `cleanup` for one challenge's TXT record."""
         if self._program is None:
             raise DnsChallengeFailed(NEEDS_DNS_COMMAND)
         name = f"_acme-challenge.{challenge.name.removeprefix(WILDCARD)}."
@@ -62,7 +63,8 @@ class DnsChallengeRecords:
         except OSError as error:
             raise DnsChallengeFailed(f"{self._program} can't be started: {error.strerror}") from error
         if status:
-            # Viewers see the error, and such a program may quote its request to the DNS provider.
+            # Read-only users can see this error, and the program may print its request to the DNS provider, including
+            # credentials. The output is therefore redacted.
             last_line = redact(output.strip().rpartition("\n")[2])
-            last = escape_unprintable(last_line)[:OUTPUT_CHARS_MAX]
-            raise DnsChallengeFailed(f"{self._program} {action} exited with status {status}: {last}")
+            detail = escape_unprintable(last_line)[:OUTPUT_CHARS_MAX]
+            raise DnsChallengeFailed(f"{self._program} {action} exited with status {status}: {detail}")

@@ -41,7 +41,7 @@ from swarmlet.network.certificate_hosts import (
 REISSUE_AFTER_S = 300 * DAY_S
 """When certificates from the internal CA are reissued. They are valid for a year."""
 REFRESH_INTERVAL_S = 60.0
-"""Certificates become valid and expire without any state change."""
+"""How often the certificates are selected again, since they become valid and expire without any state change."""
 FETCH_BATCH_SIZE = 50
 RETRY_S = 0.5
 RETRY_S_MAX = 10.0
@@ -56,10 +56,13 @@ Challenges = tuple[Mapping[str, str], Mapping[str, bytes], Mapping[str, str]]
 
 
 class _PreparedCertificate(Struct, frozen=True):
-    by: Certificate
-    """The stored certificate, or the CA that signed this one."""
+    """A host's certificate with its decrypted key, ready to be sent to the data plane."""
+
+    issuer: Certificate
+    """The host's stored certificate, or the internal CA if that has signed the certificate in `message`."""
     message: HostCertificate
-    until: float
+    refresh_at: float
+    """The Unix time at which the certificate must be prepared again."""
 
 
 class IngressCertificates:
@@ -73,8 +76,9 @@ class IngressCertificates:
         self._own_names = tuple(dict.fromkeys((*LOOPBACK_NAMES, *own_names)))
         self._prepared: dict[str, _PreparedCertificate] = {}
         self._inputs: tuple[object, ...] = ()
+        """The hosts, certificates and data keys from which `_prepared` was last built."""
         self._refresh_at = 0.0
-        self._proofs: dict[Challenge, bytes] = {}
+        self._alpn_by_challenge: dict[Challenge, bytes] = {}
         self._missing: dict[str, Certificate] = {}
         """Certificates that a worker still has to fetch."""
         self._needs_fetch = asyncio.Event()
@@ -85,18 +89,19 @@ class IngressCertificates:
         """Forget what was sent, because a new data plane process has connected."""
         self._sent: dict[str, HostCertificate] = {}
         self._sent_challenges: Challenges | None = None
-        """None forces an update, since the process may still have a previous agent's challenges."""
+        """None forces an update, since the data plane may still hold the challenges of a previous agent process."""
         self._has_sent_all = False
 
     def pending_updates(
-        self, state: ClusterState, hosts: Collection[str], is_certain: bool
+        self, state: ClusterState, hosts: Collection[str], is_caught_up: bool
     ) -> Iterator[tuple[Any, ...]]:
         """Yield the control messages that bring the data plane's certificates and challenges up to date.
 
-        `hosts` are the host names in ingress rules. `is_certain` means that the agent has caught up.
+        `hosts` are the host names in ingress rules. `is_caught_up` means that this node's state is up to date.
         """
         self._refresh(state, hosts)
-        has_all_certificates = is_certain and not self._missing
+        # Once this node has every certificate, it sends the complete set one time. Otherwise it sends only changes.
+        has_all_certificates = is_caught_up and not self._missing
         current = {host: prepared.message for host, prepared in self._prepared.items()}
         is_full_update = has_all_certificates and not self._has_sent_all
         changed_hosts = current if is_full_update else diff_keys(self._sent, current)
@@ -104,12 +109,12 @@ class IngressCertificates:
         if changes:
             yield ControlKind.HOST_CERTIFICATES, changes, is_full_update
 
-        if is_certain and (challenges := self._challenges(state)) != self._sent_challenges:
+        if is_caught_up and (challenges := self._build_challenge_responses(state)) != self._sent_challenges:
             self._sent_challenges = challenges
             yield ControlKind.CHALLENGES, *challenges
 
         self._sent = current
-        self._has_sent_all = has_all_certificates or (is_certain and self._has_sent_all)
+        self._has_sent_all = has_all_certificates or (is_caught_up and self._has_sent_all)
 
     def _refresh(self, state: ClusterState, hosts: Collection[str]) -> None:
         """Refresh the certificates, keeping the same objects for those that are unchanged."""
@@ -121,8 +126,10 @@ class IngressCertificates:
         self._inputs = inputs
         self._refresh_at = now + REFRESH_INTERVAL_S
 
-        issuers = self._issuers(state, hosts, now)
-        self._missing = {host: issuer for host, issuer in issuers.items() if self._cached(host, issuer, now) is None}
+        issuers = self._select_issuers(state, hosts, now)
+        self._missing = {
+            host: issuer for host, issuer in issuers.items() if self._find_cached(host, issuer, now) is None
+        }
         self._prepared = {host: prepared for host, prepared in self._prepared.items() if host in issuers}
         # A voter decrypts the keys itself. A worker leaves them to `run_fetch_loop`.
         if self._vault.is_ready(state):
@@ -134,18 +141,18 @@ class IngressCertificates:
     def export_for_worker(self, state: ClusterState, hosts: Collection[str]) -> FetchedCertificates:
         """Return certificates with private keys for a worker, for the hosts that a route or certificate names."""
         now = self._clock()
-        issuers = self._issuers(state, list_ingress_hosts(state), now)
+        issuers = self._select_issuers(state, list_ingress_hosts(state), now)
         exported = FetchedCertificates()
         for host in hosts:
             if host in issuers:
                 prepared = self._prepare(state, host, issuers[host], now)
-                exported[host] = (prepared.message, prepared.until - now)
+                exported[host] = (prepared.message, prepared.refresh_at - now)
         return exported
 
     async def run_fetch_loop(
-        self, fetch: Callable[[Sequence[str]], Awaitable[FetchedCertificates]], fetched: Callable[[], None]
+        self, fetch: Callable[[Sequence[str]], Awaitable[FetchedCertificates]], on_fetched: Callable[[], None]
     ) -> None:
-        """Fetch missing certificates from a voter with backoff, until cancelled. Calls `fetched` after each success."""
+        """Fetch missing certificates from a voter with backoff, until cancelled. Each success calls `on_fetched`."""
         delay_s = RETRY_S
         while True:
             await self._needs_fetch.wait()
@@ -167,7 +174,7 @@ class IngressCertificates:
 
             if received:
                 delay_s = RETRY_S
-                fetched()
+                on_fetched()
             elif requested:
                 await asyncio.sleep(delay_s)
                 delay_s = min(2 * delay_s, RETRY_S_MAX)
@@ -182,59 +189,64 @@ class IngressCertificates:
             if self._vault.is_data_key_missing(state, certificate.private_key)
         ]
 
-    def _issuers(self, state: ClusterState, hosts: Collection[str], now: float) -> dict[str, Certificate]:
+    def _select_issuers(self, state: ClusterState, hosts: Collection[str], now: float) -> dict[str, Certificate]:
         """Return each host's certificate, or the CA that must sign one."""
         can_decrypt = self._vault.is_ready(state)
 
-        def readable(certificate: Certificate | None) -> Certificate | None:
+        def if_key_available(certificate: Certificate | None) -> Certificate | None:
             if certificate is None:
                 return None
             is_key_lost = can_decrypt and self._vault.is_data_key_missing(state, certificate.private_key)
             return None if is_key_lost else certificate
 
         selected = select_certificates(state, hosts, now)
-        internal_ca = readable(find_internal_ca(state))
+        internal_ca = if_key_available(find_internal_ca(state))
         issuers = {}
         for host in {*hosts, *selected, ANY_HOST_NAME}:
-            issuer = readable(selected.get(host)) or internal_ca
+            issuer = if_key_available(selected.get(host)) or internal_ca
             if issuer is not None:
                 issuers[host] = issuer
         return issuers
 
-    def _cached(self, host: str, issuer: Certificate, now: float) -> _PreparedCertificate | None:
+    def _find_cached(self, host: str, issuer: Certificate, now: float) -> _PreparedCertificate | None:
+        """Return the host's prepared certificate, or None if its issuer has changed or it is due for a refresh."""
         prepared = self._prepared.get(host)
-        return prepared if prepared is not None and prepared.by is issuer and now < prepared.until else None
+        return prepared if prepared is not None and prepared.issuer is issuer and now < prepared.refresh_at else None
 
     def _prepare(self, state: ClusterState, host: str, issuer: Certificate, now: float) -> _PreparedCertificate:
+        """Decrypt a stored certificate's key, or have the internal CA sign a new certificate. Only a voter can."""
         key = self._vault.decrypt(state, issuer.private_key)
         if issuer.source is CertificateSource.INTERNAL_CA:
             names = self._own_names if host == ANY_HOST_NAME else (host,)
             pem = IngressCa(issuer.chain, key).issue_certificate(names, now)
             return _PreparedCertificate(issuer, (pem, False), now + REISSUE_AFTER_S)
 
-        # Whether clients trust it changes when it becomes valid, and again when it expires.
+        # Clients trust a certificate only while it is valid, so it is prepared again when validity begins or ends.
         is_trusted = issuer.valid_from <= now < issuer.expires_at
         changes_at = next((at for at in (issuer.valid_from, issuer.expires_at) if now < at), inf)
         return _PreparedCertificate(issuer, (issuer.chain.encode() + key, is_trusted), changes_at)
 
-    def _challenges(self, state: ClusterState) -> Challenges:
+    def _build_challenge_responses(self, state: ClusterState) -> Challenges:
         """Return the responses to all pending ACME challenges."""
         http_answers = {}
-        proofs = {}
+        alpn_by_challenge = {}
         for order in state.tables[ORDERS].objects.values():
             for challenge in order.value.challenges:
                 if challenge.method is ChallengeType.HTTP:
                     http_answers[challenge.token] = challenge.answer
                 elif challenge.method is ChallengeType.TLS:
-                    # A new certificate has a new key, and would be sent to the data plane again.
-                    proof = self._proofs.get(challenge)
-                    proofs[challenge] = proof or create_alpn_challenge_certificate(challenge.name, challenge.answer)
-        self._proofs = proofs
+                    # Reuse the certificate. A new one would have a new key, and so be sent to the data plane again.
+                    existing_pem = self._alpn_by_challenge.get(challenge)
+                    alpn_by_challenge[challenge] = existing_pem or create_alpn_challenge_certificate(
+                        challenge.name, challenge.answer
+                    )
+        self._alpn_by_challenge = alpn_by_challenge
 
-        alpn_certificates = {challenge.name: pem for challenge, pem in proofs.items()}
-        return http_answers, alpn_certificates, self._thumbprints(state)
+        alpn_certificates = {challenge.name: pem for challenge, pem in alpn_by_challenge.items()}
+        return http_answers, alpn_certificates, self._account_thumbprints(state)
 
-    def _thumbprints(self, state: ClusterState) -> dict[str, str]:
+    def _account_thumbprints(self, state: ClusterState) -> dict[str, str]:
+        """Return the ACME account's key thumbprint for each name in an order that is not backing off."""
         accounts = state.tables[ACCOUNTS].objects
         now = self._clock()
         thumbprints = {}

@@ -65,31 +65,32 @@ class CertificateImporter:
         self, host: str, certificates: bytes, private_key: bytes, now: float
     ) -> CertificateChain:
         """Validate and store a certificate for a host. Raises `CertificateRefused`."""
-        checked = ValidatedCertificate.from_pem((host,), certificates, private_key, now)
-        await self._store(*checked)
-        return checked.chain
+        validated = ValidatedCertificate.from_pem((host,), certificates, private_key, now)
+        await self._store(*validated)
+        return validated.chain
 
-    async def import_if_changed(self, checked: ValidatedCertificate) -> bool:
+    async def import_if_changed(self, validated: ValidatedCertificate) -> bool:
         """Store a certificate unless the same one is already stored. Return whether it was written."""
-        before = self._stored(checked.host)
-        if before is not None and before.value.chain == checked.chain.pem and not self._is_lost(before.value):
+        stored = self._find_imported(validated.host)
+        if stored is not None and stored.value.chain == validated.chain.pem and not self._is_key_lost(stored.value):
             return False
-        await self._store(*checked)
+        await self._store(*validated)
         return True
 
     async def import_if_newer(self, chain: CertificateChain, key: ServerKey) -> None:
         """Store a certificate only if it is newer, so that nodes with different files do not overwrite each other."""
-        before = self._stored(chain.names[0])
-        if before is None or before.value.valid_from < chain.valid_from or self._is_lost(before.value):
+        stored = self._find_imported(chain.names[0])
+        if stored is None or stored.value.valid_from < chain.valid_from or self._is_key_lost(stored.value):
             await self._store(chain.names[0], chain, key_pem(key))
 
-    def _stored(self, host: str) -> Versioned[Certificate] | None:
+    def _find_imported(self, host: str) -> Versioned[Certificate] | None:
         return self._records.state.tables[CERTIFICATES].objects.get(f"{CertificateSource.IMPORTED}/{host}")
 
-    def _is_lost(self, certificate: Certificate) -> bool:
+    def _is_key_lost(self, certificate: Certificate) -> bool:
         return self._vault.is_data_key_missing(self._records.state, certificate.private_key)
 
     async def _store(self, host: str, chain: CertificateChain, key: bytes) -> None:
+        """Encrypt the private key and commit the certificate, first creating a data key if the cluster has none."""
         for _ in range(ATTEMPTS_MAX):
             state = self._records.state
             if (key_creation := self._vault.plan_missing_data_key(state)) is not None:
@@ -105,7 +106,7 @@ class CertificateImporter:
                 valid_from=chain.valid_from,
                 expires_at=chain.expires_at,
             )
-            if await self._records.commit(build_write(certificate, self._stored(host), "certificate imported")):
+            if await self._records.commit(build_write(certificate, self._find_imported(host), "certificate imported")):
                 log.info("certificate_imported", hosts=chain.names, issuer=chain.issuer)
                 return
         raise CertificateRefused("the certificate was modified concurrently: try again")
@@ -118,7 +119,7 @@ class CertificateFileWatcher:
         """`files` are pairs of certificate path and key path."""
         self._files = files
         self._imports = imports
-        self._seen: dict[Path, tuple[bytes, bytes]] = {}
+        self._imported_contents: dict[Path, tuple[bytes, bytes]] = {}
         """File contents that have already been imported."""
         self._problems: dict[Path, str] = {}
 
@@ -144,11 +145,11 @@ class CertificateFileWatcher:
 
     async def _import_if_changed(self, certificate: Path, key: Path) -> None:
         contents = await asyncio.to_thread(lambda: (_read_file(certificate), _read_file(key)))
-        if contents != self._seen.get(certificate):
+        if contents != self._imported_contents.get(certificate):
             chain_pem, private_key_pem = contents
             private_key = parse_private_key(private_key_pem)
             await self._imports.import_if_newer(parse_certificate_chain(chain_pem, private_key), private_key)
-            self._seen[certificate] = contents
+            self._imported_contents[certificate] = contents
 
 
 def _read_file(path: Path) -> bytes:

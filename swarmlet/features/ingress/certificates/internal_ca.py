@@ -53,21 +53,22 @@ class IngressCa:
 
         It has the root's name and key, so it verifies the same certificates (RFC 5280, 4.2.1.10).
         """
+        # The constraints permit the domains and exclude all IP addresses.
         no_addresses = [x509.IPAddress(ip_network(everything)) for everything in ("0.0.0.0/0", "::/0")]
         constraints = x509.NameConstraints([x509.DNSName(domain) for domain in domains], no_addresses)
-        root = _root_builder(self._name, self._key).add_extension(constraints, True).sign(self._key, SHA256())
+        root = _root_builder(self._name, self._key).add_extension(constraints, critical=True).sign(self._key, SHA256())
         return root.public_bytes(Encoding.PEM).decode()
 
     def issue_certificate(self, hosts: Sequence[str], now: float) -> bytes:
         """Issue a server certificate and return it with its key as PEM. It is backdated a day for clock skew."""
         key = generate_server_key()
-        begins = datetime.datetime.fromtimestamp(now, datetime.UTC) - DAY
+        valid_from = datetime.datetime.fromtimestamp(now, datetime.UTC) - DAY
         certificate = (
-            _builder(_name(hosts[0]), self._name, key, begins, begins + CERTIFICATE_LIFETIME)
-            .add_extension(build_subject_alt_names(hosts), False)
-            .add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
-            .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), False)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), False)
+            _builder(_name(hosts[0]), self._name, key, valid_from, valid_from + CERTIFICATE_LIFETIME)
+            .add_extension(build_subject_alt_names(hosts), critical=False)
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
             .sign(self._key, SHA256())
         )
         return certificate.public_bytes(Encoding.PEM) + key_pem(key)
@@ -80,25 +81,39 @@ def create_alpn_challenge_certificate(host: str, answer: str) -> bytes:
     proof = x509.UnrecognizedExtension(ACME_IDENTIFIER, DIGEST_IN_DER + hashlib.sha256(answer.encode()).digest())
     builder = _builder(name, name, key, VALID_FROM, VALID_UNTIL)
     certificate = (
-        builder.add_extension(build_subject_alt_names([host]), False).add_extension(proof, True).sign(key, SHA256())
+        builder.add_extension(build_subject_alt_names([host]), critical=False)
+        .add_extension(proof, critical=True)
+        .sign(key, SHA256())
     )
     return certificate.public_bytes(Encoding.PEM) + key_pem(key)
 
 
 def _root_builder(name: x509.Name, key: ServerKey) -> x509.CertificateBuilder:
+    """Return a builder for the self-signed root certificate, which may sign server certificates but no other CA."""
+    signing_only = x509.KeyUsage(
+        digital_signature=False,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=True,
+        crl_sign=True,
+        encipher_only=False,
+        decipher_only=False,
+    )
     return (
         _builder(name, name, key, VALID_FROM, VALID_UNTIL)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
-        .add_extension(x509.KeyUsage(False, False, False, False, False, True, True, False, False), True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(signing_only, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ServerKey, begins: datetime.datetime, ends: datetime.datetime
+    subject: x509.Name, issuer: x509.Name, key: ServerKey, valid_from: datetime.datetime, valid_until: datetime.datetime
 ) -> x509.CertificateBuilder:
     builder = x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key.public_key())
-    return builder.serial_number(x509.random_serial_number()).not_valid_before(begins).not_valid_after(ends)
+    return builder.serial_number(x509.random_serial_number()).not_valid_before(valid_from).not_valid_after(valid_until)
 
 
 def _name(text: str) -> x509.Name:

@@ -1,4 +1,4 @@
-"""The leader's certificate duty: ACME orders (`ordering`), the internal CA, and the data keys for secrets."""
+"""The leader's certificate duty: ACME orders (`order_manager`), the internal CA, and the data keys for secrets."""
 
 from collections.abc import Callable
 from functools import partial
@@ -35,17 +35,18 @@ class CertificateController:
         self._reconfigured = ChangeSignal()
 
     def set_ordering(self, make_ordering: OrderingFactory | None) -> None:
-        """Start afresh with another ACME configuration, as in a new term. None turns ACME off."""
+        """Replace the factory of ACME order managers after a configuration change. None turns ACME off."""
         self._make_ordering = make_ordering
         self._reconfigured.notify()
 
     def build_duty(self) -> LeaderDuty:
         """Return the duty that maintains the certificates."""
-        # A CA limits the rate of orders, so a pass that could not store an order must not be repeated soon.
+        # CAs limit the rate of orders. A pass that could not store an order would send it again, so failed passes are
+        # retried only after a long pause.
         return LeaderDuty(
             name="certificates",
             purpose="manage certificates and data keys",
-            begin=lambda term: partial(self._step, term, _CurrentOrdering(term)),
+            begin=lambda term: partial(self._step, term, _OrderManagerHolder(term)),
             signals=(self._reconfigured,),
             pause_s=PAUSE_S,
             interval_s=IDLE_INTERVAL_S,
@@ -53,8 +54,9 @@ class CertificateController:
             retry=Backoff(IDLE_INTERVAL_S, IDLE_INTERVAL_S),
         )
 
-    async def _step(self, term: Term, current: "_CurrentOrdering") -> StepResult:
-        ordering = await current.follow(self._make_ordering)
+    async def _step(self, term: Term, manager_holder: "_OrderManagerHolder") -> StepResult:
+        """Run one pass: maintain the data keys first, then the internal CA, then the ACME certificates."""
+        order_manager = await manager_holder.switch_to(self._make_ordering)
         state = term.state
         can_decrypt = self._vault.is_ready(term.state)
         change = self._vault.plan_key_maintenance(state)
@@ -65,8 +67,8 @@ class CertificateController:
         if not can_decrypt:
             return StepResult()
 
-        if ordering is not None:
-            wait_s = await ordering.reconcile()
+        if order_manager is not None:
+            wait_s = await order_manager.reconcile()
             return StepResult(wake_at=term.now() + (max(wait_s, PAUSE_S) if wait_s else 0.0))
 
         # ACME is off, so every order is obsolete.
@@ -98,26 +100,28 @@ class CertificateController:
         return build_write(certificate, before, "create the cluster's internal CA")
 
 
-class _CurrentOrdering:
+class _OrderManagerHolder:
     """The order manager of one term, which is replaced when the ACME settings change."""
 
     def __init__(self, term: Term) -> None:
         self._term = term
         self._ordering_factory: OrderingFactory | None = None
-        self._ordering: AcmeOrderManager | None = None
-        term.resources.push_async_callback(self.follow, None)
+        self._order_manager: AcmeOrderManager | None = None
+        # Switching to None closes the manager when the term ends.
+        term.resources.push_async_callback(self.switch_to, None)
 
-    async def follow(self, factory: OrderingFactory | None) -> AcmeOrderManager | None:
-        """Return the manager for the current settings, and close that of earlier ones."""
+    async def switch_to(self, factory: OrderingFactory | None) -> AcmeOrderManager | None:
+        """Return the order manager for `factory`, closing and replacing the old manager if the factory has changed."""
         if factory is not self._ordering_factory:
-            if self._ordering is not None:
-                await self._ordering.close()
-            self._ordering = factory(self._term) if factory else None
+            if self._order_manager is not None:
+                await self._order_manager.close()
+            self._order_manager = factory(self._term) if factory else None
             self._ordering_factory = factory
-        return self._ordering
+        return self._order_manager
 
 
 def _are_renewals_due(state: ClusterState, now: float) -> bool:
+    """Return whether an ACME certificate that an ingress route still uses is due for renewal."""
     due_names: list[str] = []
     for certificate in certificates_from_sources(state, CertificateSource.ACME):
         if certificate.renew_at < now:

@@ -67,13 +67,13 @@ IDLE_INTERVAL_S = 30.0
 """The longest pause between reconcile passes."""
 POLL_S = 2.0
 CHALLENGE_PROPAGATION_S = 2.0
-"""The time for committed challenge responses to reach every node. A lagging node costs another attempt."""
+"""The time for committed challenge responses to reach every node. If a node is slower, validation may fail."""
 RETRIES = Backoff(10.0, 3600.0)
 FAILURES_BEFORE_REPORT = 4
 """The number of consecutive failures, about a minute's worth, after which an outage of the CA is reported."""
 RENEWAL_POLL_BOUNDS_S = (3600.0, 86_400.0)
 """The bounds on the polling interval for renewal information, whatever the CA requests."""
-RENEWALS_AT_ONCE = 5
+RENEWAL_POLLS_PER_PASS_MAX = 5
 
 log = structlog.get_logger()
 
@@ -129,21 +129,21 @@ class AcmeOrderManager:
         self._vault = vault
         self._clock = clock
         self._rng = rng
-        self._authority: AcmeCa | None = None
-        self._proved: set[str] = set()
+        self._ca_client: AcmeCa | None = None
+        self._submitted_challenge_urls: set[str] = set()
         """URLs of the challenges that the CA was asked to validate."""
-        self._poll_at: dict[str, float] = {}
+        self._order_poll_at: dict[str, float] = {}
         """When each order is next polled."""
-        self._renewal_at: dict[str, float] = {}
+        self._renewal_poll_at: dict[str, float] = {}
         """When each certificate's renewal information is next polled."""
-        self._failures = 0
+        self._ca_failure_count = 0
         self._backoff_until = 0.0
 
     async def close(self) -> None:
         """Close the client for the CA."""
-        authority, self._authority = self._authority, None
-        if authority is not None:
-            await authority.close()
+        ca_client, self._ca_client = self._ca_client, None
+        if ca_client is not None:
+            await ca_client.close()
 
     async def reconcile(self) -> float:
         """Advance all due orders and renewals by one step. Return the seconds until the next pass."""
@@ -195,16 +195,18 @@ class AcmeOrderManager:
         return CertificateOrder(name=names[0], names=names, directory=self._acme.directory, private_key=encrypted_key)
 
     async def _record_ca_failure(self, account: Versioned[AcmeAccount], error: CaUnreachable) -> None:
-        self._failures += 1
-        self._backoff_until = self._clock() + max(RETRIES.delay_s(self._failures), error.not_before_s)
+        """Back off from an unreachable CA. Report it to users if the failure persists or the CA has never worked."""
+        self._ca_failure_count += 1
+        self._backoff_until = self._clock() + max(RETRIES.delay_s(self._ca_failure_count), error.not_before_s)
         log.warning("certificate_authority_unreachable", directory=self._acme.directory, problem=str(error))
         has_never_worked = not account.value.url
-        if (has_never_worked or self._failures >= FAILURES_BEFORE_REPORT) and not account.value.problem:
+        if (has_never_worked or self._ca_failure_count >= FAILURES_BEFORE_REPORT) and not account.value.problem:
             fields = {"problem": str(error), "problem_since": self._clock()}
             await self._records.commit(account.build_update("the CA is not responding", **fields))
 
-    async def _recover(self, account: Versioned[AcmeAccount]) -> None:
-        self._failures = 0
+    async def _record_ca_recovery(self, account: Versioned[AcmeAccount]) -> None:
+        """Reset the failure count and clear the stored problem after the CA has responded."""
+        self._ca_failure_count = 0
         if account.value.problem:
             await self._records.commit(
                 account.build_update("the CA is responding again", problem="", problem_since=0.0)
@@ -217,65 +219,74 @@ class AcmeOrderManager:
     ) -> float:
         """Send all due requests and return the seconds until the next pass. Raises `CaUnreachable`."""
         orders = [stored for stored in state.tables[ORDERS].objects.values() if stored.value.wait_until <= now]
-        self._poll_at = {stored.key: self._poll_at.get(stored.key, 0.0) for stored in orders}
+        self._order_poll_at = {stored.key: self._order_poll_at.get(stored.key, 0.0) for stored in orders}
         if not orders:
-            self._proved.clear()
+            self._submitted_challenge_urls.clear()
 
-        due_orders = [stored for stored in orders if self._poll_at[stored.key] <= now]
+        due_orders = [stored for stored in orders if self._order_poll_at[stored.key] <= now]
         due_certificates = self._renewals_due(state, names, now)
         if due_orders or due_certificates:
-            authority = await self._connected(state, account)
-            if authority is None:
+            ca_client = await self._ensure_client(state, account)
+            if ca_client is None:
                 return 0.0
-            steps = [self._advance_order(authority, state, account, stored) for stored in due_orders]
-            steps += [self._update_renewal_time(authority, stored) for stored in due_certificates]
+            steps = [self._advance_order(ca_client, state, account, stored) for stored in due_orders]
+            steps += [self._update_renewal_time(ca_client, stored) for stored in due_certificates]
+            # Let all requests finish before the first error is raised.
             for outcome in await asyncio.gather(*steps, return_exceptions=True):
                 if outcome is not None:
                     raise outcome
-            await self._recover(account)
+            await self._record_ca_recovery(account)
 
-        poll_delays_s = [poll_at - now for poll_at in self._poll_at.values()]
+        poll_delays_s = [poll_at - now for poll_at in self._order_poll_at.values()]
         return max(0.0, min([IDLE_INTERVAL_S, *poll_delays_s]))
 
-    async def _connected(self, state: ClusterState, account: Versioned[AcmeAccount]) -> AcmeCa | None:
-        """Return the CA client, or None if the stored account has just changed."""
-        if self._authority is None:
+    async def _ensure_client(self, state: ClusterState, account: Versioned[AcmeAccount]) -> AcmeCa | None:
+        """Return the CA client, creating it and registering the account if necessary.
+
+        Returns None after it has updated or deleted the stored account. The caller must then start a new pass.
+        """
+        if self._ca_client is None:
             try:
                 key = parse_private_key(self._vault.decrypt(state, account.value.private_key))
             except SecretUndecryptable:
                 await self._records.commit(account.build_delete("ACME account key lost"))
                 return None
             assert isinstance(key, EllipticCurvePrivateKey), "as it was made"
-            self._authority = self._connect(key, account.value.url)
+            self._ca_client = self._connect(key, account.value.url)
 
         if not account.value.url:
             try:
-                url = await self._authority.register(self._email)
+                url = await self._ca_client.register(self._email)
             except CaRejectedRequest as error:
                 raise CaUnreachable(f"account registration failed: {error}", error.not_before_s) from error
             await self._records.commit(account.build_update("ACME account registered", url=url))
             return None
-        return self._authority
+        return self._ca_client
 
     async def _advance_order(
         self,
-        authority: AcmeCa,
+        ca_client: AcmeCa,
         state: ClusterState,
         account: Versioned[AcmeAccount],
         stored: Versioned[CertificateOrder],
     ) -> None:
-        """Advance an order by one step."""
+        """Advance an order by one step: create it at the CA if it has no URL yet, or else act on its status."""
         order = stored.value
         wait_s = 0.0
         try:
             if order.url:
-                status = await authority.fetch_order(order.url)
+                status = await ca_client.fetch_order(order.url)
                 step = next_order_step(
-                    order, status, account.value.thumbprint, self._acme.by_dns, self._proved, self._clock()
+                    order,
+                    status,
+                    account.value.thumbprint,
+                    self._acme.by_dns,
+                    self._submitted_challenge_urls,
+                    self._clock(),
                 )
-                wait_s = max(await self._execute_step(step, authority, state, stored), status.retry_after_s)
+                wait_s = max(await self._execute_step(step, ca_client, state, stored), status.retry_after_s)
             else:
-                status = await authority.create_order(order.names, self._replaced_certificate_id(state, order))
+                status = await ca_client.create_order(order.names, self._replaced_certificate_id(state, order))
                 await self._records.commit(
                     stored.build_update("certificate ordered", url=status.url, asked_at=self._clock())
                 )
@@ -283,15 +294,15 @@ class AcmeOrderManager:
             if error.kind == NO_ACCOUNT:
                 await self._records.commit(account.build_update("the CA no longer knows the account", url=""))
             else:
-                await self._fail(stored, AbandonOrder(error.names, str(error)), error.not_before_s)
+                await self._abandon_order(stored, AbandonOrder(error.names, str(error)), error.not_before_s)
         except (CertificateRefused, DnsChallengeFailed) as error:
-            await self._fail(stored, AbandonOrder({}, str(error)))
+            await self._abandon_order(stored, AbandonOrder({}, str(error)))
         except SecretUndecryptable:
             await self._records.commit(stored.build_delete("certificate key lost"))
-        self._poll_at[stored.key] = self._clock() + wait_s
+        self._order_poll_at[stored.key] = self._clock() + wait_s
 
     async def _execute_step(
-        self, step: OrderStep, authority: AcmeCa, state: ClusterState, stored: Versioned[CertificateOrder]
+        self, step: OrderStep, ca_client: AcmeCa, state: ClusterState, stored: Versioned[CertificateOrder]
     ) -> float:
         """Execute an order step and return the seconds to wait afterwards."""
         order = stored.value
@@ -302,21 +313,23 @@ class AcmeOrderManager:
             case ValidateChallenges(urls):
                 await self._dns.create_records(order.challenges)
                 for url in urls:
-                    with suppress(CaRejectedRequest):  # the CA has validated it in the meantime
-                        await authority.validate_challenge(url)
-                self._proved.update(urls)
+                    # The CA may reject the request if it has validated the challenge in the meantime.
+                    with suppress(CaRejectedRequest):
+                        await ca_client.validate_challenge(url)
+                self._submitted_challenge_urls.update(urls)
             case FinalizeOrder(url):
                 await self._dns.clean_up(order.challenges)
                 key = parse_private_key(self._vault.decrypt(state, order.private_key))
-                await authority.finalize_order(url, create_signing_request(order.names, key))
+                await ca_client.finalize_order(url, create_signing_request(order.names, key))
             case DownloadCertificate(url):
-                await self._store_certificate(state, stored, await authority.download_certificate(url))
+                await self._store_certificate(state, stored, await ca_client.download_certificate(url))
                 return 0.0
             case AbandonOrder():
-                await self._fail(stored, step)
+                await self._abandon_order(stored, step)
         return POLL_S
 
     async def _store_certificate(self, state: ClusterState, stored: Versioned[CertificateOrder], pem: bytes) -> None:
+        """Check a downloaded chain against the order's private key, then store it and delete the order."""
         order = stored.value
         chain = parse_certificate_chain(pem, parse_private_key(self._vault.decrypt(state, order.private_key)))
         certificate = Certificate(
@@ -335,9 +348,10 @@ class AcmeOrderManager:
         if await self._records.commit(plan_certificate_storage(stored, certificate, before)):
             log.info("certificate_issued", hosts=order.names, issuer=chain.issuer)
 
-    async def _fail(
+    async def _abandon_order(
         self, stored: Versioned[CertificateOrder], failure: AbandonOrder, not_before_s: float = 0.0
     ) -> None:
+        """Remove a failed order's DNS challenge records, and schedule its retry."""
         await self._dns.clean_up(stored.value.challenges)
         await self._records.commit(
             plan_order_retry(self._records.state, stored, failure, self._clock(), self._rng, not_before_s)
@@ -359,7 +373,10 @@ class AcmeOrderManager:
         return ""
 
     def _renewals_due(self, state: ClusterState, names: Collection[str], now: float) -> list[Versioned[Certificate]]:
-        """Return the certificates whose renewal information is due. A new leader spreads the first polls randomly."""
+        """Return the certificates for which it is time to ask the CA for a renewal window (RFC 9773).
+
+        A new leader spreads the first polls randomly over an hour.
+        """
         issued = [
             stored
             for stored in state.tables[CERTIFICATES].objects.values()
@@ -369,23 +386,23 @@ class AcmeOrderManager:
         poll_times = {}
         for stored in issued:
             first_poll_at = now + self._rng.uniform(0, interval_s_min)
-            poll_times[stored.key] = self._renewal_at.get(stored.key, first_poll_at)
-        self._renewal_at = poll_times
+            poll_times[stored.key] = self._renewal_poll_at.get(stored.key, first_poll_at)
+        self._renewal_poll_at = poll_times
 
         due_certificates = [stored for stored in issued if poll_times[stored.key] <= now]
-        return due_certificates[:RENEWALS_AT_ONCE]
+        return due_certificates[:RENEWAL_POLLS_PER_PASS_MAX]
 
-    async def _update_renewal_time(self, authority: AcmeCa, stored: Versioned[Certificate]) -> None:
+    async def _update_renewal_time(self, ca_client: AcmeCa, stored: Versioned[Certificate]) -> None:
         """Move a renewal into the CA's suggested window, which may be early because of a revocation."""
         certificate = stored.value
         interval_s_min, interval_s_max = RENEWAL_POLL_BOUNDS_S
         info = None
         with suppress(CaRejectedRequest):  # the CA may no longer know this certificate
-            info = await authority.fetch_renewal_info(acme_renewal_id(certificate.chain))
+            info = await ca_client.fetch_renewal_info(acme_renewal_id(certificate.chain))
         if info is None:
-            self._renewal_at[stored.key] = self._clock() + interval_s_max
+            self._renewal_poll_at[stored.key] = self._clock() + interval_s_max
             return
-        self._renewal_at[stored.key] = self._clock() + min(max(info.retry_after_s, interval_s_min), interval_s_max)
+        self._renewal_poll_at[stored.key] = self._clock() + min(max(info.retry_after_s, interval_s_min), interval_s_max)
 
         renew_at = fit_renewal_into_window(certificate.renew_at, info.window, self._rng)
         if renew_at != certificate.renew_at:

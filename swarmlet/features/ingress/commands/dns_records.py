@@ -10,15 +10,15 @@ LOOKUP_TIMEOUT_S = 3.0
 LOOKUPS_MAX = 32
 
 
-def describe_dns(hosts: Sequence[str], needed: Sequence[str]) -> Iterator[str]:
-    """Yield a line for each host about its DNS records. `needed` are the ingress's public addresses."""
-    records = ", ".join(f"{'AAAA' if ':' in address else 'A'} {address}" for address in needed)
+def describe_dns(hosts: Sequence[str], ingress_addresses: Sequence[str]) -> Iterator[str]:
+    """Yield a line for each host about its DNS records. `ingress_addresses` are the ingress's public addresses."""
+    records = ", ".join(f"{'AAAA' if ':' in address else 'A'} {address}" for address in ingress_addresses)
     resolved = resolve_hosts(hosts)
     for host in hosts:
         addresses = resolved.get(host)
-        if not needed:
+        if not ingress_addresses:
             advice = "no ingress node has a public address: point its DNS records to what forwards to the nodes"
-        elif addresses and addresses <= set(needed):
+        elif addresses and addresses <= set(ingress_addresses):
             yield f"{host}: DNS is correct: it resolves to {_join(addresses)} (the ingress has {records})"
             continue
         else:
@@ -33,19 +33,22 @@ def describe_dns(hosts: Sequence[str], needed: Sequence[str]) -> Iterator[str]:
 
 
 def resolve_hosts(hosts: Sequence[str]) -> dict[str, set[str]]:
-    """Look up host names in parallel. The result lacks those whose lookup failed or took too long."""
+    """Look up host names in parallel, and return the addresses of each.
+
+    A name that does not exist gets an empty set. A name whose lookup failed or timed out is omitted.
+    """
     resolved: dict[str, set[str]] = {}
 
     def resolve(host: str) -> None:
         try:
-            # The final dot rules out the resolver's search domains.
+            # A wildcard is tested with a made-up label. The final dot disables the resolver's search domains.
             answers = socket.getaddrinfo(host.replace("*", "swarmlet-wildcard") + ".", None)
-            resolved[host] = {str(ip_address(answer[4][0])) for answer in answers}
+            resolved[host] = {str(ip_address(socket_address[0])) for *_, socket_address in answers}
         except (OSError, UnicodeError) as error:
             if isinstance(error, socket.gaierror) and error.errno in (socket.EAI_NONAME, socket.EAI_NODATA):
                 resolved[host] = set()
 
-    # A lookup cannot be cancelled, and only a daemon thread lets the command exit meanwhile.
+    # A lookup cannot be cancelled. Daemon threads let the command exit while a lookup is still running.
     threads = [threading.Thread(target=resolve, args=(host,), daemon=True) for host in hosts[:LOOKUPS_MAX]]
     deadline = time.monotonic() + LOOKUP_TIMEOUT_S
     for thread in threads:

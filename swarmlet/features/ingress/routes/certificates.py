@@ -37,6 +37,7 @@ def list_certificates(snapshot: ClusterSnapshot, call: Call) -> list[Certificate
 
 
 def _view(snapshot: ClusterSnapshot, acme: AcmeSettings, host: str, certificate: Certificate | None) -> CertificateView:
+    """Describe a host's certificate and its next renewal. A host without a certificate uses the internal CA."""
     state = snapshot.state
     renewal_at = certificate.renew_at if certificate is not None else 0.0
     if (order := _find_order(state, host)) is not None:

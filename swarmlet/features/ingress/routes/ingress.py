@@ -67,7 +67,10 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
 def _route_views(
     snapshot: ClusterSnapshot, service: Service, certificates: Mapping[str, Certificate], acme: AcmeSettings
 ) -> Iterator[IngressRouteView]:
-    running = [task.value for task in snapshot.state.tasks_of(service.id) if task.value.desired is DesiredTaskState.RUN]
+    """Yield a view of each of the service's ingress routes, with its task counts and certificate."""
+    desired_tasks = [
+        task.value for task in snapshot.state.tasks_of(service.id) if task.value.desired is DesiredTaskState.RUN
+    ]
     for route, policy in service.spec.served_routes:
         trust = ""
         if not policy.is_passthrough:
@@ -78,8 +81,8 @@ def _route_views(
             exact=policy.is_exact,
             service=service.id,
             port=route.port,
-            ready=sum(map(snapshot.is_ready, running)),
-            desired=len(running),
+            ready=sum(map(snapshot.is_ready, desired_tasks)),
+            desired=len(desired_tasks),
             http=policy.plain,
             redirect=policy.redirect,
             denied=policy.is_denied,
@@ -116,6 +119,7 @@ def _ingress_nodes(snapshot: ClusterSnapshot) -> list[ObservedNode]:
 
 
 def _port_problems(snapshot: ClusterSnapshot, node: ObservedNode) -> list[str]:
+    """Return a message for each ingress port that the node does not serve."""
     problems = []
     for port in snapshot.http_ports:
         if reason := port_closed_reason(node, port):
@@ -124,6 +128,7 @@ def _port_problems(snapshot: ClusterSnapshot, node: ObservedNode) -> list[str]:
 
 
 def _floating_ip_views(nodes: list[ObservedNode]) -> Iterator[FloatingIpView]:
+    """Yield each floating IP with the node that holds it, the standby nodes, and the nodes that cannot hold it."""
     vips_by_node = {node.name: node.facts.vips for node in nodes if node.facts}
     addresses: set[str] = set()
     for vips in vips_by_node.values():

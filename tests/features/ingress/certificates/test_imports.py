@@ -28,7 +28,7 @@ async def test_newer_files_are_reimported_and_older_files_are_ignored(tmp_path: 
     await until(lambda: world.certificates[0].valid_from > NOW)
     (newer,) = world.certificates
     file.write_bytes(SIGNER.issue_certificate([SHOP], NOW))
-    await until(lambda: files._seen[file][0] == file.read_bytes())
+    await until(lambda: files._imported_contents[file][0] == file.read_bytes())
 
     assert world.certificates == [newer]
     running.cancel()

@@ -13,7 +13,7 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, not_found_er
 def plan_certificate_renewal(state: ClusterState, host: str) -> Transaction:
     """Build the transaction that renews a host's ACME certificate now, skipping any retry backoff."""
     reason = f"renew the certificate of {host}"
-    # If the host has an order already, only its backoff ends.
+    # If the host already has an order, end its backoff. Otherwise make the host's certificate due for renewal.
     orders = state.tables[ORDERS].objects.values()
     steps = [order.build_update(reason, wait_until=0.0) for order in orders if host in order.value.names]
     if not steps:

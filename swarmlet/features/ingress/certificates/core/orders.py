@@ -1,12 +1,12 @@
 """The ACME order state machine (RFC 8555, 7.1.6), driven by stored state and the CA's responses. Pure.
 
 - Challenge responses are committed before the CA is asked to validate them, and the private key before any request. The
-  CA knows everything else, so a new leader queries it and continues.
+  CA holds the rest of an order's state, so a new leader asks the CA for it and continues the order.
 - Each failure switches the challenge type: port 443 may be reachable where port 80 is not.
 - Retries back off from 5 minutes to 12 hours, so no name fails more than four times an hour (Let's Encrypt allows
   five).
-- If a name fails validation and has no valid certificate to lose, its backoff grows to a month, since its DNS points
-  elsewhere.
+- If a name fails validation and has no valid certificate, its backoff grows to a month, since its DNS records probably
+  point elsewhere.
 """
 
 from collections.abc import Collection, Mapping
@@ -25,8 +25,8 @@ RETRIES = Backoff(300.0, 43_200.0)
 UNREACHABLE_NAME_RETRIES = Backoff(RETRIES.initial_s, 30 * 86_400.0)
 JITTER = 0.2
 """Applied in both directions, so that names that failed together are not retried together."""
-UNDECIDED_S_MAX = 3600.0
-"""How long an order may stay undecided. A CA usually takes seconds."""
+ORDER_TIMEOUT_S = 3600.0
+"""How long the CA may take to complete or reject an order. It usually takes seconds."""
 RENEWAL_LIFETIME_FRACTION = 2 / 3
 """The fraction of a certificate's lifetime after which it is renewed, unless the CA suggests otherwise."""
 RENEWAL_SPREAD = 0.02
@@ -56,7 +56,7 @@ class AcmeOrderStatus(Struct, frozen=True):
 
     url: str
     status: str
-    questions: tuple[AcmeAuthorization, ...] = ()
+    authorizations: tuple[AcmeAuthorization, ...] = ()
     finalize_url: str = ""
     certificate_url: str = ""
     problem: str = ""
@@ -104,12 +104,17 @@ OrderStep = PublishChallenges | ValidateChallenges | FinalizeOrder | DownloadCer
 
 
 def next_order_step(
-    order: CertificateOrder, status: AcmeOrderStatus, thumbprint: str, by_dns: bool, proved: Collection[str], now: float
+    order: CertificateOrder,
+    status: AcmeOrderStatus,
+    thumbprint: str,
+    by_dns: bool,
+    submitted_urls: Collection[str],
+    now: float,
 ) -> OrderStep:
     """Decide the next step of an ACME order.
 
-    `thumbprint` is the account key's. `proved` holds the challenge URLs that this leader has already asked the CA to
-    validate.
+    `thumbprint` identifies the account's key. `submitted_urls` are the challenges that this leader has already asked
+    the CA to validate.
     """
     match status.status:
         case "ready":
@@ -118,16 +123,18 @@ def next_order_step(
             return DownloadCertificate(status.certificate_url)
         case "invalid":
             problems = {
-                authorization.name: authorization.problem for authorization in status.questions if authorization.problem
+                authorization.name: authorization.problem
+                for authorization in status.authorizations
+                if authorization.problem
             }
             return AbandonOrder(problems, status.problem or "the CA marked the order as invalid")
-    if now > order.asked_at + UNDECIDED_S_MAX:
+    if now > order.asked_at + ORDER_TIMEOUT_S:
         return AbandonOrder({}, "the CA did not complete the order in time")
     if status.status != "pending":
         return WaitForCa()
 
     # Choose a challenge for each name that the CA has not validated yet.
-    pending = [authorization for authorization in status.questions if authorization.status == "pending"]
+    pending = [authorization for authorization in status.authorizations if authorization.status == "pending"]
     offers = {}
     for authorization in pending:
         offer = _choose_challenge(authorization, order.failures, by_dns)
@@ -137,7 +144,7 @@ def next_order_step(
     if unprovable_names:
         return AbandonOrder(dict.fromkeys(unprovable_names, "the CA offers no challenge that the cluster can solve"))
 
-    # Every node must be able to answer before the CA is asked to validate.
+    # The CA's request may reach any node, so the answers are committed before the CA is asked to validate.
     challenges = []
     for name, offer in offers.items():
         answer = f"{offer.token}.{thumbprint}"
@@ -145,11 +152,14 @@ def next_order_step(
     if not set(challenges) <= set(order.challenges):
         return PublishChallenges(tuple(challenges))
 
-    unproved_urls = tuple(offer.url for offer in offers.values() if offer.is_pending and offer.url not in proved)
-    return ValidateChallenges(unproved_urls) if unproved_urls else WaitForCa()
+    unsubmitted_urls = tuple(
+        offer.url for offer in offers.values() if offer.is_pending and offer.url not in submitted_urls
+    )
+    return ValidateChallenges(unsubmitted_urls) if unsubmitted_urls else WaitForCa()
 
 
 def _choose_challenge(authorization: AcmeAuthorization, failures: int, by_dns: bool) -> AcmeChallengeOffer | None:
+    """Choose one of the challenges that the CA offers for a name, or None if the cluster can solve none of them."""
     methods = [ChallengeType.DNS] if by_dns else []
     if not authorization.name.startswith(WILDCARD):
         methods += [ChallengeType.HTTP, ChallengeType.TLS]
@@ -169,21 +179,22 @@ def _choose_challenge(authorization: AcmeAuthorization, failures: int, by_dns: b
 def plan_order_retry(
     state: ClusterState,
     stored: Versioned[CertificateOrder],
-    why: AbandonOrder,
+    failure: AbandonOrder,
     now: float,
     rng: Random,
     not_before_s: float,
 ) -> Transaction:
     """Build the transaction that records a failed order and schedules a retry after at least `not_before_s`.
 
-    Each name at fault backs off in an order of its own. The other names become due again.
+    Each name that failed gets a separate order, which backs off. The remaining names are ordered again without delay.
     """
     order = stored.value
-    failed_names = [name for name in stored.value.names if name in why.problems]
+    failed_names = [name for name in stored.value.names if name in failure.problems]
     failures = order.failures + 1
     certificates = select_certificates(state, failed_names, now)
     has_valid_certificate = any(name in certificates and now < certificates[name].expires_at for name in failed_names)
-    # A name that fails validation and has no certificate to lose probably points elsewhere.
+    # If a name fails validation and has no valid certificate, its DNS records probably point elsewhere, so its retries
+    # back off much further.
     retries = UNREACHABLE_NAME_RETRIES if failed_names and not has_valid_certificate else RETRIES
     wait_s = max(retries.delay_s(failures) * rng.uniform(1 - JITTER, 1 + JITTER), not_before_s)
     waiting_order = order.model_copy(
@@ -191,17 +202,17 @@ def plan_order_retry(
     )
 
     if not failed_names or len(order.names) == 1:
-        problem = next(iter(why.problems.values()), why.problem)
+        problem = next(iter(failure.problems.values()), failure.problem)
         return build_write(waiting_order.model_copy(update={"problem": problem}), stored, "certificate order failed")
 
     # Split the order, so that one bad name does not hold up the others.
-    steps = []
+    transactions = []
     for name in failed_names:
-        retry = waiting_order.model_copy(update={"name": name, "names": (name,), "problem": why.problems[name]})
-        steps.append(build_write(retry, stored if retry.key == stored.key else None, ""))
+        retry = waiting_order.model_copy(update={"name": name, "names": (name,), "problem": failure.problems[name]})
+        transactions.append(build_write(retry, stored if retry.key == stored.key else None, ""))
     if order.name not in failed_names:
-        steps.append(stored.build_delete())
-    return reduce(Transaction.merge, steps)
+        transactions.append(stored.build_delete())
+    return reduce(Transaction.merge, transactions)
 
 
 def plan_certificate_storage(
@@ -213,8 +224,8 @@ def plan_certificate_storage(
 
 def renewal_time(valid_from: float, expires_at: float, rng: Random) -> float:
     """Return when to renew a certificate, with jitter so that certificates issued together are spread out."""
-    life_s = expires_at - valid_from
-    return valid_from + life_s * (RENEWAL_LIFETIME_FRACTION + rng.uniform(-RENEWAL_SPREAD, RENEWAL_SPREAD))
+    lifetime_s = expires_at - valid_from
+    return valid_from + lifetime_s * (RENEWAL_LIFETIME_FRACTION + rng.uniform(-RENEWAL_SPREAD, RENEWAL_SPREAD))
 
 
 def fit_renewal_into_window(renew_at: float, window: tuple[float, float], rng: Random) -> float:

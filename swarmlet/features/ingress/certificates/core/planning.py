@@ -55,7 +55,8 @@ def names_needing_acme(state: ClusterState, hosts: Collection[str], acme: AcmeOp
         if host not in imported_names and wildcard_for(host) not in imported_names:
             candidates.add(host)
 
-    # A wildcard covers its hosts, unless its order fails and it has no valid certificate.
+    # A host needs no certificate of its own if a wildcard covers it. The exception is a wildcard whose order is failing
+    # and that has no valid certificate.
     failing_names: set[str] = set()
     for order in state.tables[ORDERS].objects.values():
         if order.value.failures:
@@ -76,7 +77,7 @@ def plan_due_orders(
     for order in orders:
         ordered_names.update(order.value.names)
 
-    # Of a name's certificates from this CA, the one that expires last counts.
+    # For each name, find the certificate from this CA that expires last.
     latest_by_name: dict[str, Certificate] = {}
     certificates = certificates_from_sources(state, CertificateSource.ACME)
     for certificate in sorted(certificates, key=lambda certificate: certificate.expires_at):
@@ -98,11 +99,12 @@ def plan_due_orders(
 
 
 def _group_names(names: list[str]) -> Iterator[tuple[str, ...]]:
+    """Yield the groups of new names that will share a certificate. Usually each name gets its own."""
     by_domain: dict[str, list[str]] = {}
     for name in names:
         by_domain.setdefault(wildcard_for(name), []).append(name)
     for domain_names in by_domain.values():
-        # CAs limit certificates per domain and week, so many new names share some.
+        # CAs limit the certificates per domain and week, so many new names in one domain share certificates.
         size = NAMES_PER_CERTIFICATE_MAX if len(domain_names) > SEPARATE_CERTIFICATES_MAX else 1
         for start in range(0, len(domain_names), size):
             yield tuple(domain_names[start : start + size])
