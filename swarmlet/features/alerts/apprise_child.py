@@ -1,9 +1,9 @@
-"""The program that sends one notification through apprise, which takes 50 MB and blocks.
+"""Sends one notification with the apprise library. It is a separate program because apprise blocks and takes 50 MB.
 
 It reads a JSON request from standard input, so that the URL is in no argument list. If it fails, it prints a fixed
-message: those of apprise quote URLs and responses.
+message, because apprise's own error messages quote URLs and responses.
 
-It connects only to the agent's guard (`swarmlet.outbound.guard`), which checks each address and chooses the proxy.
+It connects only to the guard (`swarmlet.outbound.guard`): a SOCKS proxy in the agent that checks each destination.
 """
 
 import json
@@ -35,6 +35,7 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
     settings = url_to_dict(url)  # type: ignore[no-untyped-call]
     if not settings or settings["schema"] not in schemes:
         return "the URL is not that of a supported service"
+    # "qsd" holds the URL's query parameters. Reject those that would make apprise read a local file.
     if "template" in settings["qsd"]:
         return "the URL names a template, and files are not read"
     if not PGP_PARAMETERS.isdisjoint(settings["qsd"]):
@@ -45,7 +46,8 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
     # A parameter or a provider's defaults can turn TLS off, whatever the scheme.
     if getattr(service, "secure_mode", None) == "insecure" and "mailto" not in schemes:
         return "the URL turns TLS off, which needs --plaintext"
-    body = GROUP_MENTION.sub("@\N{ZERO WIDTH SPACE}", body)  # it may quote a container
+    # The text may quote a container's output, which must not be able to ping a whole chat channel.
+    body = GROUP_MENTION.sub("@\N{ZERO WIDTH SPACE}", body)
     with tempfile.NamedTemporaryFile("w", suffix=".pem") as ca_file:
         print(ca, file=ca_file, flush=True)
         trusted = ca_file.name if ca else ssl.get_default_verify_paths().cafile or ""
@@ -69,7 +71,7 @@ def confine_to_guard(guard_url: str) -> None:
         return _connect_through(guard, *address)
 
     sys.addaudithook(refuse_other_connections)
-    # requests would need another package to use SOCKS by itself.
+    # Patch the function that `requests` connects with. Its own SOCKS support would need another package.
     urllib3.util.connection.create_connection = create_connection
     socket.create_connection = create_connection  # type: ignore[assignment]  # for smtplib
     os.environ["no_proxy"] = "*"
@@ -79,10 +81,13 @@ def _connect_through(guard: SplitResult, host: str, port: int) -> socket.socket:
     """Connect with SOCKS 5 and a password (RFC 1928 and 1929). The agent enforces the deadline."""
     connection = socket.socket()
     connection.connect((guard.hostname, guard.port))
+    # Version 5, one authentication method: user name and password.
     greeting = b"\x05\x01\x02"
     login = b"\x01" + _prefix_length(guard.username or "") + _prefix_length(guard.password or "")
+    # Version 5, CONNECT, a reserved byte, and a destination given as a domain name.
     request = b"\x05\x01\x00\x03" + _prefix_length(host) + port.to_bytes(2)
     connection.sendall(greeting + login + request)
+    # The three replies have 2, 2 and 10 bytes: method accepted, login succeeded, connection established.
     replies = connection.recv(2 + 2 + 10, socket.MSG_WAITALL)
     if not replies.startswith(b"\x05\x02" + b"\x01\x00" + b"\x05\x00"):
         connection.close()

@@ -35,7 +35,7 @@ class DeployResultSender:
         self._cluster = cluster
         self._start_sender = start_sender
         self._outbound = outbound
-        self._busy: set[str] = set()
+        self._busy_receivers: set[str] = set()
         self._failures: dict[str, tuple[int, str]] = {}
         """By receiver: the number of failures in a row, and the last error."""
 
@@ -44,8 +44,8 @@ class DeployResultSender:
         state = self._consensus.replica.state
         unsent = find_unsent_results(state, now)
         self._failures = {name: failure for name, failure in self._failures.items() if name in unsent}
-        for name in unsent.keys() - self._busy:
-            self._busy.add(name)
+        for name in unsent.keys() - self._busy_receivers:
+            self._busy_receivers.add(name)
             self._start_sender(self._deliver(state.tables[RECEIVERS].objects[name].value, unsent[name]))
 
     def problems(self) -> list[str]:
@@ -59,23 +59,26 @@ class DeployResultSender:
         return messages
 
     async def _deliver(self, receiver: AlertReceiver, result: Activity) -> None:
+        """Send one deploy result. After a failure, keep the receiver marked as busy for the backoff delay."""
         name = receiver.name
         notification = AlertNotification.from_deploy_result(result, self._cluster)
         try:
             await notify_receiver(self._outbound, self._vault, self._consensus.replica.state, receiver, notification)
             self._failures.pop(name, None)
-            await self._record(name, result)
+            await self._mark_sent(name, result)
         except Exception as error:  # a receiver must not crash the agent
             is_expected = isinstance(error, NotificationNotDelivered)
             problem = str(error) if is_expected else type(error).__name__
             log.warning("deploy_result_not_delivered", receiver=name, error=problem, exc_info=not is_expected)
-            count = self._failures.get(name, (0, ""))[0] + 1
+            previous_count, _ = self._failures.get(name, (0, ""))
+            count = previous_count + 1
             self._failures[name] = count, problem
             await asyncio.sleep(RETRY.delay_s(count))
         finally:
-            self._busy.discard(name)
+            self._busy_receivers.discard(name)
 
-    async def _record(self, receiver: str, result: Activity) -> None:
+    async def _mark_sent(self, receiver: str, result: Activity) -> None:
+        """Record in the cluster state that a receiver has accepted a result, retrying until that is committed."""
         for _ in range(RECORD_ATTEMPTS_MAX):
             stored = self._consensus.replica.state.tables[ACTIVITY].objects.get(result.id)
             if stored is None or receiver in stored.value.sent_to:

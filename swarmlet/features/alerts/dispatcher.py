@@ -27,13 +27,13 @@ CHANGES_PER_PASS_MAX = 8
 CONCURRENT_SENDS_MAX = 4
 """The limit is per receiver, so a slow receiver does not delay the others."""
 VERDICT_TIMEOUT_S = 2.0
-# Without a leader each attempt takes five seconds, so an outcome survives an hour without a quorum.
+# Without a leader each attempt takes five seconds, so recording a delivery's outcome is retried for over an hour.
 RECORD_ATTEMPTS_MAX = 1000
 RECORD_RETRY_S = 0.2
 
 VerdictProvider = Callable[[ServiceId], Awaitable[str]]
 SenderStarter = Callable[[Coroutine[Any, Any, None]], object]
-"""Starts a delivery in a task, whose owner outlasts the term."""
+"""Runs a delivery in a background task that is not cancelled when this node stops being the leader."""
 log = structlog.get_logger()
 
 
@@ -42,64 +42,69 @@ class AlertDispatcher:
 
     def __init__(
         self,
-        book: IncidentStore,
+        store: IncidentStore,
         state: Callable[[], ClusterState],
         vault: Vault,
         outbound: OutboundRules,
         cluster: str,
-        verdict: VerdictProvider,
+        diagnose: VerdictProvider,
         start_sender: SenderStarter,
     ) -> None:
-        self._store = book
+        self._store = store
         self._state = state
         self._vault = vault
         self._cluster = cluster
-        self._verdict = verdict
+        self._diagnose = diagnose
         self._outbound = outbound
-        self._sending: set[tuple[str, str]] = set()
+        self._deliveries_in_flight: set[tuple[str, str]] = set()
+        """The (incident id, receiver name) of each delivery that is running."""
         self._start_sender = start_sender
-        self.begin_term(book)
+        self.begin_term(store)
 
     def begin_term(self, store: IncidentStore) -> None:
-        """Reset the hold and retry timers for a new term, and write its changes of incidents through `store`."""
+        """Reset all timers for a new leadership term, and write incident changes through `store` from now on."""
         self._term_store = store
         self._tracker = IncidentTracker()
         self._schedule = NotificationSchedule()
 
-    async def process_conditions(self, conditions: Collection[AlertCondition], wall: float) -> None:
+    async def process_conditions(self, conditions: Collection[AlertCondition], unix_now: float) -> None:
         """Update the incidents from the conditions, and start the due deliveries. Raises `SwarmletError`."""
         store = self._term_store
         before = {incident.id: incident for incident in self._store.all()}
-        changes = self._tracker.evaluate(conditions, list(before.values()), time.monotonic(), wall)
+        changes = self._tracker.evaluate(conditions, list(before.values()), time.monotonic(), unix_now)
 
-        for incident in await asyncio.gather(*map(self._with_verdict, changes.opened[:CHANGES_PER_PASS_MAX])):
+        for incident in await asyncio.gather(*map(self._add_diagnosis, changes.opened[:CHANGES_PER_PASS_MAX])):
             if await store.compare_and_swap(None, incident):
                 log.warning(
                     "incident_opened", rule=incident.rule.value, subject=incident.subject, summary=incident.summary
                 )
         for incident in changes.changed[:CHANGES_PER_PASS_MAX]:
             await store.compare_and_swap(before[incident.id], incident)
-        for incident in changes.forgotten[:CHANGES_PER_PASS_MAX]:
+        for incident in changes.deleted[:CHANGES_PER_PASS_MAX]:
             await store.compare_and_swap(incident, None)
 
+        # Start each due delivery, unless it is already running or its receiver has too many running.
         incidents = {incident.id: incident for incident in store.all()}
-        holding = {condition.key for condition in conditions}
-        for due in self._schedule.due_attempts(self._state(), incidents.values(), holding, time.monotonic(), wall):
-            delivery = (due.incident, due.receiver)
-            if delivery in self._sending:
+        active_keys = {condition.key for condition in conditions}
+        for attempt in self._schedule.due_attempts(
+            self._state(), incidents.values(), active_keys, time.monotonic(), unix_now
+        ):
+            delivery = (attempt.incident, attempt.receiver)
+            if delivery in self._deliveries_in_flight:
                 continue
-            running_count = sum(receiver == due.receiver for _, receiver in self._sending)
+            running_count = sum(receiver == attempt.receiver for _, receiver in self._deliveries_in_flight)
             if running_count < CONCURRENT_SENDS_MAX:
-                self._sending.add(delivery)
-                self._start_sender(self._deliver(due, incidents[due.incident]))
+                self._deliveries_in_flight.add(delivery)
+                self._start_sender(self._deliver(attempt, incidents[attempt.incident]))
 
-    async def _with_verdict(self, incident: Incident) -> Incident:
+    async def _add_diagnosis(self, incident: Incident) -> Incident:
+        """Return the incident with its likely cause (`verdict`), or unchanged if there is no diagnosis in time."""
         # Only services are diagnosed.
         if not incident.stack or incident.rule.startswith(("volume-", "backup-", "image-")):
             return incident
         try:
             async with asyncio.timeout(VERDICT_TIMEOUT_S):
-                verdict = await self._verdict(ServiceId(incident.subject))
+                verdict = await self._diagnose(ServiceId(incident.subject))
         except Exception as error:  # send the alert without a verdict
             log.warning(
                 "alert_diagnosis_failed", subject=incident.subject, exc_info=not isinstance(error, TimeoutError)
@@ -107,42 +112,47 @@ class AlertDispatcher:
             return incident
         return incident.model_copy(update={"verdict": truncate_alert_text(verdict)})
 
-    async def _deliver(self, due: DeliveryAttempt, incident: Incident) -> None:
+    async def _deliver(self, attempt: DeliveryAttempt, incident: Incident) -> None:
+        """Claim a delivery attempt in the store, send the notification, and record the outcome."""
         try:
-            if await self._record(due, incident.deliveries.get(due.receiver), due.delivery):
-                problem = await self._send(due, incident)
-                outcome = due.delivery.model_copy(update={"is_sent": not problem, "problem": problem})
-                await self._record(due, due.delivery, outcome)
+            if await self._record_delivery(attempt, incident.deliveries.get(attempt.receiver), attempt.delivery):
+                problem = await self._send(attempt, incident)
+                outcome = attempt.delivery.model_copy(update={"is_sent": not problem, "problem": problem})
+                await self._record_delivery(attempt, attempt.delivery, outcome)
         except Exception:  # a receiver must not crash the agent; the outcome stays unknown
-            log.exception("alert_delivery_crashed", incident=due.incident, receiver=due.receiver)
+            log.exception("alert_delivery_crashed", incident=attempt.incident, receiver=attempt.receiver)
         finally:
-            self._sending.discard(due[:2])
+            self._deliveries_in_flight.discard((attempt.incident, attempt.receiver))
 
-    async def _send(self, due: DeliveryAttempt, incident: Incident) -> str:
+    async def _send(self, attempt: DeliveryAttempt, incident: Incident) -> str:
         """Send a notification. Return the error message, or an empty string on success."""
-        receiver = self._state().tables[RECEIVERS].objects.get(due.receiver)
+        receiver = self._state().tables[RECEIVERS].objects.get(attempt.receiver)
         if receiver is None:
             return "the receiver was removed"
-        notification = AlertNotification.from_incident(incident, self._cluster, due.delivery.is_resolution)
+        notification = AlertNotification.from_incident(incident, self._cluster, attempt.delivery.is_resolution)
         try:
             await notify_receiver(self._outbound, self._vault, self._state(), receiver.value, notification)
         except NotificationNotDelivered as error:
-            log.warning("alert_not_delivered", notification=notification.id, receiver=due.receiver, error=str(error))
+            log.warning(
+                "alert_not_delivered", notification=notification.id, receiver=attempt.receiver, error=str(error)
+            )
             return truncate_alert_text(str(error))
-        log.info("alert_delivered", notification=notification.id, receiver=due.receiver)
+        log.info("alert_delivered", notification=notification.id, receiver=attempt.receiver)
         return ""
 
-    async def _record(self, due: DeliveryAttempt, before: AlertDelivery | None, after: AlertDelivery) -> bool:
+    async def _record_delivery(
+        self, attempt: DeliveryAttempt, before: AlertDelivery | None, after: AlertDelivery
+    ) -> bool:
         """Update a delivery's status by compare-and-swap. Return False if another sender has taken it over."""
         for _ in range(RECORD_ATTEMPTS_MAX):
-            incident = self._store.get(due.incident)
-            if incident is None or incident.deliveries.get(due.receiver) != before:
+            incident = self._store.get(attempt.incident)
+            if incident is None or incident.deliveries.get(attempt.receiver) != before:
                 return False
-            changed = incident.model_copy(update={"deliveries": {**incident.deliveries, due.receiver: after}})
+            changed = incident.model_copy(update={"deliveries": {**incident.deliveries, attempt.receiver: after}})
             try:
                 if await self._store.compare_and_swap(incident, changed):
                     return True
             except (SwarmletError, TimeoutError) as error:
-                log.info("delivery_not_recorded", incident=due.incident, error=str(error))
+                log.info("delivery_not_recorded", incident=attempt.incident, error=str(error))
             await asyncio.sleep(RECORD_RETRY_S)
         return False

@@ -25,7 +25,8 @@ from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.state import ClusterState
 from swarmlet.outbound.rules import OutboundRules
 
-# While nothing is wrong, no timer is running, and changes of the state or of gossip start an evaluation.
+# The rules are evaluated every INTERVAL_S while a condition or incident is active. Otherwise they are evaluated when
+# the state or the gossip changes, and at least every HEALTHY_INTERVAL_S.
 INTERVAL_S = 1.0
 HEALTHY_INTERVAL_S = 10.0
 RULES = (
@@ -59,21 +60,24 @@ class AlertEvaluator:
         self._state = state
         self.agent_grace_s = agent_grace_s
         self.senders = TaskScope("alert deliveries")
-        """They outlast the term: a cancelled sender could not record its success, and the alert would be repeated."""
-        self._stored = RaftIncidentStore(consensus)
-        self._local = MemoryIncidentStore()
-        self._as_leader, self._as_voter = (
+        """The tasks that send notifications. They keep running when this node stops being the leader.
+
+        A cancelled task could not record that it has succeeded, and the next leader would send the alert again.
+        """
+        self._raft_incidents = RaftIncidentStore(consensus)
+        self._local_incidents = MemoryIncidentStore()
+        self._leader_dispatcher, self._voter_dispatcher = (
             AlertDispatcher(store, state, vault, outbound, cluster, verdict, self.senders.spawn)
-            for store in (self._stored, self._local)
+            for store in (self._raft_incidents, self._local_incidents)
         )
-        self._results = DeployResultSender(consensus, vault, outbound, cluster, self.senders.spawn)
+        self._deploy_results = DeployResultSender(consensus, vault, outbound, cluster, self.senders.spawn)
 
     def build_duty(self) -> LeaderDuty:
         """Return the duty that evaluates all rules."""
         return LeaderDuty(
             name="alerts",
             purpose="evaluate the alert rules",
-            begin=self._begin,
+            begin=self._begin_term,
             signals=[self._membership.changed],
             pause_s=INTERVAL_S,
             interval_s=HEALTHY_INTERVAL_S,
@@ -83,45 +87,47 @@ class AlertEvaluator:
         """Evaluate `quorum-lost`, which no leader can report, until cancelled."""
         while True:
             await sleep_until_next_interval(INTERVAL_S)
-            if self._state().tables[RECEIVERS].objects:  # its incident cannot be stored, only sent
+            # Without a quorum the incident cannot be stored, only sent, so it is pointless without receivers.
+            if self._state().tables[RECEIVERS].objects:
                 is_leaderless = self._consensus.is_voter and self._consensus.leader_id is None
                 if not is_leaderless:
-                    self._local.drop_undelivered()
-                conditions = [*check_quorum_lost(self._facts())] if is_leaderless else []
-                await self._as_voter.process_conditions(conditions, self._clocks.now())
+                    self._local_incidents.drop_undelivered()
+                conditions = [*check_quorum_lost(self._build_context())] if is_leaderless else []
+                await self._voter_dispatcher.process_conditions(conditions, self._clocks.now())
 
-    def _begin(self, term: Term) -> Step:
-        self._as_leader.begin_term(RaftIncidentStore(self._consensus, term))
+    def _begin_term(self, term: Term) -> Step:
+        self._leader_dispatcher.begin_term(RaftIncidentStore(self._consensus, term))
         return self._evaluate_rules
 
     async def _evaluate_rules(self) -> StepResult:
-        facts = self._facts()
-        self._results.start_due(facts.now)
+        """Run one pass on the leader: send deploy results, evaluate all rules, and update the incidents."""
+        context = self._build_context()
+        self._deploy_results.start_due(context.now)
         conditions: list[AlertCondition] = []
         for rule in RULES:
-            conditions.extend(rule(facts))
-        await self._as_leader.process_conditions(conditions, facts.now)
-        has_timers = conditions or any(incident.resolved_at is None for incident in self._stored.all())
-        return StepResult(wake_at=facts.now + INTERVAL_S if has_timers else inf)
+            conditions.extend(rule(context))
+        await self._leader_dispatcher.process_conditions(conditions, context.now)
+        has_timers = conditions or any(incident.resolved_at is None for incident in self._raft_incidents.all())
+        return StepResult(wake_at=context.now + INTERVAL_S if has_timers else inf)
 
     def problems(self) -> list[str]:
         """Return a message for each receiver that notifications fail to reach."""
-        incidents = [*self._stored.all(), *self._local.all()]
-        return [*delivery_problems(self._state(), incidents), *self._results.problems()]
+        incidents = [*self._raft_incidents.all(), *self._local_incidents.all()]
+        return [*delivery_problems(self._state(), incidents), *self._deploy_results.problems()]
 
-    def _facts(self) -> AlertContext:
+    def _build_context(self) -> AlertContext:
         consensus = self._consensus
-        silent = set()
+        unresponsive = set()
         for follower, progress in consensus.raft.replication_progress().items():
             if not progress.recently_active:
-                silent.add(follower)
+                unresponsive.add(follower)
         return AlertContext(
             self._state(),
             self._membership.observed(),
             consensus.node_id,
             self._clocks.now(),
             consensus.raft.membership.voters,
-            frozenset(silent - {consensus.node_id}),
+            frozenset(unresponsive - {consensus.node_id}),
             self.agent_grace_s,
             self._clocks.clock_jumped_at,
         )

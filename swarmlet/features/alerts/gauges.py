@@ -2,7 +2,7 @@
 
 Only readings beyond their thresholds are gossiped, and their values are refreshed once a minute.
 
-Host clock: this module measures how far it is from the voters' clocks.
+Host clock: this module measures how far the host's clock is from the voters' clocks.
 """
 
 import asyncio
@@ -40,34 +40,36 @@ class NodeGauges:
         self._consensus = consensus
         self._clocks = clocks
         self._runtime = runtime
-        self._trends = {path: DiskFullForecast(horizon_s) for path in disks}
-        self._renewed_at = self._recheck_clock_until = -inf
-        self._epoch = time.time() - time.monotonic()
+        self._forecasts = {path: DiskFullForecast(horizon_s) for path in disks}
+        self._refreshed_at = -inf
+        self._recheck_clock_until = -inf
+        self._wall_clock_offset_s = time.time() - time.monotonic()
+        """Unix time minus monotonic time. It changes only when the host's clock is adjusted."""
         self.readings = NodeAlertReadings()
         self.problems: list[str] = []
 
     def set_horizon(self, horizon_s: float) -> None:
         """Change how far ahead a full disk is predicted."""
-        for trend in self._trends.values():
-            trend.horizon_s = horizon_s
+        for forecast in self._forecasts.values():
+            forecast.horizon_s = horizon_s
 
     async def sample(self) -> None:
         """Take new measurements, and update `readings` if a threshold was crossed or they are a minute old."""
-        is_old = time.monotonic() >= self._renewed_at + REFRESH_INTERVAL_S
+        is_refresh_due = time.monotonic() >= self._refreshed_at + REFRESH_INTERVAL_S
         readings = NodeAlertReadings(
-            disk=await asyncio.to_thread(self._disk),
-            memory_percent=await self._memory(),
-            clock_ahead_s=await self._clock(is_old),
+            disk=await asyncio.to_thread(self._measure_disks),
+            memory_percent=await self._measure_memory(),
+            clock_ahead_s=await self._measure_clock_skew(is_refresh_due),
         )
-        if is_old or _threshold_state(readings) != _threshold_state(self.readings):
+        if is_refresh_due or _threshold_state(readings) != _threshold_state(self.readings):
             self.readings = readings
-            self._renewed_at = time.monotonic()
+            self._refreshed_at = time.monotonic()
 
-    def _disk(self) -> DiskReading | None:
+    def _measure_disks(self) -> DiskReading | None:
         """Return the reading of the disk that will be full first."""
         readings = []
         problems = []
-        for path, trend in self._trends.items():
+        for path, forecast in self._forecasts.items():
             try:
                 usage = shutil.disk_usage(path)
             except FileNotFoundError:
@@ -75,14 +77,14 @@ class NodeGauges:
             except OSError as error:
                 problems.append(f"alerts.disks: {path} can't be measured: {error.strerror}")
                 continue
-            if (
-                full_in_s := trend.forecast_full_in_s(usage.free, usage.used + usage.free, time.monotonic())
-            ) is not None:
+            full_in_s = forecast.forecast_full_in_s(usage.free, usage.used + usage.free, time.monotonic())
+            if full_in_s is not None:
                 readings.append(DiskReading(path=str(path), free_bytes=usage.free, full_in_s=full_in_s))
         self.problems = problems
         return min(readings, key=lambda reading: reading.full_in_s, default=None)
 
-    async def _memory(self) -> dict[TaskId, int]:
+    async def _measure_memory(self) -> dict[TaskId, int]:
+        """Return the memory usage in percent of each task near its limit, or the previous result if measuring fails."""
         tasks = self._consensus.replica.state.tasks_on(self._consensus.node_id)
         limits = {}
         for task in tasks:
@@ -97,12 +99,16 @@ class NodeGauges:
             percents = tasks_near_memory_limit(used_bytes, limits, percents)
         return dict(islice(percents.items(), TASKS_MAX))
 
-    async def _clock(self, is_old: bool) -> int:
-        """Measure clock skew: once a minute, and on every call while it is skewed or for a minute after a jump."""
-        before, self._epoch = self._epoch, time.time() - time.monotonic()
-        if abs(self._epoch - before) > CLOCK_SKEW_THRESHOLD_S / 2:
-            self._recheck_clock_until = time.monotonic() + REFRESH_INTERVAL_S  # a voter may miss the first query
-        if not (is_old or self.readings.clock_ahead_s or time.monotonic() < self._recheck_clock_until):
+    async def _measure_clock_skew(self, is_refresh_due: bool) -> int:
+        """Return how many seconds this clock is ahead of the voters' clocks, or 0 if they agree or were not asked.
+
+        The voters are asked once a minute. They are asked on every call while the clock is skewed, and for a minute
+        after the clock has jumped, because a voter may miss the first query.
+        """
+        previous_offset_s, self._wall_clock_offset_s = self._wall_clock_offset_s, time.time() - time.monotonic()
+        if abs(self._wall_clock_offset_s - previous_offset_s) > CLOCK_SKEW_THRESHOLD_S / 2:
+            self._recheck_clock_until = time.monotonic() + REFRESH_INTERVAL_S
+        if not (is_refresh_due or self.readings.clock_ahead_s or time.monotonic() < self._recheck_clock_until):
             return 0
         return estimate_clock_skew_s(
             await self._clocks.fetch_clock_offsets_s(), len(self._consensus.raft.membership.voters)
@@ -110,4 +116,5 @@ class NodeGauges:
 
 
 def _threshold_state(readings: NodeAlertReadings) -> object:
+    """Reduce readings to which thresholds are crossed, so that a mere change of a value is not gossiped at once."""
     return readings.disk is None, set(readings.memory_percent), not readings.clock_ahead_s

@@ -29,7 +29,7 @@ class RaftIncidentStore:
     """Incident storage in the Raft-replicated cluster state."""
 
     def __init__(self, consensus: Consensus, term: Term | None = None) -> None:
-        """With a `term`, writes are a part of the leader's duty."""
+        """With a `term`, writes are committed as part of that leadership term. Without one, any node may write."""
         self._consensus = consensus
         self._term = term
 
@@ -83,7 +83,10 @@ class MemoryIncidentStore:
         return True
 
     def drop_undelivered(self) -> None:
-        """Drop incidents that reached no receiver: this voter was partitioned, which the leader has reported."""
+        """Drop the incidents that reached no receiver, once this voter has a leader again.
+
+        If nothing could be sent, this voter was the one that was cut off, and the leader has reported that already.
+        """
         delivered = {}
         for incident in self.all():
             if any(delivery.is_sent or delivery.is_resolution for delivery in incident.deliveries.values()):

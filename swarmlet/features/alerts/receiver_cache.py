@@ -18,7 +18,8 @@ from swarmlet.model.secrets import DATA_KEYS
 from swarmlet.model.state import ClusterState
 
 FILE = "receivers"
-Objects = list[tuple[str, bytes, int]]
+StoreEntries = list[tuple[str, bytes, int]]
+"""The key, encoded value and revision of each saved object."""
 log = structlog.get_logger()
 
 
@@ -29,22 +30,23 @@ class AlertReceiverCache:
         """Load the file if it exists."""
         self._path = data_dir / FILE
         self._consensus = consensus
-        self._saved: Objects = []
+        self._saved: StoreEntries = []
         self._revision = 0
         self.problems: list[str] = []
         try:
             if self._path.exists():
-                self._revision, self._saved = msgpack.decode(self._path.read_bytes(), type=tuple[int, Objects])
+                self._revision, self._saved = msgpack.decode(self._path.read_bytes(), type=tuple[int, StoreEntries])
         except (OSError, DecodeError) as error:
             log.warning("receivers_read_failed", file=str(self._path), error=str(error))
-        self._at_start: ClusterState | None = ClusterState.from_entries(self._saved, self._revision)
+        self._cached_state: ClusterState | None = ClusterState.from_entries(self._saved, self._revision)
+        """The state that was loaded from the file at startup. None once the replica has caught up with a leader."""
 
     def state(self) -> ClusterState:
         """Return the replica's state, or the cached state if there is no leader and the cache is newer."""
-        present = self._consensus.replica.state
-        if self._at_start is None or self._consensus.leader_id is not None:
-            return present
-        return self._at_start if present.revision < self._at_start.revision else present
+        replica_state = self._consensus.replica.state
+        if self._cached_state is None or self._consensus.leader_id is not None:
+            return replica_state
+        return self._cached_state if replica_state.revision < self._cached_state.revision else replica_state
 
     async def save(self) -> None:
         """Write the file if its content has changed."""
@@ -52,19 +54,20 @@ class AlertReceiverCache:
         if self._consensus.leader_id is None or state.revision == self._revision:
             return
         revision = state.revision
-        needed = self._needed(state)
-        if needed != self._saved:
+        entries = self._select_entries(state)
+        if entries != self._saved:
             try:
-                await asyncio.to_thread(write_atomically, self._path, msgpack.encode((revision, needed)))
+                await asyncio.to_thread(write_atomically, self._path, msgpack.encode((revision, entries)))
             except OSError as error:
                 self.problems = [f"alerts may be missed because {self._path} cannot be saved: {error.strerror}"]
                 return
         self._revision = revision
-        self._saved = needed
-        self._at_start = None
+        self._saved = entries
+        self._cached_state = None
         self.problems = []
 
-    def _needed(self, state: ClusterState) -> Objects:
+    def _select_entries(self, state: ClusterState) -> StoreEntries:
+        """Return the objects needed to send an alert: receivers, silences, data keys and the voters' node records."""
         if not (self._consensus.is_voter and state.tables[RECEIVERS].objects):
             return []
         objects = [

@@ -74,7 +74,7 @@ async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
             text=f"{quote_for_message(name)} is not a valid name: use lower-case letters, digits, - and _"
         )
 
-    def make(state: ClusterState) -> Transaction:
+    def build_transaction(state: ClusterState) -> Transaction:
         stored = state.tables[RECEIVERS].objects
         address = request.address
         _check_capacity(RECEIVERS, len(stored.keys() - {name}), RECEIVERS_MAX)
@@ -84,10 +84,11 @@ async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
         change = transaction.build_write(receiver, stored.get(name), f"alerts go to {name} at {address.server}")
         return reduce(Transaction.merge, _clear_failed_deliveries(state, name), change.merge(data_key))
 
-    return await call.commit(make)
+    return await call.commit(build_transaction)
 
 
 def _clear_failed_deliveries(state: ClusterState, receiver: str) -> list[Transaction]:
+    """Build updates that erase a receiver's failed deliveries of open incidents, so that they are sent again."""
     updates = []
     for stored in state.tables[INCIDENTS].objects.values():
         incident = stored.value
@@ -150,14 +151,14 @@ async def add_silence(call: Call[SilenceRequest]) -> SilenceView:
         created_by=call.principal.name,
     )
 
-    def make(state: ClusterState) -> Transaction:
+    def build_transaction(state: ClusterState) -> Transaction:
         silences = state.tables[SILENCES].objects
         deletions = [stored.build_delete() for stored in silences.values() if stored.value.expires_at <= now]
         _check_capacity(SILENCES, len(silences) - len(deletions), SILENCES_MAX)
         reason = f"silence {request.rule or 'all alerts'} of {request.subject or 'everything'}"
         return reduce(Transaction.merge, deletions, transaction.build_write(silence, None, reason))
 
-    await call.commit(make)
+    await call.commit(build_transaction)
     return SilenceView.from_sources(silence)
 
 
@@ -171,6 +172,7 @@ async def remove_silence(call: Call) -> WriteReply:
 
 
 def _get_or_refuse(state: ClusterState, prefix: str, name: str) -> Versioned[Any]:
+    """Return a stored receiver or silence, or raise `AdmissionError`. `prefix` names its table."""
     stored = state.tables[prefix].objects.get(name)
     kind = prefix.removesuffix("s/")
     if stored is None:
@@ -179,8 +181,8 @@ def _get_or_refuse(state: ClusterState, prefix: str, name: str) -> Versioned[Any
     return stored
 
 
-def _check_capacity(prefix: str, count: int, most: int) -> None:
-    if count >= most:
+def _check_capacity(prefix: str, count: int, count_max: int) -> None:
+    if count >= count_max:
         kind = prefix.removesuffix("s/")
-        message = f"there are {most} {kind}s already: remove one with 'swarmlet alert {kind} rm'"
+        message = f"there are {count_max} {kind}s already: remove one with 'swarmlet alert {kind} rm'"
         raise AdmissionError(AdmissionRefusal(f"too-many-{kind}s", prefix, message, kind=RefusalKind.CONFLICT))

@@ -38,10 +38,16 @@ RESOLVED = "resolved"
 TEST = "test"
 SUCCEEDED = "succeeded"
 FAILED = "failed"
-STYLES = {"critical": "failure", "warning": "warning", FAILED: "failure", RESOLVED: "success", SUCCEEDED: "success"}
+APPRISE_TYPE_BY_LABEL = {
+    "critical": "failure",
+    "warning": "warning",
+    FAILED: "failure",
+    RESOLVED: "success",
+    SUCCEEDED: "success",
+}
 """The notification type of apprise for each label."""
-_APPRISE_TURNS: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-"""By URL, so that a burst of alerts starts one process per receiver."""
+_APPRISE_LOCKS: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+"""One lock per receiver URL, so that a burst of alerts runs only one apprise process per receiver at a time."""
 
 
 class NotificationNotDelivered(SwarmletError):
@@ -66,8 +72,8 @@ class AlertNotification(Struct, frozen=True):
     @classmethod
     def from_incident(cls, incident: Incident, cluster: str, is_resolution: bool) -> "AlertNotification":
         """Build the firing or resolved notification for an incident."""
-        shared = incident.model_dump(include=set(cls.__struct_fields__))
-        return cls(incident.id, RESOLVED if is_resolution else FIRING, cluster, **shared)
+        common_fields = incident.model_dump(include=set(cls.__struct_fields__))
+        return cls(incident.id, RESOLVED if is_resolution else FIRING, cluster, **common_fields)
 
     @classmethod
     def from_deploy_result(cls, result: Activity, cluster: str) -> "AlertNotification":
@@ -84,7 +90,7 @@ class AlertNotification(Struct, frozen=True):
     @property
     def label(self) -> str:
         """The severity, or the status of a resolution or a deploy."""
-        return self.status if self.status in STYLES else self.severity
+        return self.status if self.status in APPRISE_TYPE_BY_LABEL else self.severity
 
     @property
     def title(self) -> str:
@@ -119,19 +125,24 @@ async def send_notification(outbound: OutboundRules, address: ReceiverAddress, n
     match address.kind:
         case ReceiverKind.WEBHOOK:
             payload = {**asdict(notification), "text": f"{title}\n{body}"}
-            await _post(outbound, address, notification.id, payload)
+            await _post_webhook(outbound, address, notification.id, payload)
         case ReceiverKind.APPRISE:
-            await _run_apprise(outbound, address, title, body, STYLES[notification.label])
+            await _run_apprise(outbound, address, title, body, APPRISE_TYPE_BY_LABEL[notification.label])
 
 
 async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, title: str, body: str, style: str) -> None:
+    """Send a notification with the apprise library in a child process. Raises `NotificationNotDelivered`.
+
+    The child can connect only through the guard, a local SOCKS proxy that enforces the rules for outbound connections.
+    It prints nothing on success, and the problem on failure.
+    """
     target = {"url": address.url, "schemes": address.apprise_schemes, "ca": address.ca}
     request = {**target, "title": title, "body": body, "style": style}
     command = (sys.executable, "-P", "-m", f"{__package__}.apprise_child")
     try:
         async with (
             asyncio.timeout(APPRISE_TIMEOUT_S),
-            _APPRISE_TURNS.setdefault(address.url, asyncio.Lock()),
+            _APPRISE_LOCKS.setdefault(address.url, asyncio.Lock()),
             open_guard(outbound, _choose_protocol(address)) as guard,
             start_child(command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL) as child,
         ):
@@ -155,7 +166,8 @@ def _choose_protocol(address: ReceiverAddress) -> str:
     return "http" if scheme in APPRISE_PLAINTEXT_SCHEMES else "https"
 
 
-async def _post(outbound: OutboundRules, address: ReceiverAddress, id_: str, document: object) -> None:
+async def _post_webhook(outbound: OutboundRules, address: ReceiverAddress, id_: str, document: object) -> None:
+    """POST a JSON document to a webhook, with basic or bearer authentication if the receiver has a password."""
     headers = {"Content-Type": "application/json", "Idempotency-Key": id_}
     if address.user:
         headers["Authorization"] = "Basic " + b64encode(f"{address.user}:{address.password}".encode()).decode()

@@ -24,16 +24,17 @@ from swarmlet.model.voting import majority
 from swarmlet.network.certificate_hosts import select_certificates
 
 CLUSTER = "cluster"
-# Hold times for conditions that are certain, that often heal at once, and that another rule may soon explain.
+# A hold time is how long a condition must last before its alert fires, like `for` in Prometheus. It is short for a
+# certain failure, medium for one that often heals at once, and long if another rule may soon report the root cause.
 SHORT_HOLD_S = 1.5
 MEDIUM_HOLD_S = 4.5
 LONG_HOLD_S = 30.0
-NO_QUORUM_S = 15.0
+NO_QUORUM_HOLD_S = 15.0
 """A voter cannot distinguish a lost majority from its own network fault, so it ignores short outages."""
 CLOCK_JUMP_HOLD_S = 300.0
 NODE_CERTIFICATE_LEFT_S = 10 * DAY_S
 """With this much lifetime left, renewal has been failing for ten days."""
-ACME_LIFE_LEFT = 1 / 6
+ACME_LIFETIME_LEFT_FRACTION = 1 / 6
 """Alert when this fraction of the lifetime is left. Renewal begins at a third."""
 DISK_CRITICAL_S = 3600
 NAMES_SHOWN_MAX = 5
@@ -44,14 +45,16 @@ class AlertContext(Struct, frozen=True):
 
     state: ClusterState
     observed: ObservedState
-    own: NodeId
+    local_node: NodeId
     now: float
     """Unix time according to the majority of voters."""
     voters: frozenset[NodeId]
-    silent: frozenset[NodeId] = frozenset()
+    unresponsive: frozenset[NodeId] = frozenset()
     """Raft members that do not respond to the leader."""
     agent_grace_s: float = 60.0
-    leapt_at: float = 0.0
+    """How long a node's agent may be stopped, for example for an upgrade, before the node counts as lost."""
+    clock_jumped_at: float = 0.0
+    """The Unix time of the cluster clock's last jump."""
 
     def node_name(self, node: NodeId) -> str:
         """Return a node's name, or its id if the node is unknown."""
@@ -63,35 +66,35 @@ class AlertContext(Struct, frozen=True):
 
     def is_alive(self, node: NodeId) -> bool:
         """Return whether the node is this node or alive according to gossip."""
-        return node == self.own or self.observed.liveness(node) is Liveness.ALIVE
+        return node == self.local_node or self.observed.liveness(node) is Liveness.ALIVE
 
     def problems(self, node: NodeId) -> NodeProblems:
         """Return the problems that a node reports about itself."""
-        seen = self.observed.nodes.get(node)
-        return seen.node_problems if seen else NodeProblems()
+        observed_node = self.observed.nodes.get(node)
+        return observed_node.node_problems if observed_node else NodeProblems()
 
     def node_failure_alerts(self, node: NodeId) -> tuple[AlertKey, ...]:
         """Return the keys of the alerts that would explain why a node is not working."""
-        full = [self.node_alert_key(AlertRule.DISK_FILLING, node)] if self.problems(node).disk_failed else []
-        return self.node_alert_key(AlertRule.NODE_LOST, node), *full
+        disk_alerts = [self.node_alert_key(AlertRule.DISK_FILLING, node)] if self.problems(node).disk_failed else []
+        return self.node_alert_key(AlertRule.NODE_LOST, node), *disk_alerts
 
     def failing_voters(self) -> list[NodeId]:
         """Return the voters that are unresponsive or have a failed disk."""
-        return sorted(voter for voter in self.voters if voter in self.silent or self.problems(voter).disk_failed)
+        return sorted(voter for voter in self.voters if voter in self.unresponsive or self.problems(voter).disk_failed)
 
     def describe_quorum_risk(self, node: NodeId) -> str:
         """Return a summary suffix if this node's failure leaves no fault tolerance, otherwise an empty string."""
         failing = self.failing_voters()
-        # A leader implies a working majority. A disk is still reported as failed for some seconds after it recovers.
-        working = max(len(self.voters) - len(failing), majority(len(self.voters)))
-        if node not in failing or working > majority(len(self.voters)):
+        # There is a leader, so at least a majority works, even if a recovered disk is still reported as failed.
+        working_count = max(len(self.voters) - len(failing), majority(len(self.voters)))
+        if node not in failing or working_count > majority(len(self.voters)):
             return ""
-        return f"; {working} of {len(self.voters)} voters are healthy, and one more failure loses quorum"
+        return f"; {working_count} of {len(self.voters)} voters are healthy, and one more failure loses quorum"
 
 
-def check_node_lost(facts: AlertContext) -> Iterator[AlertCondition]:
+def check_node_lost(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each undrained node that is down or whose agent has not come back."""
-    for stored in facts.state.nodes.values():
+    for stored in context.state.nodes.values():
         node = stored.value
         if node.status is NodeStatus.UP or node.drain is not None:
             continue
@@ -101,156 +104,166 @@ def check_node_lost(facts: AlertContext) -> Iterator[AlertCondition]:
             summary = f"{node.name} is not responding"
         else:
             summary = f"the agent of {node.name} has exited and has not restarted"
-        summary += facts.describe_quorum_risk(node.id)
-        volumes = format_name_list(volume.name for volume in facts.state.volumes_on(node.id) if volume.is_provisioned)
+        summary += context.describe_quorum_risk(node.id)
+        volumes = format_name_list(volume.name for volume in context.state.volumes_on(node.id) if volume.is_provisioned)
         if volumes:
             summary += f"; it holds the data of {volumes}"
-        services = format_name_list(task.service for task in facts.state.tasks_on(node.id))
+        services = format_name_list(task.service for task in context.state.tasks_on(node.id))
         if services:
             summary += f"; it had tasks of {services}"
 
         yield AlertCondition(
-            facts.node_alert_key(AlertRule.NODE_LOST, node.id),
+            context.node_alert_key(AlertRule.NODE_LOST, node.id),
             summary,
             f"swarmlet diagnose {node.name}",
-            SHORT_HOLD_S if is_down else facts.agent_grace_s,
+            SHORT_HOLD_S if is_down else context.agent_grace_s,
             is_critical=True,
         )
 
 
-def check_quorum_at_risk(facts: AlertContext) -> Iterator[AlertCondition]:
+def check_quorum_at_risk(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each failing voter if one more failure would lose the quorum."""
-    for voter in filter(facts.describe_quorum_risk, facts.failing_voters()):
-        stored = facts.state.nodes.get(voter)
-        is_settled = facts.is_alive(voter) or (stored is not None and stored.value.status is not NodeStatus.UP)
+    for voter in filter(context.describe_quorum_risk, context.failing_voters()):
+        stored = context.state.nodes.get(voter)
+        # If gossip has lost the voter but its stored status is still UP, a node-lost alert will probably follow and
+        # replace this alert, so this alert waits longer.
+        is_status_certain = context.is_alive(voter) or (stored is not None and stored.value.status is not NodeStatus.UP)
         yield AlertCondition(
             AlertKey(AlertRule.QUORUM_AT_RISK, CLUSTER),
-            f"the voter {facts.node_name(voter)} does not follow the leader{facts.describe_quorum_risk(voter)}",
+            f"the voter {context.node_name(voter)} does not follow the leader{context.describe_quorum_risk(voter)}",
             "swarmlet cluster voters",
-            MEDIUM_HOLD_S if is_settled else LONG_HOLD_S,
+            MEDIUM_HOLD_S if is_status_certain else LONG_HOLD_S,
             is_critical=True,
-            explained_by=facts.node_failure_alerts(voter),
+            explained_by=context.node_failure_alerts(voter),
         )
 
 
-def check_quorum_lost(facts: AlertContext) -> Iterator[AlertCondition]:
-    """Yield the lost-quorum condition on a leaderless voter, if it has the lowest id of the reachable voters."""
-    reachable = set(filter(facts.is_alive, facts.voters))
-    if facts.own != min(reachable, default=None):
+def check_quorum_lost(context: AlertContext) -> Iterator[AlertCondition]:
+    """Yield the lost-quorum condition on a voter that has no leader.
+
+    Only the reachable voter with the lowest id reports it, so that receivers are not notified by every voter.
+    """
+    reachable = set(filter(context.is_alive, context.voters))
+    if context.local_node != min(reachable, default=None):
         return
 
-    unwritable = {voter for voter in reachable if facts.problems(voter).disk_failed}
-    summary = f"{facts.node_name(facts.own)} has no leader: tasks keep running, but nothing is changed or replaced"
-    if unreachable := format_name_list(map(facts.node_name, facts.voters - reachable)):
+    unwritable = {voter for voter in reachable if context.problems(voter).disk_failed}
+    summary = (
+        f"{context.node_name(context.local_node)} has no leader: tasks keep running, but nothing is changed or replaced"
+    )
+    if unreachable := format_name_list(map(context.node_name, context.voters - reachable)):
         summary += f"; it cannot reach {unreachable}, and may be partitioned itself"
     if unwritable:
-        summary += f"; the disk is not writable on {format_name_list(map(facts.node_name, unwritable))}"
+        summary += f"; the disk is not writable on {format_name_list(map(context.node_name, unwritable))}"
 
-    can_form_quorum = len(reachable - unwritable) >= majority(len(facts.voters))
-    hold_s = LONG_HOLD_S if can_form_quorum else NO_QUORUM_S
+    # If enough voters are healthy, an election may still succeed, so the alert waits longer.
+    can_form_quorum = len(reachable - unwritable) >= majority(len(context.voters))
+    hold_s = LONG_HOLD_S if can_form_quorum else NO_QUORUM_HOLD_S
     yield AlertCondition(AlertKey(AlertRule.QUORUM_LOST, CLUSTER), summary, "swarmlet status", hold_s, is_critical=True)
 
 
-def check_disk_filling(facts: AlertContext) -> Iterator[AlertCondition]:
+def check_disk_filling(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each node whose disk has failed, is nearly full or will soon be full."""
-    for node in facts.state.nodes:
-        problems = facts.problems(node)
-        name = facts.node_name(node)
+    for node in context.state.nodes:
+        problems = context.problems(node)
+        name = context.node_name(node)
         disk = problems.readings.disk
         if problems.disk_failed:
-            summary = f"the disk of {name} is not writable{facts.describe_quorum_risk(node)}"
+            summary = f"the disk of {name} is not writable{context.describe_quorum_risk(node)}"
         elif disk is not None:
             when = f"will be full in about {format_duration(disk.full_in_s)}" if disk.full_in_s else "is nearly full"
             summary = f"the disk of {name} {when}: {format_size(disk.free_bytes)} are free at {disk.path}"
         else:
             continue
         yield AlertCondition(
-            facts.node_alert_key(AlertRule.DISK_FILLING, node),
+            context.node_alert_key(AlertRule.DISK_FILLING, node),
             summary,
             f"swarmlet diagnose {name}",
             is_critical=problems.disk_failed or disk is None or disk.full_in_s < DISK_CRITICAL_S,
         )
 
 
-def check_clock_skew(facts: AlertContext) -> Iterator[AlertCondition]:
+def check_clock_skew(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each node whose clock differs from the majority of voters."""
-    for node in facts.state.nodes:
-        if ahead_s := facts.problems(node).readings.clock_ahead_s:
+    for node in context.state.nodes:
+        if ahead_s := context.problems(node).readings.clock_ahead_s:
             side = "ahead of" if ahead_s > 0 else "behind"
             offset = format_duration(abs(ahead_s))
-            summary = f"the clock of {facts.node_name(node)} is {offset} {side} most voters' clocks"
+            summary = f"the clock of {context.node_name(node)} is {offset} {side} most voters' clocks"
             yield AlertCondition(
-                facts.node_alert_key(AlertRule.CLOCK_SKEW, node), summary, "swarmlet doctor", SHORT_HOLD_S
+                context.node_alert_key(AlertRule.CLOCK_SKEW, node), summary, "swarmlet doctor", SHORT_HOLD_S
             )
 
 
-def check_certificate_expiry(facts: AlertContext) -> Iterator[AlertCondition]:
+def check_certificate_expiry(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each ingress or node certificate that is about to expire.
 
-    The hold is longer after a clock jump, when the clocks are more likely wrong than all certificates.
+    After a clock jump the alert waits longer, because a wrong clock is more likely than all certificates expiring.
     """
-    hold_s = CLOCK_JUMP_HOLD_S if abs(facts.now - facts.leapt_at) < CLOCK_JUMP_HOLD_S else SHORT_HOLD_S
+    hold_s = CLOCK_JUMP_HOLD_S if abs(context.now - context.clock_jumped_at) < CLOCK_JUMP_HOLD_S else SHORT_HOLD_S
 
-    def ending(name: str, expires_at: float, command: str, *causes: AlertKey) -> AlertCondition:
+    def build_expiry_condition(name: str, expires_at: float, command: str, *causes: AlertKey) -> AlertCondition:
         summary = (
-            f"the certificate of {name} {'expires' if expires_at > facts.now else 'expired'} "
+            f"the certificate of {name} {'expires' if expires_at > context.now else 'expired'} "
             f"on {format_time(expires_at, 'day')}"
         )
         key = AlertKey(AlertRule.CERTIFICATE_EXPIRING, name)
-        is_urgent = expires_at < facts.now + 2 * DAY_S
+        is_urgent = expires_at < context.now + 2 * DAY_S
         return AlertCondition(key, summary, command, hold_s, is_urgent, explained_by=causes)
 
-    for certificate in select_certificates(facts.state, (), facts.now).values():
-        is_renewed = certificate.source is CertificateSource.ACME
-        left_s = certificate.expires_at - facts.now
+    # An ACME certificate is renewed automatically, so it causes an alert only when its renewal is long overdue.
+    for certificate in select_certificates(context.state, (), context.now).values():
+        is_auto_renewed = certificate.source is CertificateSource.ACME
+        left_s = certificate.expires_at - context.now
         if left_s < EXPIRY_WARNING_S and (
-            not is_renewed or left_s < ACME_LIFE_LEFT * (certificate.expires_at - certificate.valid_from)
+            not is_auto_renewed
+            or left_s < ACME_LIFETIME_LEFT_FRACTION * (certificate.expires_at - certificate.valid_from)
         ):
-            yield ending(certificate.name, certificate.expires_at, "swarmlet network cert ls")
-    for node, stored in facts.state.tables[NODE_CERTIFICATES].objects.items():
-        if node in facts.state.nodes and stored.value.expires_at < facts.now + NODE_CERTIFICATE_LEFT_S:
-            yield ending(
-                facts.node_name(node), stored.value.expires_at, "swarmlet doctor", *facts.node_failure_alerts(node)
+            yield build_expiry_condition(certificate.name, certificate.expires_at, "swarmlet network cert ls")
+    for node, stored in context.state.tables[NODE_CERTIFICATES].objects.items():
+        if node in context.state.nodes and stored.value.expires_at < context.now + NODE_CERTIFICATE_LEFT_S:
+            yield build_expiry_condition(
+                context.node_name(node), stored.value.expires_at, "swarmlet doctor", *context.node_failure_alerts(node)
             )
 
 
-def check_backups(facts: AlertContext) -> Iterator[AlertCondition]:
+def check_backups(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each volume whose backup, test restore or restore failed, or whose backup is overdue."""
-    hold_s = CLOCK_JUMP_HOLD_S if abs(facts.now - facts.leapt_at) < CLOCK_JUMP_HOLD_S else SHORT_HOLD_S
-    for problem in find_problems(facts.state, facts.now):
+    hold_s = CLOCK_JUMP_HOLD_S if abs(context.now - context.clock_jumped_at) < CLOCK_JUMP_HOLD_S else SHORT_HOLD_S
+    for problem in find_problems(context.state, context.now):
         key = AlertKey(AlertRule.BACKUP_OVERDUE if problem.is_overdue else AlertRule.BACKUP_FAILED, problem.subject)
         yield AlertCondition(key, problem.message, problem.next_command, hold_s, problem.is_overdue, problem.stack)
 
 
-def check_upgrade(facts: AlertContext) -> Iterator[AlertCondition]:
+def check_upgrade(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition while the latest upgrade has failed and is not dismissed."""
-    stored = facts.state.upgrade
+    stored = context.state.upgrade
     if stored is not None and stored.value.problem:
         key = AlertKey(AlertRule.UPGRADE_FAILED, CLUSTER, stored.value.id)
         yield AlertCondition(key, stored.value.problem, "swarmlet cluster upgrade --status")
 
 
-def check_log_sink(facts: AlertContext) -> Iterator[AlertCondition]:
+def check_log_sink(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield one condition while any node cannot ship its logs."""
-    failing = [node for node in sorted(facts.state.nodes) if facts.problems(node).log_sink]
+    failing = [node for node in sorted(context.state.nodes) if context.problems(node).log_sink]
     if failing:
-        names = format_name_list(map(facts.node_name, failing))
-        summary = f"logs can't be shipped from {names}: {facts.problems(failing[0]).log_sink}"
+        names = format_name_list(map(context.node_name, failing))
+        summary = f"logs can't be shipped from {names}: {context.problems(failing[0]).log_sink}"
         key = AlertKey(AlertRule.LOG_SINK_FAILING, CLUSTER)
         yield AlertCondition(key, summary, "swarmlet cluster settings ls", LONG_HOLD_S)
 
 
-def evaluate_cluster_rules(facts: AlertContext) -> Iterator[AlertCondition]:
+def evaluate_cluster_rules(context: AlertContext) -> Iterator[AlertCondition]:
     """Evaluate the node, quorum and certificate rules that run on the leader."""
     for rule in (check_node_lost, check_quorum_at_risk, check_disk_filling, check_clock_skew, check_certificate_expiry):
-        yield from rule(facts)
-    yield from check_backups(facts)
-    yield from check_upgrade(facts)
-    yield from check_log_sink(facts)
+        yield from rule(context)
+    yield from check_backups(context)
+    yield from check_upgrade(context)
+    yield from check_log_sink(context)
 
 
 def format_name_list(names: Iterable[str]) -> str:
     """Format distinct names as a sorted list, truncated with "and N more"."""
     ordered = sorted(set(names))
-    more = len(ordered) - NAMES_SHOWN_MAX
-    return ", ".join(ordered[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+    omitted_count = len(ordered) - NAMES_SHOWN_MAX
+    return ", ".join(ordered[:NAMES_SHOWN_MAX]) + (f" and {omitted_count} more" if omitted_count > 0 else "")

@@ -2,8 +2,8 @@
 
 - A receiver is notified of an incident once, while its condition holds and no silence covers it.
 - A receiver that wants resolutions gets them only for incidents it was notified of, even under a silence.
-- A failed attempt is retried after `RETRY`, up to `ATTEMPTS_MAX` attempts. An attempt without an outcome is retried
-  after `IN_DOUBT_S`, which gives its sender, a former leader, time to record one.
+- A failed attempt is retried after `RETRY`, up to `ATTEMPTS_MAX` attempts. An attempt with no recorded outcome is
+  retried after `UNKNOWN_OUTCOME_RETRY_S`, so that the former leader that made it has time to record the outcome.
 """
 
 from collections.abc import Collection, Container, Iterator
@@ -18,8 +18,9 @@ from swarmlet.model.state import ClusterState
 RETRY = Backoff(initial_s=2.0, max_s=600.0)
 ATTEMPTS_MAX = 14
 """Enough attempts for about an hour."""
-IN_DOUBT_S = 30.0
+UNKNOWN_OUTCOME_RETRY_S = 30.0
 RESULT_SENT_WITHIN_S = 3600.0
+"""A deploy result that is older than this is no longer sent."""
 
 
 class DeliveryAttempt(NamedTuple):
@@ -34,56 +35,59 @@ class NotificationSchedule:
     """Scheduler of notification attempts, with backoff between retries."""
 
     def __init__(self) -> None:
-        self._waiting = ConditionTimers()
+        self._retry_timers = ConditionTimers()
 
     def due_attempts(
         self,
         state: ClusterState,
         incidents: Collection[Incident],
-        holding: Container[AlertKey],
+        active_keys: Container[AlertKey],
         now: float,
-        wall: float,
+        unix_now: float,
     ) -> list[DeliveryAttempt]:
         """Return the attempts that are due, fewest retries first.
 
-        `holding` has the keys of the conditions that hold. `now` is monotonic time, and `wall` is Unix time.
+        `active_keys` identifies the conditions that are true now. `now` is monotonic time, and `unix_now` is Unix time.
         """
         waits_s: dict[DeliveryAttempt, float] = {}
         for incident in incidents:
-            is_silenced = bool(find_silence(state, incident, wall))
-            holds = incident.resolved_at is None and AlertKey.from_incident(incident) in holding
+            is_silenced = bool(find_silence(state, incident, unix_now))
+            is_active = incident.resolved_at is None and AlertKey.from_incident(incident) in active_keys
             for name, receiver in state.tables[RECEIVERS].objects.items():
-                upcoming = _next_attempt(incident, receiver.value, holds)
-                if upcoming is None:
+                next_attempt = _next_attempt(incident, receiver.value, is_active)
+                if next_attempt is None:
                     continue
-                delivery, delay_s = upcoming
+                delivery, delay_s = next_attempt
                 if delivery.is_resolution or not is_silenced:
                     waits_s[DeliveryAttempt(incident.id, name, delivery)] = delay_s
 
-        waited_s = self._waiting.update_durations(waits_s, now)
+        waited_s = self._retry_timers.update_durations(waits_s, now)
         due = (attempt for attempt, wait_s in waits_s.items() if waited_s[attempt] >= wait_s)
         return sorted(due, key=lambda attempt: attempt.delivery.attempts)
 
 
-def _next_attempt(incident: Incident, receiver: AlertReceiver, holds: bool) -> tuple[AlertDelivery, float] | None:
+def _next_attempt(incident: Incident, receiver: AlertReceiver, is_active: bool) -> tuple[AlertDelivery, float] | None:
     """Return the next delivery attempt and the delay before it, or None if none is needed."""
     last = incident.deliveries.get(receiver.name)
+    # The receiver has not been notified of this incident yet.
     if last is None:
         should_notify = incident.severity is AlertSeverity.CRITICAL or not receiver.only_critical
-        return (AlertDelivery(), 0.0) if holds and should_notify else None
+        return (AlertDelivery(), 0.0) if is_active and should_notify else None
 
+    # The last notification has arrived, so only the resolution may remain to be sent.
     if last.is_sent:
         should_notify = incident.resolved_at is not None and receiver.send_resolved and not last.is_resolution
         return (AlertDelivery(is_resolution=True), 0.0) if should_notify else None
 
+    # The last attempt has failed, or its outcome is unknown.
     if last.attempts >= ATTEMPTS_MAX:
         return None
     retry = AlertDelivery(is_resolution=last.is_resolution, attempts=last.attempts + 1)
-    delay_s = RETRY.delay_s(last.attempts) if last.problem else IN_DOUBT_S
+    delay_s = RETRY.delay_s(last.attempts) if last.problem else UNKNOWN_OUTCOME_RETRY_S
     return retry, delay_s
 
 
-def find_unsent_results(state: ClusterState, wall: float) -> dict[str, Activity]:
+def find_unsent_results(state: ClusterState, unix_now: float) -> dict[str, Activity]:
     """Return the oldest recent deploy result that each receiver lacks. A new receiver gets no earlier results."""
     receivers = [stored for stored in state.tables[RECEIVERS].objects.values() if not stored.value.only_critical]
     if not receivers:
@@ -91,7 +95,7 @@ def find_unsent_results(state: ClusterState, wall: float) -> dict[str, Activity]
 
     recent_results = []
     for stored in state.tables[ACTIVITY].objects.values():
-        if stored.value.kind is ActivityKind.DEPLOY and wall - stored.value.at < RESULT_SENT_WITHIN_S:
+        if stored.value.kind is ActivityKind.DEPLOY and unix_now - stored.value.at < RESULT_SENT_WITHIN_S:
             recent_results.append(stored)
 
     unsent: dict[str, Activity] = {}
@@ -102,11 +106,11 @@ def find_unsent_results(state: ClusterState, wall: float) -> dict[str, Activity]
     return unsent
 
 
-def find_silence(state: ClusterState, incident: Incident, wall: float) -> str:
+def find_silence(state: ClusterState, incident: Incident, unix_now: float) -> str:
     """Return the id of a silence that covers the incident, or an empty string."""
     silence_id: str
     for silence_id, stored in state.tables[SILENCES].objects.items():
-        if stored.value.suppresses(incident, wall):
+        if stored.value.suppresses(incident, unix_now):
             return silence_id
     return ""
 

@@ -11,11 +11,11 @@ from swarmlet.model.bundles import is_bundle_repository
 from swarmlet.model.images import owning_stack
 
 
-def check_image_copies(facts: AlertContext) -> Iterator[AlertCondition]:
+def check_image_copies(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each repository with an image that is unavailable or has too few copies."""
     conditions: dict[AlertKey, AlertCondition] = {}
-    for name, image in find_irreplaceable_images(facts.state):
-        copies = count_copies(facts.state, image)
+    for name, image in find_irreplaceable_images(context.state):
+        copies = count_copies(context.state, image)
         if not copies.problem:
             continue
 
@@ -25,7 +25,7 @@ def check_image_copies(facts: AlertContext) -> Iterator[AlertCondition]:
         subject = "mounted files" if is_bundle_repository(image.repository) else "image"
         causes = []
         if is_lost:
-            causes = [facts.node_alert_key(AlertRule.NODE_LOST, node) for node in copies.holders]
+            causes = [context.node_alert_key(AlertRule.NODE_LOST, node) for node in copies.holders]
         conditions[key] = AlertCondition(
             key,
             f"{subject} {name}: {copies.problem}",

@@ -1,7 +1,7 @@
 """Turns alert conditions into incidents, with hold times, inhibition, flap damping and resolution as in Prometheus.
 
 - A condition opens an incident once it has held continuously for `hold_s`.
-- It is inhibited while a condition that explains it holds or has an open incident. Its hold starts afterwards.
+- A condition is inhibited while its root cause is active or has an open incident. Its timer starts only afterwards.
 - An incident is resolved once its condition has been absent for `QUIET_PERIOD`. A recurrence within `FLAP_WINDOW_S` is
   a new incident with a longer quiet period, so a flapping condition ends up as one open incident.
 - Only incidents are stored. A new leader restarts all timers, which may delay a notification but never repeats one.
@@ -47,10 +47,13 @@ class AlertCondition(Struct, frozen=True):
     key: AlertKey
     summary: str
     command: str
+    """The command that the notification suggests as the next step."""
     hold_s: float = 0.0
+    """How long the condition must last before an incident opens, like `for` in Prometheus."""
     is_critical: bool = False
     stack: str = ""
     explained_by: tuple[AlertKey, ...] = ()
+    """The alerts for possible root causes. This condition is suppressed (inhibited) while any of them is active."""
 
 
 class IncidentChanges(Struct, frozen=True):
@@ -58,7 +61,7 @@ class IncidentChanges(Struct, frozen=True):
 
     opened: list[Incident]
     changed: list[Incident]
-    forgotten: list[Incident]
+    deleted: list[Incident]
 
 
 class ConditionTimers:
@@ -67,9 +70,9 @@ class ConditionTimers:
     def __init__(self) -> None:
         self._since: dict[Hashable, float] = {}
 
-    def update_durations(self, running: Iterable[Hashable], now: float) -> dict[Hashable, float]:
+    def update_durations(self, active_keys: Iterable[Hashable], now: float) -> dict[Hashable, float]:
         """Return for how many seconds each active alert condition has held, starting new timers and dropping others."""
-        self._since = {key: self._since.get(key, now) for key in running}
+        self._since = {key: self._since.get(key, now) for key in active_keys}
         return {key: now - since for key, since in self._since.items()}
 
 
@@ -77,20 +80,20 @@ class IncidentTracker:
     """State machine that opens, escalates and resolves incidents from alert conditions."""
 
     def __init__(self) -> None:
-        self._holding = ConditionTimers()
-        self._quiet = ConditionTimers()
+        self._active_timers = ConditionTimers()
+        self._quiet_timers = ConditionTimers()
         self._evaluated_at = -inf
 
     def evaluate(
-        self, conditions: Collection[AlertCondition], incidents: Sequence[Incident], now: float, wall: float
+        self, conditions: Collection[AlertCondition], incidents: Sequence[Incident], now: float, unix_now: float
     ) -> IncidentChanges:
         """Compare the current conditions with the stored incidents and return the changes to make.
 
-        `now` is monotonic time, and `wall` is Unix time. One key may have conditions with different hold times.
+        `now` is monotonic time, and `unix_now` is Unix time. One key may have conditions with different hold times.
         """
         if now - self._evaluated_at > EVALUATION_GAP_MAX_S:
-            self._holding = ConditionTimers()
-            self._quiet = ConditionTimers()
+            self._active_timers = ConditionTimers()
+            self._quiet_timers = ConditionTimers()
         self._evaluated_at = now
 
         open_by_key = {
@@ -98,35 +101,41 @@ class IncidentTracker:
         }
         resolved = [incident for incident in incidents if incident.resolved_at]
         resolved.sort(key=lambda incident: incident.resolved_at or 0)
-        holding_keys = {condition.key for condition in conditions}
-        changes = IncidentChanges(opened=[], changed=[], forgotten=resolved[:-RESOLVED_MAX])
+        active_keys = {condition.key for condition in conditions}
+        changes = IncidentChanges(opened=[], changed=[], deleted=resolved[:-RESOLVED_MAX])
 
         # A condition that has held long enough opens an incident, or escalates the open one.
-        for due in self._due(conditions, holding_keys | open_by_key.keys(), now):
+        for due in self._select_due(conditions, active_keys | open_by_key.keys(), now):
             existing = open_by_key.get(due.key)
             if existing is None:
-                has_room = len(open_by_key) + len(changes.opened) < OPEN_MAX
-                if has_room or not due.stack:
-                    changes.opened.append(_new_incident(due, resolved, wall))
+                is_below_limit = len(open_by_key) + len(changes.opened) < OPEN_MAX
+                # Alerts about the cluster itself have no stack, and are exempt from the limit.
+                if is_below_limit or not due.stack:
+                    changes.opened.append(_new_incident(due, resolved, unix_now))
             elif due.is_critical and existing.severity is AlertSeverity.WARNING:
                 escalation = {"severity": AlertSeverity.CRITICAL, "summary": truncate_alert_text(due.summary)}
                 changes.changed.append(existing.model_copy(update=escalation))
 
-        # An incident is resolved after a quiet period, which grows each time that it flaps.
-        quiet_s = self._quiet.update_durations(open_by_key.keys() - holding_keys, now)
+        # An incident is resolved once its condition has been absent for a quiet period. The period grows with each
+        # recurrence (flap).
+        quiet_s = self._quiet_timers.update_durations(open_by_key.keys() - active_keys, now)
         for key, incident in open_by_key.items():
             required_quiet_s = QUIET_PERIOD.delay_s(2 * incident.flaps + 1)
             if quiet_s.get(key, 0.0) >= required_quiet_s:
-                changes.changed.append(incident.model_copy(update={"resolved_at": wall}))
+                changes.changed.append(incident.model_copy(update={"resolved_at": unix_now}))
         return changes
 
-    def _due(self, conditions: Iterable[AlertCondition], active: set[AlertKey], now: float) -> list[AlertCondition]:
+    def _select_due(
+        self, conditions: Iterable[AlertCondition], active: set[AlertKey], now: float
+    ) -> list[AlertCondition]:
         """Return the uninhibited conditions that have held long enough, critical ones first."""
         uninhibited = [condition for condition in conditions if active.isdisjoint(condition.explained_by)]
-        held_s = self._holding.update_durations(((condition.key, condition.hold_s) for condition in uninhibited), now)
+        active_for_s = self._active_timers.update_durations(
+            ((condition.key, condition.hold_s) for condition in uninhibited), now
+        )
         due = {}
         for condition in uninhibited:
-            if held_s[condition.key, condition.hold_s] >= condition.hold_s:
+            if active_for_s[condition.key, condition.hold_s] >= condition.hold_s:
                 due[condition.key] = condition
         return sorted(due.values(), key=lambda condition: not condition.is_critical)
 
@@ -137,14 +146,15 @@ def truncate_alert_text(text: str) -> str:
     return line if len(line) <= TEXT_CHARS_MAX else line[: TEXT_CHARS_MAX - 1] + "…"
 
 
-def _new_incident(condition: AlertCondition, resolved: Iterable[Incident], wall: float) -> Incident:
+def _new_incident(condition: AlertCondition, resolved: Iterable[Incident], unix_now: float) -> Incident:
     """Create an incident. Its id is deterministic, so only one of two competing leaders can store it."""
     earlier = [incident for incident in resolved if AlertKey.from_incident(incident) == condition.key]
+    # The id includes the alert's earlier incidents, so that a recurrence gets a new id. A recent recurrence is a flap.
     id_parts = list(condition.key)
     flaps = 0
     for incident in earlier:
         id_parts.append(f"{incident.id} {incident.opened_at}")
-        if wall - (incident.resolved_at or 0) < FLAP_WINDOW_S:
+        if unix_now - (incident.resolved_at or 0) < FLAP_WINDOW_S:
             flaps = max(flaps, incident.flaps + 1)
 
     return Incident(
@@ -154,6 +164,6 @@ def _new_incident(condition: AlertCondition, resolved: Iterable[Incident], wall:
         severity=AlertSeverity.CRITICAL if condition.is_critical else AlertSeverity.WARNING,
         summary=truncate_alert_text(condition.summary),
         command=condition.command,
-        opened_at=wall,
+        opened_at=unix_now,
         flaps=flaps,
     )

@@ -16,11 +16,11 @@ RULES = {
 """The rule and hold time by problem. Unreachable nodes are left to `node-lost`."""
 
 
-def evaluate_pool_rules(facts: AlertContext) -> Iterable[AlertCondition]:
+def evaluate_pool_rules(context: AlertContext) -> Iterable[AlertCondition]:
     """Return a condition for each kind of problem of each node pool."""
-    own = facts.observed.nodes.get(facts.own)
+    leader = context.observed.nodes.get(context.local_node)
     conditions = dict[AlertKey, AlertCondition]()
-    for decision in own.pool_decisions if own else ():
+    for decision in leader.pool_decisions if leader else ():
         if decision.problem in RULES:
             rule, hold_s = RULES[decision.problem]
             key = AlertKey(rule, decision.pool)

@@ -1,7 +1,7 @@
 """Interprets a node's measurements: when a disk will be full, which tasks are short of memory, and clock skew.
 
-A disk forecast requires that less than `FORECAST_BELOW` is free and that free space shrank in each third of a window.
-The slowest third gives the rate, so one large file is not a trend. Short windows forecast only a short time ahead.
+A disk forecast requires that little space is free, and that free space shrank in each of three consecutive periods. The
+slowest period gives the rate, so writing one large file is not a trend. Short periods forecast only a short time ahead.
 """
 
 from bisect import bisect_right
@@ -14,10 +14,10 @@ from swarmlet.model.ids import TaskId
 
 SAMPLE_EVERY_S = 2.0
 WINDOWS = ((1.5, 60.0), (60.0, 3600.0), (600.0, inf))
-"""For each window, a third of its length and how far ahead it may forecast, in seconds."""
+"""Pairs of a period's length and how far ahead a forecast from three such periods may look, in seconds."""
 SAMPLES_MAX = 1000
-FORECAST_BELOW = 0.4
-FULL_BELOW = 0.03
+FORECAST_BELOW_FREE_FRACTION = 0.4
+FULL_BELOW_FREE_FRACTION = 0.03
 MEMORY_PERCENT = 90
 MEMORY_RECOVERY_PERCENT = 85
 CLOCK_SKEW_THRESHOLD_S = 10.0
@@ -36,22 +36,22 @@ class DiskFullForecast:
         The result is 0 if the disk is nearly full, and None if it will not fill within the horizon.
         """
         self._samples.append((now, free_bytes))
-        if free_bytes >= FORECAST_BELOW * size_bytes:
+        if free_bytes >= FORECAST_BELOW_FREE_FRACTION * size_bytes:
             return None
-        if free_bytes < FULL_BELOW * size_bytes:
+        if free_bytes < FULL_BELOW_FREE_FRACTION * size_bytes:
             return 0
-        for third_s, ahead_s in WINDOWS:
-            rate = self._bytes_per_s(third_s)
-            if free_bytes < rate * min(ahead_s, self.horizon_s):
+        for period_s, lookahead_s in WINDOWS:
+            rate = self._slowest_fill_rate(period_s)
+            if free_bytes < rate * min(lookahead_s, self.horizon_s):
                 return ceil(free_bytes / rate)
         return None
 
-    def _bytes_per_s(self, third_s: float) -> float:
-        """Return the slowest fall in any of the last three periods of `third_s`, or 0 without enough samples."""
+    def _slowest_fill_rate(self, period_s: float) -> float:
+        """Return the lowest fill rate, in bytes per second, of the last three periods, or 0 without enough samples."""
         rates = []
         later_at, later_bytes = self._samples[-1]
         for _ in range(3):
-            index = bisect_right(self._samples, later_at - third_s, key=lambda sample: sample[0])
+            index = bisect_right(self._samples, later_at - period_s, key=lambda sample: sample[0])
             if not index:
                 return 0.0
             earlier_at, earlier_bytes = self._samples[index - 1]
@@ -62,26 +62,27 @@ class DiskFullForecast:
 
 
 def tasks_near_memory_limit(
-    used: Mapping[TaskId, int], limits: Mapping[TaskId, int], before: Container[TaskId]
+    used: Mapping[TaskId, int], limits: Mapping[TaskId, int], already_near_limit: Container[TaskId]
 ) -> dict[TaskId, int]:
     """Return the memory usage in percent of each task that is near its limit.
 
-    Tasks in `before` were already near it, and stay listed until they fall below a lower threshold.
+    Tasks in `already_near_limit` were already near it, and stay listed until they fall below a lower threshold.
     """
     percents = {}
     for task, limit in limits.items():
         percent = min(100, 100 * used.get(task, 0) // limit)
-        threshold = MEMORY_RECOVERY_PERCENT if task in before else MEMORY_PERCENT
+        threshold = MEMORY_RECOVERY_PERCENT if task in already_near_limit else MEMORY_PERCENT
         if percent >= threshold:
             percents[task] = percent
     return percents
 
 
-def estimate_clock_skew_s(voters_ahead_s: Collection[float], voters: int) -> int:
+def estimate_clock_skew_s(voters_ahead_s: Collection[float], voter_count: int) -> int:
     """Return this clock's lead over the voters' median in seconds, or 0 within `CLOCK_SKEW_THRESHOLD_S`.
 
     Voters that did not respond count as agreeing with this clock.
     """
-    clocks = [*voters_ahead_s, *[0.0] * (max(voters, 1) - len(voters_ahead_s))]
-    middle_s = min(median_low(clocks), median_high(clocks), key=abs)
-    return -round(middle_s) if abs(middle_s) > CLOCK_SKEW_THRESHOLD_S else 0
+    offsets_s = [*voters_ahead_s, *[0.0] * (max(voter_count, 1) - len(voters_ahead_s))]
+    # With an even number of voters, take the middle value that is closer to this clock.
+    median_s = min(median_low(offsets_s), median_high(offsets_s), key=abs)
+    return -round(median_s) if abs(median_s) > CLOCK_SKEW_THRESHOLD_S else 0

@@ -25,12 +25,13 @@ STARTUP_GRACE_S = 120.0
 """The time that a task may take to start, in addition to its health check's start period."""
 
 
-def evaluate_service_rules(facts: AlertContext) -> Iterator[AlertCondition]:
+def evaluate_service_rules(context: AlertContext) -> Iterator[AlertCondition]:
     """Evaluate the alert rules for all services and jobs."""
-    for stored in facts.state.services.values():
-        if stored.value.is_stopped or facts.state.is_copy(stored.value.stack):
+    for stored in context.state.services.values():
+        # Stopped services, clones and test restores cause no alerts.
+        if stored.value.is_stopped or context.state.is_copy(stored.value.stack):
             continue
-        rules = ServiceAlertRules(facts, stored.value)
+        rules = ServiceAlertRules(context, stored.value)
         if stored.value.spec.job is not None:
             yield from rules.check_job_failed()
         else:
@@ -45,31 +46,33 @@ def evaluate_service_rules(facts: AlertContext) -> Iterator[AlertCondition]:
 class ServiceAlertRules:
     """The alert rules for one service or job."""
 
-    def __init__(self, facts: AlertContext, service: Service) -> None:
-        self._facts = facts
+    def __init__(self, context: AlertContext, service: Service) -> None:
+        self._context = context
         self._service = service
-        stored = facts.state.rollouts.get(service.id)
+        stored = context.state.rollouts.get(service.id)
         self._rollout = stored.value if stored and stored.value.revision == service.revision else None
         self._is_rolling = self._rollout is None or self._rollout.state is RolloutState.RUNNING
 
         self._tasks: list[tuple[Task, TaskStatus | None]] = []
-        for stored_task in facts.state.tasks_of(service.id):
+        """The tasks that should be running on nodes that are not down, each with its last reported status."""
+        for stored_task in context.state.tasks_of(service.id):
             task = stored_task.value
-            if task.desired is DesiredTaskState.RUN and not facts.state.is_down(task.node):
-                self._tasks.append((task, facts.observed.status(task.node, task.id)))
+            if task.desired is DesiredTaskState.RUN and not context.state.is_down(task.node):
+                self._tasks.append((task, context.observed.status(task.node, task.id)))
 
     def check_job_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the job's last finished run failed, with one incident per revision."""
-        job = self._facts.state.jobs.get(self._service.id)
-        runs = {stored.value.number: stored.value for stored in self._facts.state.job_runs_of(self._service.id)}
+        job = self._context.state.jobs.get(self._service.id)
+        runs = {stored.value.number: stored.value for stored in self._context.state.job_runs_of(self._service.id)}
         last_number = job.value.last_number if job else 0
         for number in range(last_number, 0, -1):
             run = runs.get(number)
-            if run is None or run.state is RunState.SUCCEEDED:  # a pruned run may have succeeded
+            # A missing run was pruned from the history, and may have succeeded.
+            if run is None or run.state is RunState.SUCCEEDED:
                 return
             if run.state is RunState.FAILED:
                 summary = f"run {run.number} has failed: {run.reason}"
-                yield self._condition(AlertRule.JOB_FAILED, summary, dedup_key=run.revision)
+                yield self._build_condition(AlertRule.JOB_FAILED, summary, dedup_key=run.revision)
                 return
 
     def check_rollout_failed(self) -> Iterator[AlertCondition]:
@@ -78,7 +81,8 @@ class ServiceAlertRules:
         if rollout is None:
             return
 
-        history = self._facts.state.history.get(self._service.id, {})
+        # A rollout has failed if it was paused automatically, or if it is the rollback of a failed revision.
+        history = self._context.state.history.get(self._service.id, {})
         previous = history.get(rollout.number - 1)
         if rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
             number = rollout.number
@@ -91,7 +95,7 @@ class ServiceAlertRules:
 
         summary = f"revision {number} has failed and {outcome} {rollout.reason}"
         is_down = rollout.state is RolloutState.PAUSED and not self._ready_count()
-        yield self._condition(AlertRule.ROLLOUT_FAILED, summary, is_critical=is_down, dedup_key=str(number))
+        yield self._build_condition(AlertRule.ROLLOUT_FAILED, summary, is_critical=is_down, dedup_key=str(number))
 
     def check_crash_loop(self) -> Iterator[AlertCondition]:
         """Yield a condition if any of the service's tasks is in a crash loop."""
@@ -103,34 +107,40 @@ class ServiceAlertRules:
             return
 
         should_page = self._service.spec.template.restart.on_crash_loop is CrashLoopAction.PAGE
-        nodes = format_name_list(self._facts.node_name(task.node) for task in looping_tasks)
+        nodes = format_name_list(self._context.node_name(task.node) for task in looping_tasks)
         summary = f"{len(looping_tasks)} of {len(self._tasks)} tasks are in a crash loop, on {nodes}"
-        causes = () if should_page else self._causes(looping_tasks)
+        causes = () if should_page else self._possible_causes(looping_tasks)
         is_down = len(looping_tasks) == len(self._tasks)
-        yield self._condition(AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, causes, is_critical=should_page or is_down)
+        yield self._build_condition(
+            AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, causes, is_critical=should_page or is_down
+        )
 
     def check_degraded(self) -> Iterator[AlertCondition]:
         """Yield conditions if fewer tasks are ready than desired."""
-        facts = self._facts
+        context = self._context
         service = self._service
         spec = self._service.spec
-        leader = facts.observed.nodes.get(facts.own)
+        # The leader's scheduler reports the tasks that it cannot place.
+        leader = context.observed.nodes.get(context.local_node)
         problem = leader.problems.get(service.id) if leader else None
-        unplaced = sum(group.count for group in problem.unplaceable) if problem else 0
-        slots = len({slot_key(task, spec.mode) for task, _ in self._tasks})
-        desired = facts.state.desired_replicas_of(service) if spec.mode is ServiceMode.REPLICATED else slots
-        ready = self._ready_count()
-        if ready >= desired:
+        unplaceable_count = sum(group.count for group in problem.unplaceable) if problem else 0
+        placed_count = len({slot_key(task, spec.mode) for task, _ in self._tasks})
+        desired_count = (
+            context.state.desired_replicas_of(service) if spec.mode is ServiceMode.REPLICATED else placed_count
+        )
+        ready_count = self._ready_count()
+        if ready_count >= desired_count:
             return
 
-        unready = [(task, status) for task, status in self._tasks if not self._serves(task, status)]
-        causes = [AlertKey(AlertRule.CRASH_LOOP, service.id), *self._causes([task for task, _ in unready])]
-        summary = f"{ready} of {desired} tasks are ready"
-        if problem and slots < desired:
+        unready = [(task, status) for task, status in self._tasks if not self._is_ready_or_done(task, status)]
+        causes = [AlertKey(AlertRule.CRASH_LOOP, service.id), *self._possible_causes([task for task, _ in unready])]
+        summary = f"{ready_count} of {desired_count} tasks are ready"
+        if problem and placed_count < desired_count:
             summary += f": {problem.message}"
             causes += self._nodes_lost_since_deploy()
 
-        # Tasks get time to start. If they fail or cannot be placed, a second condition without that grace applies.
+        # Tasks get a grace period to start. If they are failing or cannot be placed, a second condition with a short
+        # hold time is yielded too, so that the alert fires sooner.
         health_check = spec.template.health_check
         if self._is_rolling:
             grace_s = spec.rollout.deadline_s
@@ -138,47 +148,50 @@ class ServiceAlertRules:
             grace_s = health_check.start_period_s
         else:
             grace_s = 0.0
-        holds_s = [STARTUP_GRACE_S + grace_s]
+        hold_times_s = [STARTUP_GRACE_S + grace_s]
         is_failing = any(
-            _is_failing(status) and facts.is_alive(task.node) and not self._is_handled_by_rollout(task)
+            _is_failing(status) and context.is_alive(task.node) and not self._is_handled_by_rollout(task)
             for task, status in unready
         )
-        if is_failing or (unplaced and slots < desired and not self._has_stopping_task()):
-            holds_s.append(MEDIUM_HOLD_S)
-        for hold_s in holds_s:
-            yield self._condition(AlertRule.SERVICE_DEGRADED, summary, hold_s, causes, is_critical=not ready)
+        if is_failing or (unplaceable_count and placed_count < desired_count and not self._has_stopping_task()):
+            hold_times_s.append(MEDIUM_HOLD_S)
+        for hold_s in hold_times_s:
+            yield self._build_condition(
+                AlertRule.SERVICE_DEGRADED, summary, hold_s, causes, is_critical=not ready_count
+            )
 
     def check_memory_near_limit(self) -> Iterator[AlertCondition]:
         """Yield a condition if any of the service's tasks is near its memory limit."""
         for task, _ in self._tasks:
             limit_bytes = task.template.limits.memory_bytes
-            if limit_bytes and (percent := self._facts.problems(task.node).readings.memory_percent.get(task.id)):
+            if limit_bytes and (percent := self._context.problems(task.node).readings.memory_percent.get(task.id)):
                 used = f"uses {percent} % of its {format_size(limit_bytes)} of memory"
-                summary = f"task {task.id} on {self._facts.node_name(task.node)} {used}"
+                summary = f"task {task.id} on {self._context.node_name(task.node)} {used}"
                 causes = [AlertKey(AlertRule.CRASH_LOOP, task.service)]
-                yield self._condition(AlertRule.MEMORY_NEAR_LIMIT, summary, SHORT_HOLD_S, causes)
+                yield self._build_condition(AlertRule.MEMORY_NEAR_LIMIT, summary, SHORT_HOLD_S, causes)
                 return
 
     def _ready_count(self) -> int:
+        """Return the number of replicas that have a ready task. Two tasks of the same replica count once."""
         ready_slots = set()
         for task, status in self._tasks:
-            if self._serves(task, status):
+            if self._is_ready_or_done(task, status):
                 ready_slots.add(slot_key(task, self._service.spec.mode))
         return len(ready_slots)
 
-    def _serves(self, task: Task, status: TaskStatus | None) -> bool:
+    def _is_ready_or_done(self, task: Task, status: TaskStatus | None) -> bool:
         """Return whether a task is ready or has exited successfully."""
         if task.final_exit_code == 0 or (status is not None and status.phase is Phase.EXITED and status.exit_code == 0):
             return True
-        return status is not None and status.ready and self._facts.is_alive(task.node)
+        return status is not None and status.ready and self._context.is_alive(task.node)
 
     def _has_stopping_task(self) -> bool:
         """Return whether a task is stopping, and so still holds its reservations and ports."""
-        for stored in self._facts.state.tasks_of(self._service.id):
+        for stored in self._context.state.tasks_of(self._service.id):
             task = stored.value
-            if not self._facts.is_alive(task.node):
+            if not self._context.is_alive(task.node):
                 continue
-            status = self._facts.observed.status(task.node, task.id)
+            status = self._context.observed.status(task.node, task.id)
             if status is not None and status.phase is Phase.STOPPING:
                 return True
         return False
@@ -189,33 +202,34 @@ class ServiceAlertRules:
         rollout = self._rollout
         if not self._is_rolling:
             return False
+        # A task of another revision counts only if that revision is being rolled back.
         if task.revision != service.revision:
             return task.revision == (rollout.reverts if rollout else NO_REVISION)
         action = service.spec.rollout.effective_update_policy(rollout is not None and rollout.rollback).failure_action
-        has_way_back = self._facts.state.last_healthy_revision(service.id, service.revision) is not None
-        return action is FailureAction.PAUSE or (action is FailureAction.ROLLBACK and has_way_back)
+        has_rollback_target = self._context.state.last_healthy_revision(service.id, service.revision) is not None
+        return action is FailureAction.PAUSE or (action is FailureAction.ROLLBACK and has_rollback_target)
 
-    def _causes(self, tasks: list[Task]) -> Iterator[AlertKey]:
+    def _possible_causes(self, tasks: list[Task]) -> Iterator[AlertKey]:
         """Yield the keys of the alerts that would explain why these tasks are not ready."""
-        facts = self._facts
+        context = self._context
         service = self._service
         if self._rollout is not None and self._rollout.state is RolloutState.PAUSED:
             yield AlertKey(AlertRule.ROLLOUT_FAILED, service.id, str(self._rollout.number))
         for name in service.spec.depends_on:
             for rule in (AlertRule.CRASH_LOOP, AlertRule.SERVICE_DEGRADED):
                 yield AlertKey(rule, f"{service.stack}.{name}")
-        if all(not facts.is_alive(task.node) or facts.problems(task.node).disk_failed for task in tasks):
+        if all(not context.is_alive(task.node) or context.problems(task.node).disk_failed for task in tasks):
             for task in tasks:
-                yield from facts.node_failure_alerts(task.node)
+                yield from context.node_failure_alerts(task.node)
 
     def _nodes_lost_since_deploy(self) -> Iterator[AlertKey]:
-        """Yield the alerts for nodes lost since the deploy. Earlier failures do not explain a lack of capacity."""
-        declared = self._facts.state.services[self._service.id].revision
-        for id_, node in self._facts.state.nodes.items():
-            if node.value.status is not NodeStatus.UP and node.revision > declared:
-                yield self._facts.node_alert_key(AlertRule.NODE_LOST, id_)
+        """Yield the alert keys of the nodes lost since the deploy, which may explain why tasks cannot be placed."""
+        deploy_revision = self._context.state.services[self._service.id].revision
+        for id_, node in self._context.state.nodes.items():
+            if node.value.status is not NodeStatus.UP and node.revision > deploy_revision:
+                yield self._context.node_alert_key(AlertRule.NODE_LOST, id_)
 
-    def _condition(
+    def _build_condition(
         self,
         rule: AlertRule,
         summary: str,
@@ -225,6 +239,7 @@ class ServiceAlertRules:
         is_critical: bool = False,
         dedup_key: str = "",
     ) -> AlertCondition:
+        """Build an alert condition about this service, which suggests `swarmlet diagnose` as the next step."""
         id_ = self._service.id
         stack = self._service.stack
         key = AlertKey(rule, id_, dedup_key)

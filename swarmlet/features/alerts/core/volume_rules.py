@@ -1,4 +1,4 @@
-"""Alert rules for volumes. The alert on a lost node names its volumes, and inhibits theirs."""
+"""Alert rules for volumes. The alert for a lost node lists its volumes, and suppresses their own alerts."""
 
 from collections.abc import Iterator
 
@@ -11,28 +11,31 @@ from swarmlet.model.volumes import Volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 REPLICATION_HOLD_S = 300.0
-"""Allows for the first copy to a new replica."""
+"""How long replicas must be missing before an alert fires. It leaves time for the first copy to a new replica."""
 LOSS_ALERT_S = 3600.0
 """How long the incident about a failover stays open."""
 
 
-def evaluate_volume_rules(facts: AlertContext) -> Iterator[AlertCondition]:
+def evaluate_volume_rules(context: AlertContext) -> Iterator[AlertCondition]:
     """Evaluate the alert rules for all volumes."""
-    if not facts.state.volumes:
+    if not context.state.volumes:
         return
-    inputs = ReconcileInput(facts.state, facts.observed, facts.now, voters=facts.voters)
-    usage = VolumeUsage(facts.state)
-    for stored in facts.state.volumes.values():
+    inputs = ReconcileInput(context.state, context.observed, context.now, voters=context.voters)
+    usage = VolumeUsage(context.state)
+    for stored in context.state.volumes.values():
         volume = stored.value
-        if facts.state.is_copy(volume.stack):
+        # Clones and test restores are not production, so they cause no alerts.
+        if context.state.is_copy(volume.stack):
             continue
         for fault in find_faults(inputs, volume, usage=usage):
-            # An unused volume may have been left on a node that was switched off.
+            # A volume that no service uses may be on a node that was switched off on purpose, which needs no alert.
             if fault.kind is not FaultKind.NODE_LOST or usage.services_of(volume):
-                yield from _build_conditions(facts, volume, fault)
+                yield from _build_conditions(context, volume, fault)
 
 
-def _build_conditions(facts: AlertContext, volume: Volume, fault: VolumeFault) -> Iterator[AlertCondition]:
+def _build_conditions(context: AlertContext, volume: Volume, fault: VolumeFault) -> Iterator[AlertCondition]:
+    """Yield the alert condition for a volume's fault, if that kind of fault has an alert rule."""
+
     def build(
         rule: AlertRule, hold_s: float, *causes: AlertKey, is_critical: bool = False, dedup_key: str = ""
     ) -> AlertCondition:
@@ -42,7 +45,7 @@ def _build_conditions(facts: AlertContext, volume: Volume, fault: VolumeFault) -
 
     match fault.kind:
         case FaultKind.NODE_LOST | FaultKind.DATA_MISSING:
-            node_lost = facts.node_alert_key(AlertRule.NODE_LOST, volume.node)
+            node_lost = context.node_alert_key(AlertRule.NODE_LOST, volume.node)
             yield build(AlertRule.VOLUME_UNAVAILABLE, LONG_HOLD_S, node_lost, is_critical=True)
         case FaultKind.DISK_FULL | FaultKind.DISK_NEARLY_FULL:
             yield build(AlertRule.VOLUME_DISK_FULL, SHORT_HOLD_S, is_critical=fault.kind is FaultKind.DISK_FULL)
@@ -50,5 +53,5 @@ def _build_conditions(facts: AlertContext, volume: Volume, fault: VolumeFault) -
             yield build(AlertRule.VOLUME_UNDER_REPLICATED, REPLICATION_HOLD_S)
         case FaultKind.CANNOT_FAIL_OVER:
             yield build(AlertRule.VOLUME_UNDER_REPLICATED, REPLICATION_HOLD_S, dedup_key=fault.kind)
-        case FaultKind.WRITES_LOST if volume.last_loss and facts.now - volume.last_loss.until < LOSS_ALERT_S:
+        case FaultKind.WRITES_LOST if volume.last_loss and context.now - volume.last_loss.until < LOSS_ALERT_S:
             yield build(AlertRule.VOLUME_FAILOVER, 0.0, is_critical=True, dedup_key=f"{volume.last_loss.until:.0f}")

@@ -34,7 +34,7 @@ class Leader:
             self.now += 1
             changes = self.tracker.evaluate(conditions, [*known.values()], self.now, self.now)
             known |= {other_incident.id: other_incident for other_incident in (*changes.opened, *changes.changed)}
-            for incident in changes.forgotten:
+            for incident in changes.deleted:
                 del known[incident.id]
             holding = {condition.key for condition in conditions}
             for id_, to, delivery in self.schedule.due_attempts(
