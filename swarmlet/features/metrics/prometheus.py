@@ -49,8 +49,8 @@ class AgentMetricsCollector(Collector):
         yield _gauge("swarmlet_raft_term", "Raft term", consensus.raft.term)
         yield _gauge("swarmlet_raft_commit_index", "Raft commit index", consensus.raft.commit_index)
         yield _gauge("swarmlet_raft_applied_index", "Index applied to the store", consensus.applied_index)
-        leads = self._agent.raft_roles().get(self._agent.node_id) is RaftRole.LEADER
-        yield _gauge("swarmlet_raft_leader", "1 while this node leads", int(leads))
+        is_leader = self._agent.raft_roles().get(self._agent.node_id) is RaftRole.LEADER
+        yield _gauge("swarmlet_raft_leader", "1 while this node leads", int(is_leader))
         yield _gauge("swarmlet_storage_failed", "1 while the disk takes no writes", int(not consensus.is_participating))
         lost_tail = consensus.raft.lost_tail is not None
         yield _gauge("swarmlet_storage_lost_tail", "1 while the log lacks what was acknowledged", int(lost_tail))
@@ -61,28 +61,30 @@ class AgentMetricsCollector(Collector):
         yield _gauge("swarmlet_store_size_bytes", "Size of all objects", consensus.store.size_bytes)
         yield _gauge("swarmlet_store_size_bytes_max", "What is allowed of it", consensus.quota.size_bytes_max)
         yield _gauge("swarmlet_snapshots_taken", "Snapshots taken of the store", consensus.snapshots.taken)
-        longest = consensus.snapshots.longest_step_s
-        yield _gauge("swarmlet_snapshot_longest_step_seconds", "Longest hold of the event loop by a snapshot", longest)
-        distrusted = int(consensus.machine.is_diverged)
-        yield _gauge("swarmlet_store_diverged", "1 while this node's state differs from the majority's", distrusted)
+        longest_step_s = consensus.snapshots.longest_step_s
+        yield _gauge(
+            "swarmlet_snapshot_longest_step_seconds", "Longest hold of the event loop by a snapshot", longest_step_s
+        )
+        is_diverged = int(consensus.machine.is_diverged)
+        yield _gauge("swarmlet_store_diverged", "1 while this node's state differs from the majority's", is_diverged)
         yield _gauge("swarmlet_asyncio_tasks", "Tasks of the agent's event loop", len(asyncio.all_tasks()))
         yield from _observed_metrics(self._agent)
         yield _autoscaling_metrics(self._agent.consensus.replica.state)
         yield from _pool_metrics(self._agent)
         yield from _volume_metrics(self._agent)
         yield from _backup_metrics(self._agent.consensus.replica.state)
-        counted = CounterMetricFamily(
+        counter_family = CounterMetricFamily(
             "swarmlet_events", "Internal events by component and name", labels=["component", "name"]
         )
-        for part, counters in self._counters().items():
+        for component, counters in self._counters().items():
             for name, value in counters.items():
-                counted.add_metric([part, name], value)
-        yield counted
+                counter_family.add_metric([component, name], value)
+        yield counter_family
         yield from _ingress_metrics(self._agent.get(DataPlaneReports).ingress_metrics)
 
 
-def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:
-    return GaugeMetricFamily(name, text, value=value)
+def _gauge(name: str, help_text: str, value: float) -> GaugeMetricFamily:
+    return GaugeMetricFamily(name, help_text, value=value)
 
 
 def render_metrics(agent: AgentContext, counters: Counters) -> bytes:
@@ -103,23 +105,23 @@ def _observed_metrics(agent: AgentContext) -> Iterator[Metric]:
 
     nodes = Counter[tuple[str, ...]]({(liveness,): 0 for liveness in Liveness})
     nodes.update((node.liveness,) for node in observed.nodes.values())
-    yield _gauges("swarmlet_nodes", "Nodes by liveness, as seen from here", "liveness", nodes)
+    yield _labeled_gauge("swarmlet_nodes", "Nodes by liveness, as seen from here", "liveness", nodes)
 
     round_trips_s: dict[tuple[str, ...], float] = {}
     for node in observed.nodes.values():
         if distance_ms := observed.distance_ms(agent.node_id, node.id):
             round_trips_s[(node.name,)] = distance_ms / 1000
-    yield _gauges("swarmlet_peer_round_trip_seconds", "Round-trip time to a distant node", "peer", round_trips_s)
+    yield _labeled_gauge("swarmlet_peer_round_trip_seconds", "Round-trip time to a distant node", "peer", round_trips_s)
 
     phases = Counter[tuple[str, ...]]((status.phase,) for status in tasks.values())
-    yield _gauges("swarmlet_tasks", "Tasks of this node by phase", "phase", phases)
+    yield _labeled_gauge("swarmlet_tasks", "Tasks of this node by phase", "phase", phases)
 
-    waiting = Counter[tuple[str, ...]]()
+    unplaceable_counts = Counter[tuple[str, ...]]()
     for service, problem in problems.items():
         for unplaceable in problem.unplaceable:
-            waiting[service, unplaceable.reason] += unplaceable.count
-    text = "Tasks that no node can take, by the rule that refuses the closest ones; told by the leader"
-    yield _gauges("swarmlet_unplaceable_tasks", text, "service reason", waiting)
+            unplaceable_counts[service, unplaceable.reason] += unplaceable.count
+    help_text = "Tasks that no node can take, by the rule that refuses the closest ones; told by the leader"
+    yield _labeled_gauge("swarmlet_unplaceable_tasks", help_text, "service reason", unplaceable_counts)
 
     cpus = dict[tuple[str, ...], float]()
     memory = dict[tuple[str, ...], float]()
@@ -127,24 +129,27 @@ def _observed_metrics(agent: AgentContext) -> Iterator[Metric]:
         if (usage := observed.usage_of(agent.node_id, task)) is not None:
             cpus[task, status.service] = usage.cpu_milli / 1000
             memory[task, status.service] = usage.memory_bytes
-    yield _gauges("swarmlet_task_cpus", "Processors in use by a task of this node", "task service", cpus)
-    yield _gauges("swarmlet_task_memory_bytes", "Memory in use by a task of this node", "task service", memory)
+    yield _labeled_gauge("swarmlet_task_cpus", "Processors in use by a task of this node", "task service", cpus)
+    yield _labeled_gauge("swarmlet_task_memory_bytes", "Memory in use by a task of this node", "task service", memory)
 
 
 def _ingress_metrics(routes: Iterable[RouteMetrics]) -> Iterator[Metric]:
     """Yield the ingress request metrics of each route."""
     labels = ["host", "path", "service"]
-    text = "Requests to the ingress, by class of their response"
-    counted = CounterMetricFamily("swarmlet_ingress_requests", text, labels=[*labels, "status"])
-    text = "Time until the ingress began to respond"
-    took = HistogramMetricFamily("swarmlet_ingress_response_seconds", text, labels=labels)
+    help_text = "Requests to the ingress, by class of their response"
+    counter_family = CounterMetricFamily("swarmlet_ingress_requests", help_text, labels=[*labels, "status"])
+    help_text = "Time until the ingress began to respond"
+    latency_family = HistogramMetricFamily("swarmlet_ingress_response_seconds", help_text, labels=labels)
     for route in routes:
-        for number, count in enumerate(route.by_status, 1):
-            counted.add_metric([*route[:3], f"{number}xx"], count)
+        route_labels = (route.host, route.path, route.service)
+        for status_class, count in enumerate(route.by_status, 1):
+            counter_family.add_metric([*route_labels, f"{status_class}xx"], count)
         bounds = [*map(str, LATENCY_BUCKETS_S), "+Inf"]
-        took.add_metric(route[:3], list(zip(bounds, accumulate(route.by_time), strict=True)), route.seconds)
-    yield counted
-    yield took
+        latency_family.add_metric(
+            route_labels, list(zip(bounds, accumulate(route.by_time), strict=True)), route.seconds
+        )
+    yield counter_family
+    yield latency_family
 
 
 def _autoscaling_metrics(state: ClusterState) -> Metric:
@@ -154,11 +159,12 @@ def _autoscaling_metrics(state: ClusterState) -> Metric:
             replicas[id_, "current"] = service.value.spec.replicas
             replicas[id_, "min"] = scaling.replicas_min
             replicas[id_, "max"] = scaling.replicas_max
-    text = "Replicas of an autoscaled service, and their bounds"
-    return _gauges("swarmlet_autoscaled_replicas", text, "service kind", replicas)
+    help_text = "Replicas of an autoscaled service, and their bounds"
+    return _labeled_gauge("swarmlet_autoscaled_replicas", help_text, "service kind", replicas)
 
 
 def _pool_metrics(agent: AgentContext) -> Iterator[Metric]:
+    """Yield the machine counts, limits, costs and problems of each node pool."""
     snapshot = agent.take_snapshot()
     pools = snapshot.state.node_pools
     machines = [stored.value for stored in snapshot.state.machines.values()]
@@ -168,24 +174,31 @@ def _pool_metrics(agent: AgentContext) -> Iterator[Metric]:
         for state in MachineState:
             counts[name, state] = 0
     counts.update((machine.pool, machine.state) for machine in machines)
-    yield _gauges("swarmlet_pool_machines", "Machines of a node pool by state", "pool state", counts)
+    yield _labeled_gauge("swarmlet_pool_machines", "Machines of a node pool by state", "pool state", counts)
 
     limits: dict[tuple[str, ...], float] = {(name,): stored.value.max_count for name, stored in pools.items()}
-    yield _gauges("swarmlet_pool_machines_max", "Maximum count of a node pool", "pool", limits)
+    yield _labeled_gauge("swarmlet_pool_machines_max", "Maximum count of a node pool", "pool", limits)
 
     costs: dict[tuple[str, ...], float] = {(name,): 0.0 for name in pools}
     for machine in machines:
         costs[machine.pool,] += machine.offer.hourly_cost or 0.0
-    yield _gauges("swarmlet_pool_hourly_cost", "Sum of the known prices of a node pool's machines", "pool", costs)
+    yield _labeled_gauge(
+        "swarmlet_pool_hourly_cost", "Sum of the known prices of a node pool's machines", "pool", costs
+    )
 
     problems = Counter[tuple[str, ...]](
         (decision.pool, decision.problem) for decision in snapshot.pool_decisions if decision.problem
     )
-    yield _gauges("swarmlet_pool_problems", "Problems of a node pool, according to the leader", "pool kind", problems)
+    yield _labeled_gauge(
+        "swarmlet_pool_problems", "Problems of a node pool, according to the leader", "pool kind", problems
+    )
 
 
 def _volume_metrics(agent: AgentContext) -> Iterator[Metric]:
-    """Yield the sizes and lag of this node's copies, and the faults of all volumes, whose own node may be down."""
+    """Yield the size and lag of the volume copies on this node, and the faults of all volumes.
+
+    Every node reports all faults, because the node that holds a faulty volume may be down.
+    """
     inputs = agent.take_snapshot().reconcile_input
     values: dict[str, dict[tuple[str, ...], float]] = {name: {} for name in VOLUME_METRICS}
     faults: dict[tuple[str, ...], float] = {}
@@ -200,19 +213,22 @@ def _volume_metrics(agent: AgentContext) -> Iterator[Metric]:
             for metric, value in zip(VOLUME_METRICS, readings, strict=True):
                 if value is not None:
                     values[metric][name, report.role] = value
-    for metric, text in VOLUME_METRICS.items():
-        yield _gauges(f"swarmlet_volume_{metric}", text, "volume role", values[metric])
-    yield _gauges("swarmlet_volume_fault", "1 while a volume has a fault, as seen from here", "volume kind", faults)
+    for metric, help_text in VOLUME_METRICS.items():
+        yield _labeled_gauge(f"swarmlet_volume_{metric}", help_text, "volume role", values[metric])
+    yield _labeled_gauge(
+        "swarmlet_volume_fault", "1 while a volume has a fault, as seen from here", "volume kind", faults
+    )
 
     undelivered: dict[tuple[str, ...], float] = {}
     for name, stored in inputs.state.volumes.items():
         if delivery := stored.value.delivery:
             undelivered[(name,)] = delivery.conflict_count + delivery.held_back
-    text = "Changes in a relative directory that its volume has not taken"
-    yield _gauges("swarmlet_volume_undelivered_files", text, "volume", undelivered)
+    help_text = "Changes in a relative directory that its volume has not taken"
+    yield _labeled_gauge("swarmlet_volume_undelivered_files", help_text, "volume", undelivered)
 
 
 def _backup_metrics(state: ClusterState) -> Iterator[Metric]:
+    """Yield the time of each volume's newest backup, and whether its last backup, check or test restore failed."""
     times: dict[tuple[str, ...], float] = {}
     failed: dict[tuple[str, ...], float] = {}
     for name, stored in records_of(state).items():
@@ -226,12 +242,19 @@ def _backup_metrics(state: ClusterState) -> Iterator[Metric]:
         failed[name, "check"] = bool(record.check_error or record.missing)
         failed[name, "test"] = bool(last_test and last_test.error)
 
-    yield _gauges("swarmlet_backup_last_success_seconds", "Unix time of a volume's newest backup", "volume", times)
-    yield _gauges("swarmlet_backup_failed", "1 if the last backup, check or test restore failed", "volume step", failed)
+    yield _labeled_gauge(
+        "swarmlet_backup_last_success_seconds", "Unix time of a volume's newest backup", "volume", times
+    )
+    yield _labeled_gauge(
+        "swarmlet_backup_failed", "1 if the last backup, check or test restore failed", "volume step", failed
+    )
 
 
-def _gauges(name: str, text: str, labels: str, values: Mapping[tuple[str, ...], float]) -> GaugeMetricFamily:
-    family = GaugeMetricFamily(name, text, labels=labels.split())
+def _labeled_gauge(
+    name: str, help_text: str, labels: str, values: Mapping[tuple[str, ...], float]
+) -> GaugeMetricFamily:
+    """Build a gauge. `labels` has the label names separated by spaces, and `values` is keyed by the label values."""
+    family = GaugeMetricFamily(name, help_text, labels=labels.split())
     for label_values, value in sorted(values.items()):
         family.add_metric(label_values, value)
     return family

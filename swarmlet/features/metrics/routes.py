@@ -101,8 +101,12 @@ def _list_members(snapshot: ClusterSnapshot) -> set[NodeId]:
     return {*snapshot.state.nodes, *filter(snapshot.is_member, snapshot.observed.nodes)}
 
 
-def _find_api_address(snapshot: ClusterSnapshot, node: NodeId, own: NodeId) -> Address:
-    """Return where to scrape a node. Another node's loopback address would lead Prometheus to the wrong agent."""
+def _find_api_address(snapshot: ClusterSnapshot, node: NodeId, local_node: NodeId) -> Address:
+    """Return the address at which Prometheus should scrape a node.
+
+    This is the address on which the node's API listens, unless that is a wildcard or another node's loopback address,
+    which would lead Prometheus to the wrong agent. Then the node's cluster address is used.
+    """
     observed = snapshot.observed.nodes.get(node)
     host = observed.address.host if observed else snapshot.node_name(node)
     listen = observed.facts.api_listen if observed and observed.facts else None
@@ -110,7 +114,7 @@ def _find_api_address(snapshot: ClusterSnapshot, node: NodeId, own: NodeId) -> A
         return Address(host, API_PORT)
     with suppress(ValueError):
         ip = ip_address(listen.host)
-        if not ip.is_unspecified and (node == own or not ip.is_loopback):
+        if not ip.is_unspecified and (node == local_node or not ip.is_loopback):
             return listen
     return Address(host, listen.port)
 
@@ -125,6 +129,7 @@ def _build_series(points: list[Point]) -> HistorySeries:
 
 
 def _list_deploys(snapshot: ClusterSnapshot, subject: str, since: float) -> list[DeployMark]:
+    """Return the latest deploys of a service or stack, or of all services for `HOST`, oldest first."""
     deploys = []
     for service, revisions in snapshot.state.history.items():
         stack = service.partition(".")[0]
@@ -144,6 +149,7 @@ def _list_deploys(snapshot: ClusterSnapshot, subject: str, since: float) -> list
 @routes.handle(endpoints.SCRAPE_METRICS)
 async def scrape(call: Call) -> web.Response:
     """Return this node's metrics in Prometheus's text format."""
-    metrics = await asyncio.to_thread(import_module, "swarmlet.features.metrics.prometheus")  # its library takes 1 MB
+    # Imported on first use, because the Prometheus library takes 1 MB of memory.
+    metrics = await asyncio.to_thread(import_module, "swarmlet.features.metrics.prometheus")
     content = metrics.render_metrics(call.agent, call.agent.counters)
     return web.Response(body=content, headers={"Content-Type": METRICS_TYPE})

@@ -1,5 +1,6 @@
 """One node's metrics history in SQLite. All methods block, and only one thread may call them at a time.
 
+- A step is a time bucket of 15 s, 5 min or 15 min. A point holds one subject's (service's or host's) metrics in a step.
 - A sample is added to all resolutions in one transaction, so there is no compaction and no state in memory.
 - Steps expire in the order in which they were written, not by age: a clock that jumps ahead erases nothing.
 - SQLite does not detect damage within a value, so each point has a checksum. A corrupt file is deleted.
@@ -45,14 +46,16 @@ class HistoryDatabase:
     def append(self, at: int, sample: Mapping[str, Point]) -> None:
         """Add the sample that starts at a Unix time, and drop old steps. Raises `HistoryUnavailable`."""
         with self._transaction() as database:
+            # Drop the oldest steps until the file is within its size limit.
             while _measure_used_bytes(database) > self._size_bytes_max:
                 if not database.execute("DELETE FROM steps WHERE id = (SELECT min(id) FROM steps)").rowcount:
                     raise ValueError("points without a step")
 
+            # Merge the sample into the current time bucket (step) of each resolution.
             for step_s in RETENTION_S:
                 start = at - at % step_s
-                step = _open_step(database, step_s, start, at)
-                rows = database.execute("SELECT subject, point, checksum FROM points WHERE step = ?", (step,))
+                step_id = _open_step(database, step_s, start, at)
+                rows = database.execute("SELECT subject, point, checksum FROM points WHERE step = ?", (step_id,))
                 points = defaultdict[str, Point](Point)
                 for subject, encoded, checksum in rows:
                     points[subject] = _decode(start, subject, encoded, checksum)
@@ -61,13 +64,14 @@ class HistoryDatabase:
                     points[subject].merge(point, (at - start) // SAMPLE_S)
                 new_rows = []
                 for subject in sorted(sample):
-                    new_rows.append((step, subject, *_encode(start, subject, points[subject])))
+                    new_rows.append((step_id, subject, *_encode(start, subject, points[subject])))
                 database.executemany("REPLACE INTO points VALUES (?, ?, ?, ?)", new_rows)
 
     def read(self, subject: str, steps: range) -> dict[int, Point]:
         """Return the points of `HOST`, a service or a whole stack, by start time. Raises `HistoryUnavailable`."""
         is_stack = subject != HOST and "." not in subject
-        subjects = (f"{subject}.", f"{subject}/") if is_stack else (subject, subject)  # "/" follows "." in ASCII
+        # The range of subjects to read. A stack's services are named "STACK.NAME", and "/" follows "." in ASCII.
+        subjects = (f"{subject}.", f"{subject}/") if is_stack else (subject, subject)
         points = defaultdict[int, Point](Point)
         with self._transaction() as database:
             for row in database.execute(
@@ -80,6 +84,7 @@ class HistoryDatabase:
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
+        """Open the database for one transaction. Raises `HistoryUnavailable`, and deletes the file if it is corrupt."""
         try:
             if not self._path.exists():
                 self._path.touch(0o600)
@@ -88,7 +93,8 @@ class HistoryDatabase:
                 yield database
         except (OSError, sqlite3.Error, ValueError, msgspec.DecodeError) as error:
             problem = f"is not accessible ({error}): check the disk"
-            # Damage shows as many errors, even as SQLITE_READONLY. A disk that is really read-only keeps the file.
+            # Corruption can appear as almost any error, even SQLITE_READONLY, so every error that is not known to be
+            # transient deletes the file. On a disk that really is read-only, the deletion fails and the file stays.
             if not (isinstance(error, OSError) or getattr(error, "sqlite_errorname", "").startswith(_TRANSIENT_ERRORS)):
                 with suppress(OSError):
                     self._path.unlink()
@@ -97,19 +103,21 @@ class HistoryDatabase:
 
 
 def _open_step(database: sqlite3.Connection, step_s: int, start: int, at: int) -> int:
-    """Return the id of the step for a sample. After the clock was set back, the step starts again empty."""
+    """Return the id of the time bucket for the sample at `at`, creating the bucket if necessary."""
     key = step_s, start, at
+    # If the bucket already has this sample or a later one, the clock was set back. The bucket then starts again empty.
     database.execute("DELETE FROM steps WHERE step_s = ? AND start = ? AND last_sample >= ?", key)
-    ((step,),) = database.execute(
+    ((step_id,),) = database.execute(
         "INSERT INTO steps VALUES (NULL, ?, ?, ?)"
         " ON CONFLICT DO UPDATE SET last_sample = excluded.last_sample RETURNING id",
         key,
     )
+    # Keep only as many of the newest buckets as this resolution's retention period needs.
     database.execute(
         "DELETE FROM steps WHERE id IN (SELECT id FROM steps WHERE step_s = ? ORDER BY id DESC LIMIT -1 OFFSET ?)",
         (step_s, RETENTION_S[step_s] // step_s + 1),
     )
-    return int(step)
+    return int(step_id)
 
 
 def _measure_used_bytes(database: sqlite3.Connection) -> int:
@@ -121,7 +129,8 @@ def _measure_used_bytes(database: sqlite3.Connection) -> int:
 
 
 def _encode(start: int, subject: str, point: Point) -> tuple[bytes, int]:
-    # Most metrics are measured in the same samples, so their bits compress well.
+    """Return a point as compressed bytes, and their checksum."""
+    # The metrics usually have identical `sample_bits`, which compress well. A negative `wbits` omits zlib's header.
     data = zlib.compress(msgspec.msgpack.encode(point), 1, wbits=-9)
     return data, _checksum(start, subject, data)
 

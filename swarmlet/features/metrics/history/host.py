@@ -28,7 +28,8 @@ class HostUsage(Struct, frozen=True):
 
 def describe_host_usage(sample: Point, data_dir: Path) -> HostUsage:
     """Return a sample of the host together with the size of its disk. It blocks."""
-    used_bytes = size_bytes = None
+    used_bytes = None
+    size_bytes = None
     with suppress(OSError):
         _, used_bytes, free_bytes = shutil.disk_usage(data_dir)
         size_bytes = used_bytes + free_bytes
@@ -38,21 +39,22 @@ def describe_host_usage(sample: Point, data_dir: Path) -> HostUsage:
 def read_host(data_dir: Path) -> dict[Source, float]:
     """Return the host's metrics, omitting unreadable ones. It blocks."""
     values: dict[Source, float] = {}
-    unreadable = suppress(OSError, ValueError, LookupError)
+    skip_if_unreadable = suppress(OSError, ValueError, LookupError)
 
-    with unreadable:
+    with skip_if_unreadable:
+        # The first line is "cpu" followed by the ticks that all CPUs have spent in each mode.
         cpu_ticks = (PROC / "stat").read_text().split(None, 8)[1:8]
         user, nice, system, _idle, _iowait, irq, softirq = map(int, cpu_ticks)
         values[Source(HOST, Metric.CPU_CORES)] = (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK")
 
-    with unreadable:
+    with skip_if_unreadable:
         kib = dict(re.findall(r"(Mem\w+): +(\d+)", (PROC / "meminfo").read_text()))
         values[Source(HOST, Metric.MEMORY_BYTES)] = max(0, int(kib["MemTotal"]) - int(kib["MemAvailable"])) * 1024
 
-    with unreadable:
+    with skip_if_unreadable:
         values[Source(HOST, Metric.DISK_USED_BYTES)] = shutil.disk_usage(data_dir).used
 
-    with unreadable:
+    with skip_if_unreadable:
         for line in (PROC / "diskstats").read_text().splitlines():
             major, minor, name, *counts = line.split()
             if is_physical_disk(f"{major}:{minor}"):
@@ -61,9 +63,10 @@ def read_host(data_dir: Path) -> dict[Source, float]:
                 for metric, sectors in zip(DISK_IO, (sectors_read, sectors_written), strict=True):
                     values[Source(HOST, metric, name)] = int(sectors) * SECTOR_BYTES
 
-    with unreadable:
+    with skip_if_unreadable:
         for name, totals in read_interfaces(PROC / "self").items():
-            # Bridges, bonds and tunnels would count packets twice. A system container's uplink has no device.
+            # Count only hardware interfaces, since bridges, bonds and tunnels would count packets twice. In a system
+            # container the uplink has no hardware device, so it is recognized by its name.
             if re.fullmatch(r"eth\d+", name) or os.access(f"/sys/class/net/{name}/device", os.F_OK):
                 for metric, total in zip(NETWORK_IO, totals, strict=True):
                     values[Source(HOST, metric, name)] = total

@@ -18,7 +18,7 @@ from swarmlet.dataplane.ingress.route_metrics import LATENCY_BUCKETS_S
 SAMPLE_S = 15
 RANGE_S_MAX = 7 * 86_400
 RETENTION_S = {SAMPLE_S: 3_600, 300: 86_400, 900: RANGE_S_MAX}
-"""How long steps of each length are kept. A step's samples must fit the bits of a 64-bit integer."""
+"""The retention period by step length. A step may have at most 64 samples, one for each bit of `sample_bits`."""
 HOST = ""
 """The subject of a whole host's metrics. All other subjects are service ids."""
 BUCKETS = len(LATENCY_BUCKETS_S) + 1
@@ -46,10 +46,12 @@ _PerMetric = Annotated[_Counts, Meta(min_length=METRICS, max_length=METRICS)]
 
 
 class Point(Struct, array_like=True, gc=False):
-    """The metrics of one step."""
+    """The metrics of one time bucket (step), which consists of one or more samples taken `SAMPLE_S` apart."""
 
     sums: _PerMetric = field(default_factory=lambda: [0] * METRICS)
+    """For each metric, the sum of its scaled values over the step's samples."""
     sample_bits: _PerMetric = field(default_factory=lambda: [0] * METRICS)
+    """For each metric, a bit mask in which bit N is set if the step's sample N measured the metric."""
     latency: Annotated[_Counts, Meta(min_length=BUCKETS, max_length=BUCKETS)] = field(
         default_factory=lambda: [0] * BUCKETS
     )
@@ -78,6 +80,7 @@ class Point(Struct, array_like=True, gc=False):
             return None
         rank = quantile * totals[-1]
         bucket = bisect_left(totals, rank)
+        # The bucket's bounds. The overflow bucket has no upper bound, so the highest finite bound serves as both.
         lower, upper = (0.0, *LATENCY_BUCKETS_S, LATENCY_BUCKETS_S[-1])[bucket : bucket + 2]
         return round(upper - (upper - lower) * (totals[bucket] - rank) / self.latency[bucket], 6)
 

@@ -26,7 +26,7 @@ class Source(NamedTuple):
     subject: str
     metric: Metric
     instance: str = ""
-    """A run of a task, a volume or a device."""
+    """Tells apart the parts that are summed: one process of a task, one volume or one device."""
 
 
 class IngressReading(Struct, frozen=True):
@@ -47,13 +47,15 @@ class Reading(Struct, frozen=True):
     ingress: IngressReading | None = None
 
 
-def attribute_usage(used: Mapping[TaskId, ContainerUsage], services: Mapping[TaskId, str]) -> dict[Source, float]:
+def attribute_usage(
+    usage_by_task: Mapping[TaskId, ContainerUsage], service_by_task: Mapping[TaskId, str]
+) -> dict[Source, float]:
     """Attribute the usage of tasks to their services. A pod's traffic counts once, for its first service by name."""
     values: dict[Source, float] = {}
     counted_namespaces = set()
-    measured_tasks = [(service, task) for task, service in services.items() if task in used]
+    measured_tasks = [(service, task) for task, service in service_by_task.items() if task in usage_by_task]
     for service, task in sorted(measured_tasks):
-        usage = used[task]
+        usage = usage_by_task[task]
         measured = {Metric.CPU_CORES: usage.cpu_s, Metric.MEMORY_BYTES: usage.memory_bytes}
         if usage.io and usage.io.disk:
             measured.update(zip(DISK_IO, usage.io.disk, strict=True))
@@ -61,9 +63,10 @@ def attribute_usage(used: Mapping[TaskId, ContainerUsage], services: Mapping[Tas
             counted_namespaces.add(usage.io.network_namespace)
             measured.update(zip(NETWORK_IO, usage.io.network, strict=True))
 
-        run = f"{task}/{usage.io.pid}" if usage.io else task
+        # The pid makes a restarted container a new instance, since its counters start again at zero.
+        instance = f"{task}/{usage.io.pid}" if usage.io else task
         for metric, value in measured.items():
-            values[Source(service, metric, run)] = value
+            values[Source(service, metric, instance)] = value
     return values
 
 
@@ -74,7 +77,7 @@ def compute_sample(before: Reading, after: Reading) -> dict[str, Point]:
         if source.metric in GAUGES:
             sample[source.subject].add(source.metric, value)
             continue
-        # The others are counters. One that is new or was reset gives no rate.
+        # All other metrics are counters. A counter that is new or was reset gives no rate.
         earlier = before.values.get(source)
         if earlier is not None and value >= earlier:
             sample[source.subject].add(source.metric, (value - earlier) / (after.at - before.at))
@@ -86,31 +89,33 @@ def compute_sample(before: Reading, after: Reading) -> dict[str, Point]:
 
 
 def _compute_requests(before: IngressReading, after: IngressReading) -> dict[str, Point]:
+    """Return the request rate, error rate and latencies per subject, or nothing if the data plane has restarted."""
     elapsed_s = after.at - before.at
     if after.pid != before.pid or elapsed_s <= 0:
         return {}
     points = defaultdict[str, Point](Point)
-    reset_subjects: set[str] = set()
+    subjects_with_reset: set[str] = set()
 
     def count(subject: str, requests: int, errors: int) -> None:
         points[subject].add(Metric.REQUESTS_PER_S, requests / elapsed_s)
         points[subject].add(Metric.ERRORS_PER_S, errors / elapsed_s)
 
+    # A routed service without requests has a rate of zero, which differs from no measurement.
     for subject in (HOST, *after.services):
-        count(subject, 0, 0)
+        count(subject, requests=0, errors=0)
 
-    earlier = {route[:3]: route for route in merge_route_metrics([before.routes])}
+    earlier = {(route.host, route.path, route.service): route for route in merge_route_metrics([before.routes])}
     for route in merge_route_metrics([after.routes]):
         by_status = list(route.by_status)
         by_time = list(route.by_time)
-        if previous := earlier.get(route[:3]):
+        if previous := earlier.get((route.host, route.path, route.service)):
             by_status = list(map(sub, by_status, previous.by_status))
             by_time = list(map(sub, by_time, previous.by_time))
         subjects = {HOST, route.service}
         if min(*by_status, *by_time) < 0:
             # The counters were reset, not necessarily to zero: one of several worker processes may have exited.
-            reset_subjects |= subjects
+            subjects_with_reset |= subjects
         for subject in subjects:
-            count(subject, sum(by_status), by_status[-1])
+            count(subject, requests=sum(by_status), errors=by_status[-1])  # the last status class is 5xx
             points[subject].merge(Point(latency=by_time))
-    return {subject: point for subject, point in points.items() if subject not in reset_subjects}
+    return {subject: point for subject, point in points.items() if subject not in subjects_with_reset}

@@ -51,7 +51,7 @@ class HistoryRequest(Struct, frozen=True):
         return select_steps(self.range_s, self.now - SAMPLE_DELAY_S_MAX)
 
 
-# It reveals only numbers, and a worker must be able to ask when no voter is left.
+# Any member may call these RPCs: they reveal only numbers, and a worker must be able to ask when all voters are down.
 HISTORY_RPC = Rpc(
     "node.history", HistoryRequest, dict[int, Point], TrustLevel.MEMBER, CALL_TIMEOUT_S, RESPONSE_BYTES_MAX
 )
@@ -73,10 +73,11 @@ class MetricsHistory:
         self._network = network
         self._database = HistoryDatabase(data_dir / HISTORY_FILE)
         self._thread = ThreadPoolExecutor(1, "history")
-        self._thread.submit(int)  # starting the thread later would block the running event loop
-        self._reads: set[asyncio.Future[dict[int, Point]]] = set()
-        self._previous = Reading()
-        self._error = ""
+        # Submit a no-op to start the thread now. Starting it on first use would block the running event loop.
+        self._thread.submit(int)
+        self._pending_reads: set[asyncio.Future[dict[int, Point]]] = set()
+        self._previous_reading = Reading()
+        self._last_write_error = ""
         self.counters = {"samples": 0, "samples_skipped": 0, "writes_failed": 0}
         self._usage = HostUsage()
         self._usage_at = 0.0
@@ -89,17 +90,17 @@ class MetricsHistory:
 
     async def run(self, read_workloads: Callable[[], Awaitable[Reading]]) -> None:
         """Take a sample at each multiple of `SAMPLE_S`, until cancelled."""
-        due = None
+        due_at = None
         while True:
             with log_and_suppress_errors("history_not_sampled"):
-                await self.record(await read_workloads(), due)
+                await self.record(await read_workloads(), due_at)
             now = time.time()
-            due = (int(now + SAMPLE_DELAY_S_MAX) // SAMPLE_S + 1) * SAMPLE_S
-            await asyncio.sleep(due - now)
+            due_at = (int(now + SAMPLE_DELAY_S_MAX) // SAMPLE_S + 1) * SAMPLE_S
+            await asyncio.sleep(due_at - now)
 
-    async def record(self, workloads: Reading, due: int | None) -> None:
-        """Store the sample that ends at the Unix time `due`. With None, only start the next sample."""
-        await asyncio.wrap_future(self._thread.submit(self._record, workloads, due))
+    async def record(self, workloads: Reading, due_at: int | None) -> None:
+        """Store the sample that ends at the Unix time `due_at`. With None, only take a baseline for the next sample."""
+        await asyncio.wrap_future(self._thread.submit(self._record, workloads, due_at))
 
     async def query(self, nodes: Iterable[NodeId], request: HistoryRequest) -> MergedHistory:
         """Fetch and merge the history of several nodes, waiting at most `CALL_TIMEOUT_S` for them."""
@@ -123,39 +124,43 @@ class MetricsHistory:
             return HostUsage()
 
     async def _get_usage(self, _sender: NodeId, _request: None) -> HostUsage:
-        is_recent = time.monotonic() - self._usage_at < USAGE_AGE_S_MAX  # sampling stops while its disk hangs
+        """Return the host's latest usage, or an empty value if it is outdated, as it is while the disk hangs."""
+        is_recent = time.monotonic() - self._usage_at < USAGE_AGE_S_MAX
         return self._usage if is_recent else HostUsage()
 
-    def _record(self, workloads: Reading, due: int | None) -> None:
+    def _record(self, workloads: Reading, due_at: int | None) -> None:
+        """Add the host's counters to a reading, compute rates since the previous reading, and write them. It blocks."""
         reading = replace(workloads, values={**workloads.values, **read_host(self._data_dir)})
-        before, self._previous = self._previous, reading
+        before, self._previous_reading = self._previous_reading, reading
         sample = compute_sample(before, reading)
         self._usage = describe_host_usage(sample.get(HOST, Point()), self._data_dir)
         self._usage_at = reading.at
-        if due is None:
+        if due_at is None:
             return
-        if abs(time.time() - due) > SAMPLE_DELAY_S_MAX:  # the clock was stepped, or the agent was held up
+        if abs(time.time() - due_at) > SAMPLE_DELAY_S_MAX:  # the clock was stepped, or the agent was held up
             self.counters["samples_skipped"] += 1
             return
         try:
-            self._database.append(due - SAMPLE_S, sample)
+            self._database.append(due_at - SAMPLE_S, sample)
             self.counters["samples"] += 1
-            self._error = ""
+            self._last_write_error = ""
         except HistoryUnavailable as error:
             self.counters["writes_failed"] += 1
-            if str(error) != self._error:
+            if str(error) != self._last_write_error:
                 log.warning("history_not_written", error=str(error))
-            self._error = str(error)
+            self._last_write_error = str(error)
 
     async def _handle_request(self, _sender: NodeId, request: HistoryRequest) -> dict[int, Point]:
+        """Read the requested points for a peer, in the database's thread. Raises `HistoryUnavailable`."""
         if (skew_s := abs(time.time() - request.now)) > CLOCK_SKEW_S_MAX:
             raise HistoryUnavailable(f"its clock differs by {skew_s:.0f} s: check time synchronization")
-        if len(self._reads) >= PENDING_READS_MAX:
+        if len(self._pending_reads) >= PENDING_READS_MAX:
             raise HistoryUnavailable("too many queries are waiting for its disk: try again later")
         read = asyncio.wrap_future(self._thread.submit(self._read, request))
-        self._reads.add(read)
-        read.add_done_callback(self._reads.discard)
-        return await asyncio.shield(read)  # an abandoned read is still in the thread's queue, so it must still count
+        self._pending_reads.add(read)
+        read.add_done_callback(self._pending_reads.discard)
+        # If the caller gives up, the read stays in the thread's queue. The shield keeps it counted as pending.
+        return await asyncio.shield(read)
 
     def _read(self, request: HistoryRequest) -> dict[int, Point]:
         try:
