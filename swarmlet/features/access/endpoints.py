@@ -25,19 +25,19 @@ class RootsQuery(Query):
     pin: str | None = None
 
 
-def _text(text: str, _name: str) -> str:
+def _validate_filter(text: str, _name: str) -> str:
     if len(text) > TEXT_LENGTH_MAX or not text.isprintable():
         raise InvalidQuery(f"each filter must be at most {TEXT_LENGTH_MAX} printable characters")
     return text
 
 
-def _outcome(text: str, name: str) -> str | None:
-    if _text(text, name) not in ("", *get_args(AuditOutcome)):
+def _validate_outcome(text: str, name: str) -> str | None:
+    if _validate_filter(text, name) not in ("", *get_args(AuditOutcome)):
         raise InvalidQuery(f"outcome is {text!r}; expected one of {', '.join(get_args(AuditOutcome))}")
     return text or None
 
 
-FilterText = Annotated[str, query_validator(_text)]
+FilterText = Annotated[str, query_validator(_validate_filter)]
 
 
 class AuditLogQuery(Query):
@@ -48,7 +48,7 @@ class AuditLogQuery(Query):
     target: FilterText = ""
     source: FilterText = ""
     node: FilterText | None = None
-    outcome: Annotated[AuditOutcome | None, query_validator(_outcome)] = None
+    outcome: Annotated[AuditOutcome | None, query_validator(_validate_outcome)] = None
     since: UnixTime | None = None
     until: UnixTime | None = None
     limit: WholeNumber = 100

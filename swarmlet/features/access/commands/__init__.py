@@ -91,13 +91,15 @@ def logout() -> None:
     name = _require_context_name()
     with edit_contexts() as saved:
         context = saved.get_context(name)
-        ended, context.login = context.login, None
-    if ended is not None and ended.refresh_token:
+        previous_login, context.login = context.login, None
+    if previous_login is not None and previous_login.refresh_token:
         try:
-            asyncio.run(revoke(OutboundRules.for_cli(os.environ), ended.client, ended.refresh_token))
+            asyncio.run(revoke(OutboundRules.for_cli(os.environ), previous_login.client, previous_login.refresh_token))
         except SwarmletError as error:
             print(f"warning: the refresh token is not revoked ({error}): end the session there", file=sys.stderr)
-    print_result(context_view(saved, name), f"logged out of {name}" if ended else f"you were not logged in to {name}")
+    print_result(
+        context_view(saved, name), f"logged out of {name}" if previous_login else f"you were not logged in to {name}"
+    )
 
 
 @app.command()
@@ -160,8 +162,8 @@ def certificate(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Sign and print a client certificate for SWARMLET_CERT_FILE."""
-    terms = {"name": name, "role": role, "stacks": stacks, "permissions": permissions, "ttl_s": parse_duration_s(ttl)}
-    request = build_validated_request(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **terms)
+    fields = {"name": name, "role": role, "stacks": stacks, "permissions": permissions, "ttl_s": parse_duration_s(ttl)}
+    request = build_validated_request(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **fields)
     issued = connect().call(ISSUE_CLIENT_CERTIFICATE, body=request)
     print_result(issued, issued.credential.splitlines())
 

@@ -20,7 +20,7 @@ from swarmlet.features.access.schema.audit import AuditRecordView, AuditView
 from swarmlet.model.ids import NodeId
 
 POLL_S = 1.0
-FOLLOWED_MAX = 3_000
+STREAM_BATCH_RECORDS_MAX = 3_000
 """The most records, across all nodes, in one line of a stream."""
 routes = Routes()
 
@@ -40,6 +40,7 @@ async def read_audit(call: Call[None, AuditLogQuery]) -> AuditView | web.StreamR
     if not options.follow:
         return _view(await agent.get(AuditAggregator).gather(names, audit_query), names)
 
+    # For each node, the position in its log up to which records have been sent.
     cursors: dict[NodeId, int] = {}
     if options.since is None:
         # An empty query yields the current end of each node's log.
@@ -48,7 +49,7 @@ async def read_audit(call: Call[None, AuditLogQuery]) -> AuditView | web.StreamR
 
     async with stream_response(call.request, {"Content-Type": JSON_LINES, "Cache-Control": "no-store"}) as response:
         while names := _node_names(agent, options.node):
-            limit = min(FOLLOWED_MAX // len(names) + 1, PAGE_MAX)
+            limit = min(STREAM_BATCH_RECORDS_MAX // len(names) + 1, PAGE_MAX)
             gathered = await agent.get(AuditAggregator).gather(names, replace(audit_query, limit=limit), cursors)
             cursors |= gathered.cursors
             await response.write(_view(gathered, names).model_dump_json().encode() + b"\n")
@@ -70,12 +71,13 @@ def _build_audit_query(options: AuditLogQuery) -> AuditQuery:
     )
 
 
-def _node_names(agent: AgentContext, only: str | None) -> dict[NodeId, str]:
+def _node_names(agent: AgentContext, node_filter: str | None) -> dict[NodeId, str]:
+    """Return the names of all nodes by id, or only of the node whose id or name is `node_filter`."""
     names = {node: stored.value.name for node, stored in agent.consensus.replica.state.nodes.items()}
     names[agent.node_id] = agent.name
-    return {node: name for node, name in names.items() if only in (None, node, name)}
+    return {node: name for node, name in names.items() if node_filter in (None, node, name)}
 
 
 def _view(gathered: MergedAuditRecords, names: Mapping[NodeId, str]) -> AuditView:
-    missing = {names[node]: why for node, why in gathered.missing.items()}
+    missing = {names[node]: reason for node, reason in gathered.missing.items()}
     return AuditView(items=[AuditRecordView.model_validate(record) for record in gathered.records], missing=missing)

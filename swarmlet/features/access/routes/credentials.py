@@ -27,8 +27,7 @@ from swarmlet.features.access.schema.credentials import (
 from swarmlet.model.access import CREDENTIALS, AccessGrant, Credential, CredentialKind, Permission
 from swarmlet.model.state import ClusterState
 from swarmlet.model.token_formats import API_TOKEN_PREFIX
-from swarmlet.model.transaction import Transaction
-from swarmlet.model.transaction import build_write as written
+from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind, not_found_error
 
 SECRET_BYTES = 32
@@ -75,8 +74,9 @@ async def issue_token(call: Call[CredentialRequest]) -> IssuedCredential:
     """Issue an API token. Its value appears only in this response."""
     request = call.body
     root = call.request.app[AUTHENTICATOR].tls.signing_ca_certificate
+    # The token ends with the fingerprint of the cluster's root CA, with which a client can verify the server.
     token = API_TOKEN_PREFIX + secrets.token_hex(SECRET_BYTES) + (f"_{fingerprint(root).hex()}" if root else "")
-    credential = await _store(call, request, CredentialKind.TOKEN, credential_digest(token.encode()), root)
+    credential = await _store_credential(call, request, CredentialKind.TOKEN, credential_digest(token.encode()), root)
     return IssuedCredential.from_sources(credential, credential.grant, credential=token, is_outdated=False)
 
 
@@ -84,11 +84,11 @@ async def issue_token(call: Call[CredentialRequest]) -> IssuedCredential:
 async def issue_certificate(call: Call[ClientCertificateRequest]) -> IssuedCredential:
     """Issue a client certificate for a certificate signing request."""
     request = call.body
-    key = _requested_key(request.csr)
+    key = _parse_csr_key(request.csr)
     authority = call.request.app[AUTHENTICATOR].tls.load_cluster_ca()
     chain = authority.sign_client(key, request.name, call.now(), request.ttl_s)
     digest = fingerprint(chain).hex()
-    credential = await _store(call, request, CredentialKind.CERTIFICATE, digest, authority.certificate)
+    credential = await _store_credential(call, request, CredentialKind.CERTIFICATE, digest, authority.certificate)
     return IssuedCredential.from_sources(credential, credential.grant, credential=chain, is_outdated=False)
 
 
@@ -97,16 +97,19 @@ async def revoke_credential(call: Call) -> WriteReply:
     """Revoke an API token or client certificate, and close its open streams."""
     name = call.path["name"]
 
-    def make(state: ClusterState) -> Transaction:
+    def build_transaction(state: ClusterState) -> Transaction:
         credentials = state.tables[CREDENTIALS].objects
         if name not in credentials:
             raise not_found_error("credential", CREDENTIALS + name, name, sorted(credentials))
         return credentials[name].build_delete(f"revoke the credential {name}")
 
-    return await call.commit(make)
+    return await call.commit(build_transaction)
 
 
-async def _store(call: Call, request: CredentialRequest, kind: CredentialKind, digest: str, root: str) -> Credential:
+async def _store_credential(
+    call: Call, request: CredentialRequest, kind: CredentialKind, digest: str, root: str
+) -> Credential:
+    """Commit the record of a new credential. Only the credential's digest is stored."""
     now = call.now()
     credential = Credential(
         name=request.name,
@@ -125,21 +128,23 @@ async def _store(call: Call, request: CredentialRequest, kind: CredentialKind, d
 
 
 def _add_credential(state: ClusterState, new: Credential) -> Transaction:
+    """Build the transaction that adds a credential and deletes some expired ones. Raises `AdmissionError`."""
     credentials = state.tables[CREDENTIALS].objects
-    valid = {name for name, stored in credentials.items() if stored.value.expires_at > new.created_at}
-    if new.name in valid:
+    unexpired_names = {name for name, stored in credentials.items() if stored.value.expires_at > new.created_at}
+    if new.name in unexpired_names:
         message = f"credential '{new.name}' already exists: use another name, or 'swarmlet auth rm' it"
         raise AdmissionError(AdmissionRefusal("name-taken", new.key, message, RefusalKind.CONFLICT))
-    if len(valid) >= CREDENTIALS_MAX:
+    if len(unexpired_names) >= CREDENTIALS_MAX:
         message = f"the cluster has {CREDENTIALS_MAX} credentials already: revoke some"
         raise AdmissionError(AdmissionRefusal("too-many", new.key, message, RefusalKind.CONFLICT))
-    transaction = written(new, credentials.get(new.name), f"issue the {new.kind} {new.name}")
-    for name in sorted(credentials.keys() - valid - {new.name})[:PRUNED_MAX]:
+    transaction = build_write(new, credentials.get(new.name), f"issue the {new.kind} {new.name}")
+    for name in sorted(credentials.keys() - unexpired_names - {new.name})[:PRUNED_MAX]:
         transaction = transaction.merge(credentials[name].build_delete())
     return transaction
 
 
-def _requested_key(pem: str) -> ec.EllipticCurvePublicKey:
+def _parse_csr_key(pem: str) -> ec.EllipticCurvePublicKey:
+    """Return the public key of a correctly signed P-256 certificate signing request, or raise HTTP 422."""
     refusal = web.HTTPUnprocessableEntity(
         text=(
             "csr: not a certificate signing request for a P-256 key; create one with 'openssl req -new -newkey ec "

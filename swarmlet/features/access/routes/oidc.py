@@ -39,7 +39,7 @@ async def set_provider(call: Call[OidcProviderRequest]) -> WriteReply:
     request = call.body
     await discover_provider(call.agent.outbound, request.client)
 
-    def make(state: ClusterState) -> Transaction:
+    def build_transaction(state: ClusterState) -> Transaction:
         before = get_oidc_provider(state)
         mappings = before.value.mappings if before else ()
         if before and mappings and before.value.client.issuer != request.client.issuer:
@@ -50,7 +50,7 @@ async def set_provider(call: Call[OidcProviderRequest]) -> WriteReply:
         after = OidcProvider(client=request.client, username_claim=request.username_claim, mappings=mappings)
         return transaction.build_write(after, before, f"users log in at {request.client.issuer}")
 
-    return await call.commit(make)
+    return await call.commit(build_transaction)
 
 
 @routes.handle(endpoints.UNSET_OIDC_PROVIDER)
@@ -74,6 +74,7 @@ async def remove_mapping(call: Call) -> WriteReply:
 
 
 def _update_mapping(state: ClusterState, name: str, mapping: ClaimMapping | None) -> Transaction:
+    """Build the transaction that sets the named role mapping, or removes it if `mapping` is None."""
     before = _require_provider(state)
     mappings = {existing.name: existing for existing in before.value.mappings}
     if mapping is not None:

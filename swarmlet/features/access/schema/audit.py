@@ -2,8 +2,6 @@
 
 from swarmlet.api.schema import ApiModel
 
-"""The content type with `follow`: one `AuditView` per line."""
-
 
 class AuditRecordView(ApiModel):
     """One record of the audit log."""
