@@ -42,7 +42,7 @@ def events(
 
 
 def _follow(client: ApiClient, query: ActivityQuery) -> None:
-    """Print entries until interrupted. Once an agent has responded, outages only delay them."""
+    """Poll for new entries and print them until interrupted. After the first response, transient errors are retried."""
     entries = client.call(LIST_ACTIVITY, query=query)
     while True:
         for entry in entries:

@@ -3,7 +3,7 @@
 - An entry's id and time follow from its event, so every leader derives the same entry, and needs no cursor.
 - The limits apply to stored and derived entries together, so an entry that was dropped is not written again.
 - An event that can repeat quickly has the hour in its id, and so gets one entry per hour.
-- A full feed drops the oldest entries of the stacks that have the most, from the kinds of which they have the most.
+- A full feed drops entries fairly: the oldest entries of the most frequent kind in the stack with the most entries.
 """
 
 from collections import Counter
@@ -27,8 +27,8 @@ from swarmlet.model.volumes import OperationKind, OperationStep
 from swarmlet.workloads.controllers.nodes.records import DOWNS_KEPT_MAX
 
 HOUR_S = 3600.0
-KEPT_S = 30 * 86_400.0
-# In the whole feed, and of one kind in one stack.
+RETENTION_S = 30 * 86_400.0
+# The limits on entries: in the whole feed, and of one kind within one stack.
 ENTRIES_MAX = 3000
 ENTRIES_PER_KIND_MAX = 200
 CHANGES_PER_TRANSACTION_MAX = 100
@@ -56,7 +56,7 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
     for entry in chain(*(derive(state) for derive in sources), _derive_crashes(state, observed, now)):
         entries.setdefault(entry.id, entry)
 
-    retained = _select_kept(entries.values(), now)
+    retained = _select_retained(entries.values(), now)
     retained_ids = {entry.id for entry in retained}
     changes = [stored[id_].build_delete() for id_ in sorted(stored.keys() - retained_ids)]
     changes += [build_write(entry, None) for entry in reversed(retained) if entry.id not in stored]
@@ -65,10 +65,11 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
     return [merge_all(changes[:CHANGES_PER_TRANSACTION_MAX], "add and drop events")]
 
 
-def _select_kept(entries: Iterable[Activity], now: float) -> list[Activity]:
+def _select_retained(entries: Iterable[Activity], now: float) -> list[Activity]:
     """Return the entries that fit within the limits, newest first."""
-    shown = (entry for entry in entries if not is_temporary_copy(entry.stack) and now - entry.at < KEPT_S)
+    shown = (entry for entry in entries if not is_temporary_copy(entry.stack) and now - entry.at < RETENTION_S)
     recent = sorted(shown, key=lambda entry: (-entry.at, entry.id))
+    # Interleaving moves the old entries of the busiest kinds and stacks to the end, where the limit cuts them off.
     by_kind = _interleave(recent, lambda entry: (entry.stack, entry.kind), ENTRIES_PER_KIND_MAX)
     by_stack = _interleave(by_kind, lambda entry: entry.stack, ENTRIES_MAX)
     retained_ids = {entry.id for entry in by_stack[:ENTRIES_MAX]}
@@ -88,12 +89,14 @@ def _interleave(entries: list[Activity], group_of: Callable[[Activity], Hashable
 
 
 def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
+    """Yield an entry for the start of each stack deploy, and another for its outcome."""
     for stored in state.tables[STACK_REVISIONS].objects.values():
         revision = stored.value
         stack = revision.stack
         author = revision.author or "the cluster"
         outcome = revision.outcome
-        event = f"{revision.number} {revision.created_at}"  # the numbers start again if a stack is removed
+        # Revision numbers start again when a stack is removed and deployed anew, so the key includes the time.
+        dedup_key = f"{revision.number} {revision.created_at}"
         name = f"revision {revision.number} of {stack}"
         if revision.commit:
             name += f" (commit {revision.commit[:8]})"
@@ -103,7 +106,7 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
         text = f"{author} deployed {name}"
         if revision.changed:
             text += f", changing {', '.join(revision.changed)}"
-        yield create_activity(event, revision.created_at, stack, text, ActivityKind.ROLLOUT, False)
+        yield create_activity(dedup_key, revision.created_at, stack, text, ActivityKind.ROLLOUT, is_failure=False)
 
         if revision.ended_at and outcome in OUTCOMES:
             text = f"{name} by {author} {OUTCOMES[outcome]}"
@@ -111,7 +114,7 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
                 text += f": {revision.reason}"
             kind = ActivityKind.ROLLOUT if outcome is RevisionOutcome.SUPERSEDED else ActivityKind.DEPLOY
             is_failure = outcome in (RevisionOutcome.FAILED, RevisionOutcome.ABORTED)
-            yield create_activity(f"{event} {outcome}", revision.ended_at, stack, text, kind, is_failure)
+            yield create_activity(f"{dedup_key} {outcome}", revision.ended_at, stack, text, kind, is_failure)
 
 
 def _derive_rollouts(state: ClusterState) -> Iterator[Activity]:
@@ -120,16 +123,20 @@ def _derive_rollouts(state: ClusterState) -> Iterator[Activity]:
         rollout = stored.value
         stack = stack_of(service)
         deploy = state.current_stack_revision(stack)
+        # Skip a rollout that the stack's current deploy has started, since the deploy has its own entry.
         if deploy is None or deploy.value.changed.get(service.partition(".")[2]) == rollout.revision:
             continue
         if deploy.value.created_at < rollout.started_at:
             text = f"{service} began {'a rollback' if rollout.rollback else 'to replace its tasks'}"
-            event = f"{service} {rollout.started_at}"
-            yield create_activity(event, rollout.started_at, stack, text, ActivityKind.ROLLOUT, False)
+            dedup_key = f"{service} {rollout.started_at}"
+            yield create_activity(dedup_key, rollout.started_at, stack, text, ActivityKind.ROLLOUT, is_failure=False)
 
 
 def _derive_crashes(state: ClusterState, observed: ObservedState, now: float) -> Iterator[Activity]:
-    """Yield recent crashes. A node's report counts only for its own tasks, and its text is not quoted."""
+    """Yield an entry for each service that has crashed in the last hour. Runs of jobs are left out.
+
+    Nodes are not fully trusted: a node's report counts only for its own tasks, and none of its text is quoted.
+    """
     for stored in state.tasks.values():
         task = stored.value
         if task.run:
@@ -140,26 +147,30 @@ def _derive_crashes(state: ClusterState, observed: ObservedState, now: float) ->
             text = f"a task of {task.service} {CRASH_CAUSES[crash.by]} on {_name_node(state, task.node)}"
             if crash.exit_code:
                 text += f" (exit status {crash.exit_code})"
-            event = f"{task.service} {crash.at // HOUR_S}"  # one entry per service and hour
-            yield create_activity(event, crash.at, stack_of(task.service), text, ActivityKind.CRASH, True)
+            dedup_key = f"{task.service} {crash.at // HOUR_S}"  # one entry per service and hour
+            yield create_activity(
+                dedup_key, crash.at, stack_of(task.service), text, ActivityKind.CRASH, is_failure=True
+            )
 
 
 def _derive_nodes(state: ClusterState) -> Iterator[Activity]:
+    """Yield the status changes of nodes. A node that keeps failing gets one summary entry per hour instead."""
     for stored in state.nodes.values():
         node = stored.value
         failures = stored.value.recent_failures
         if len(failures) == DOWNS_KEPT_MAX and node.status_since - failures[0] < HOUR_S:
             text = f"node {node.name} has failed {DOWNS_KEPT_MAX} times within an hour"
-            event = f"{node.id} hour {failures[-1] // HOUR_S}"
-            yield create_activity(event, failures[-1], "", text, ActivityKind.NODE, True)
+            dedup_key = f"{node.id} hour {failures[-1] // HOUR_S}"
+            yield create_activity(dedup_key, failures[-1], "", text, ActivityKind.NODE, is_failure=True)
             continue
-        # A failure stays on record, even if the node is back before this runs.
+        # Include the recorded failures, so that a failure is listed even if the node has already recovered.
         for at, status in {node.status_since: node.status, **dict.fromkeys(failures, NodeStatus.DOWN)}.items():
             text = f"node {node.name} {'has joined' if stored.created == stored.revision else NODE_STATES[status]}"
             yield create_activity(f"{node.id} {at}", at, "", text, ActivityKind.NODE, status is NodeStatus.DOWN)
 
 
 def _derive_volumes(state: ClusterState) -> Iterator[Activity]:
+    """Yield an entry for each finished volume operation, except snapshots and cancelled operations."""
     for stored in state.volume_operations.values():
         operation = stored.value
         if not operation.is_finished or operation.is_cancelled or operation.kind is OperationKind.SNAPSHOT:
@@ -171,12 +182,12 @@ def _derive_volumes(state: ClusterState) -> Iterator[Activity]:
 
         is_failure = operation.step is OperationStep.FAILED
         if is_failure:
-            event = f"{text} {operation.step_since // HOUR_S}"  # repeated failures make one entry per hour
+            dedup_key = f"{text} {operation.step_since // HOUR_S}"  # repeated failures make one entry per hour
             text += f" has failed: {operation.error}"
         else:
-            event = operation.id
+            dedup_key = operation.id
             text += " is complete"
-        yield create_activity(event, operation.step_since, operation.stack, text, ActivityKind.VOLUME, is_failure)
+        yield create_activity(dedup_key, operation.step_since, operation.stack, text, ActivityKind.VOLUME, is_failure)
 
 
 class _BackupEvent(NamedTuple):
@@ -187,6 +198,7 @@ class _BackupEvent(NamedTuple):
 
 
 def _derive_backups(state: ClusterState) -> Iterator[Activity]:
+    """Yield entries for each volume's last failed backup, newest backup and latest test restore."""
     for stored in state.tables[VOLUME_BACKUPS].objects.values():
         record = stored.value
         name = record.volume_name
@@ -204,22 +216,25 @@ def _derive_backups(state: ClusterState) -> Iterator[Activity]:
 
         for event in events:
             is_failure = bool(event.error)
-            event_key = f"{name} {event.step} {is_failure} {event.at // HOUR_S}"
+            dedup_key = f"{name} {event.step} {is_failure} {event.at // HOUR_S}"
             sentence = f"{event.text}: {event.error}" if is_failure else event.text
-            yield create_activity(event_key, event.at, record.stack, sentence, ActivityKind.BACKUP, is_failure)
+            yield create_activity(dedup_key, event.at, record.stack, sentence, ActivityKind.BACKUP, is_failure)
 
 
 def _derive_alerts(state: ClusterState) -> Iterator[Activity]:
+    """Yield an entry for the opening of each incident, and another for its resolution."""
     for stored in state.tables[INCIDENTS].objects.values():
         incident = stored.value
-        event = f"{incident.id} {incident.opened_at}"
+        dedup_key = f"{incident.id} {incident.opened_at}"
         text = f"{incident.rule} is firing: {incident.summary}"
-        yield create_activity(event, incident.opened_at, incident.stack, text, ActivityKind.ALERT, True)
+        yield create_activity(dedup_key, incident.opened_at, incident.stack, text, ActivityKind.ALERT, is_failure=True)
 
         if resolved_at := incident.resolved_at:
             duration = format_duration(resolved_at - incident.opened_at)
             text = f"{incident.rule} of {incident.subject} is resolved after {duration}"
-            yield create_activity(f"{event} resolved", resolved_at, incident.stack, text, ActivityKind.ALERT, False)
+            yield create_activity(
+                f"{dedup_key} resolved", resolved_at, incident.stack, text, ActivityKind.ALERT, is_failure=False
+            )
 
 
 def _name_node(state: ClusterState, node: NodeId) -> str:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.features.activity.core import ENTRIES_MAX, ENTRIES_PER_KIND_MAX, HOUR_S, KEPT_S, plan_feed
+from swarmlet.features.activity.core import ENTRIES_MAX, ENTRIES_PER_KIND_MAX, HOUR_S, RETENTION_S, plan_feed
 from swarmlet.model.activity import ACTIVITY, TEXT_BYTES_MAX, Activity, ActivityKind, build_activity
 from swarmlet.model.alerts import Incident
 from swarmlet.model.backups import RestoreTest, VolumeBackups
@@ -80,7 +80,7 @@ def test_an_expired_entry_is_not_derived_again(cluster: FakeCluster) -> None:
     store(cluster, a_revision(cluster))
     assert update(cluster)
 
-    cluster.now += KEPT_S
+    cluster.now += RETENTION_S
 
     assert update(cluster) == []
 
