@@ -53,7 +53,8 @@ async def redirect_to_dashboard(_request: web.Request) -> web.Response:
 @requires(ANONYMOUS)
 async def serve_file(request: web.Request) -> web.Response:
     """Serve a built file, compressed if the client accepts gzip."""
-    request.app[AUTHENTICATOR].check_connection(request[CALLER])  # offer no login form that would leak a token
+    # Serve no login form on a connection that the API would refuse, since the form would leak the user's token.
+    request.app[AUTHENTICATOR].check_connection(request[CALLER])
     path = STATIC / request.match_info.get("file", "index.html")
     try:
         content = await asyncio.to_thread(_read_shared, path)
@@ -72,10 +73,11 @@ async def serve_file(request: web.Request) -> web.Response:
 
 
 async def _yield_pieces(content: bytes) -> AsyncIterator[bytes]:
-    """Yield a file in pieces, so that a client that does not read holds no copy of all of it."""
+    """Yield a file in small pieces, so that a stalled client's send buffer never holds a copy of the whole file."""
     for start in range(0, len(content), PIECE_BYTES):
         yield content[start : start + PIECE_BYTES]
-        await asyncio.sleep(0)  # lets the memory budget free the connections that it has shed
+        # Let the event loop release the connections that the API's memory limit has closed meanwhile.
+        await asyncio.sleep(0)
 
 
 def _read_shared(path: Path) -> bytes:
@@ -85,6 +87,7 @@ def _read_shared(path: Path) -> bytes:
 
 @lru_cache(32)
 def _intern(content: bytes) -> bytes:
+    """Return the cached object that equals `content`, so that equal contents are in memory only once."""
     return content
 
 

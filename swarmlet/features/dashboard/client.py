@@ -54,6 +54,8 @@ class DashboardClient(ApiClient):
             try:
                 from_node, to_node = await self._connect(address)
                 with closing(to_node):
+                    # Any local user can reach the tunnel, so the agent must first stop treating this connection as
+                    # authenticated by the CLI's uid or client certificate.
                     to_node.write(DROP_IDENTITY)
                     head = await asyncio.wait_for(from_node.readuntil(b"\r\n\r\n"), TIMEOUT_S)
                     if not head.startswith(b"HTTP/1.1 204 "):
@@ -69,6 +71,7 @@ class DashboardClient(ApiClient):
             await scope.close()
 
     async def _connect(self, address: ApiAddress) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Open a raw connection to a node's API: through SSH, a Unix socket, or TCP with or without TLS."""
         if address.ssh is not None:
             return await asyncio.open_connection(sock=await asyncio.to_thread(address.ssh.connect))
         async with asyncio.timeout(TIMEOUT_S):

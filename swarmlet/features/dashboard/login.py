@@ -80,16 +80,19 @@ async def log_in(request: web.Request) -> web.Response:
     """Exchange a credential for a session cookie and its CSRF token."""
     origin = _admit_login(request)
     agent = request.app[AGENT]
-    gate = request.app[AUTHENTICATOR]
+    authenticator = request.app[AUTHENTICATOR]
     try:
         login = await _obtain_credential(request)
     except device_flow.OAuthGrantRefused as refused:
         if refused.code not in device_flow.PENDING_CODES:
             raise Unauthenticated(str(refused)) from None
+        # The user has not confirmed the device code yet, and the browser will poll again.
         return web.json_response({"pending": refused.code})
     try:
-        principal = request[PRINCIPAL] = await gate.authenticate_login(request[CALLER], login)
-    except Unauthenticated as refusal:  # advice about headers and sockets does not help on a login form
+        principal = await authenticator.authenticate_login(request[CALLER], login)
+        request[PRINCIPAL] = principal
+    # The API's usual hint is about headers and sockets, so it is replaced with one that suits a login form.
+    except Unauthenticated as refusal:
         hint = "paste one from 'swarmlet auth token', or run 'swarmlet dashboard'"
         raise Unauthenticated(refusal.cause, refusal.hint and hint) from None
     await authorize(agent, principal, in_any_stack(Permission.READ), {})
@@ -100,13 +103,14 @@ async def log_in(request: web.Request) -> web.Response:
         interval_s = (principal.expires_at - now) * sessions.REFRESH_AFTER_FRACTION
         login = replace(login, renewal=replace(login.renewal, interval_s=interval_s, due_at=now + interval_s))
 
-    # Cookies ignore ports, so the name must tell apart the dashboards on one host name.
-    site = hashlib.sha256(f"{agent.node_id} {origin}".encode()).hexdigest()[:12]
-    csrf_token = f"{site}.{secrets.token_hex(sessions.SECRET_BYTES)}"
+    # Browsers share cookies between all ports of a host. The cookie's name therefore includes an id of this node and
+    # origin, so that two dashboards on one host name do not overwrite each other's cookie.
+    site_id = hashlib.sha256(f"{agent.node_id} {origin}".encode()).hexdigest()[:12]
+    csrf_token = f"{site_id}.{secrets.token_hex(sessions.SECRET_BYTES)}"
     cookie = secrets.token_hex(sessions.SECRET_BYTES)
-    await gate.sessions.remove(sessions.read_session_secret(request.headers) or "")
+    await authenticator.sessions.remove(sessions.read_session_secret(request.headers) or "")
     login = replace(login, origin=origin, expires_at=now + SESSION_TTL_S)
-    await gate.sessions.store(f"{sessions.SESSION_PREFIX}{csrf_token} {cookie}", principal.name, login)
+    await authenticator.sessions.store(f"{sessions.SESSION_PREFIX}{csrf_token} {cookie}", principal.name, login)
     record_request(agent.audit, principal, request[CALLER].source, "POST", request.path, "done", reason="log in")
 
     response = web.json_response({"csrf_token": csrf_token}, headers=NO_STORE)
@@ -139,7 +143,7 @@ async def drop_connection_identity(request: web.Request) -> web.Response:
 def _admit_login(request: web.Request) -> str:
     """Check an unauthenticated request, and return its origin.
 
-    Another origin cannot send JSON without a CORS preflight, which the API never grants.
+    Requiring JSON prevents cross-site logins: another origin would need a CORS preflight, which the API never grants.
     """
     request.app[AUTHENTICATOR].check_connection(request[CALLER])
     check_fetch_site(request.headers)
@@ -153,6 +157,10 @@ def _admit_login(request: web.Request) -> str:
 
 
 async def _obtain_credential(request: web.Request) -> sessions.BrowserLogin:
+    """Return the credential for a login request: from a single-use link, an API token or an OIDC device code.
+
+    The caller sets the session's expiry and the renewal times.
+    """
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             body = LoginRequest.model_validate_json(await request.clone(client_max_size=BODY_BYTES_MAX).read())
@@ -160,21 +168,23 @@ async def _obtain_credential(request: web.Request) -> sessions.BrowserLogin:
         raise web.HTTPRequestTimeout from None
 
     if body.link:
-        table = request.app[AUTHENTICATOR].sessions
+        session_store = request.app[AUTHENTICATOR].sessions
         secret = sessions.LINK_PREFIX + body.link
-        if (login := table.find(secret)) is None:
+        if (login := session_store.find(secret)) is None:
             raise Unauthenticated("this link was used, has expired or is for another node: run 'swarmlet dashboard'")
-        await table.remove(secret)
+        await session_store.remove(secret)
         return login
 
     if not body.device_code:
-        return sessions.BrowserLogin(0.0, f"Bearer {body.token}")
+        return sessions.BrowserLogin(expires_at=0.0, authorization=f"Bearer {body.token}")
     client = _require_oidc_client(request)
     outbound = request.app[AGENT].outbound
     provider = await discover_provider(outbound, client)
     issued = await device_flow.redeem_device_code(outbound, client, provider, body.device_code)
-    renewal = sessions.TokenRenewal(client.model_dump_json(), issued.refresh_token, 0.0, 0.0)
-    return sessions.BrowserLogin(0.0, f"Bearer {issued.id_token}", renewal=renewal if issued.refresh_token else None)
+    renewal = sessions.TokenRenewal(client.model_dump_json(), issued.refresh_token, interval_s=0.0, due_at=0.0)
+    return sessions.BrowserLogin(
+        expires_at=0.0, authorization=f"Bearer {issued.id_token}", renewal=renewal if issued.refresh_token else None
+    )
 
 
 def _require_oidc_client(request: web.Request) -> OidcClient:

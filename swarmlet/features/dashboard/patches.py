@@ -17,6 +17,7 @@ def compute_patch(before: bytes, after: bytes) -> dict[str, object] | None:
         old_items = msgspec.json.decode(_split_fields(before)["items"], type=list[Raw])
         positions = {bytes(item): position for position, item in enumerate(old_items)}
 
+        # Each element is either a new item's JSON, or a range [start, end) of items to copy from the old response.
         items: list[Raw | list[int]] = []
         for item in msgspec.json.decode(fields["items"], type=list[Raw]):
             text = bytes(item)

@@ -24,7 +24,8 @@ routes = Routes()
 
 @routes.setup
 def _add_private_routes(app: web.Application) -> None:
-    app[websocket.SOCKET_HUB] = hub = websocket.SocketHub(app[AGENT])
+    hub = websocket.SocketHub(app[AGENT])
+    app[websocket.SOCKET_HUB] = hub
     app[login.LOGIN_LIMITER] = RateLimiter(login.LOGINS_PER_S)
     app.on_response_prepare.append(assets.add_security_headers)
     app.on_shutdown.append(hub.disconnect)
@@ -53,6 +54,7 @@ async def create_dashboard_link(call: Call) -> DashboardLink:
 
 
 def _format_local_url(listen: Address | None) -> str | None:
+    """Return the API's URL for a browser on this node, or None if the API does not listen on loopback."""
     if listen is None:
         return None
     host = ipaddress.ip_address(listen.host)

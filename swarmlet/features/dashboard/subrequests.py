@@ -29,7 +29,10 @@ class SubrequestFailed(SwarmletError):
 
 
 class SessionClient(Struct, frozen=True):
-    """An in-memory API client. The clients of one browser's tabs are equal."""
+    """An in-memory API client with a browser session's credentials.
+
+    The clients of all tabs in one session compare equal, which lets the tabs share watches.
+    """
 
     server: Callable[[], asyncio.Protocol]
     caller: ApiCaller
@@ -48,9 +51,9 @@ class SessionClient(Struct, frozen=True):
         # Imported lazily: an agent whose dashboard is never opened does not need the parser.
         from swarmlet.api.access.memory_connection import MemoryConnection, ResponseTruncated
 
-        start = f"POST {path} HTTP/1.1\r\nUpgrade: {UPGRADE}" if terminal else f"GET {path} HTTP/1.1"
+        request_start = f"POST {path} HTTP/1.1\r\nUpgrade: {UPGRADE}" if terminal else f"GET {path} HTTP/1.1"
         head = (
-            f"{start}\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {len(body)}\r\n"
+            f"{request_start}\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {len(body)}\r\n"
             f"{CSRF_HEADER}: {self.csrf_token}\r\nCookie: {self.cookie}\r\n\r\n"
         )
         connection = MemoryConnection(self.server(), self.caller, terminal)

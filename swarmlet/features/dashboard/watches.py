@@ -1,7 +1,7 @@
 """Watches: GET requests that are repeated when the cluster changes.
 
 - The tabs of one session share a watch. Sessions never share responses.
-- Requests take turns, and a watch rests for longer than its request took, which bounds the load on the agent.
+- Requests start one at a time, and a watch pauses for longer than its request took, which bounds the agent's load.
 - Nothing is queued for a slow tab: it skips to the latest response.
 """
 
@@ -20,18 +20,22 @@ from swarmlet.api.schema import JSON
 from swarmlet.features.dashboard.patches import compute_patch, is_same_content
 from swarmlet.features.dashboard.subrequests import SessionClient, SubrequestFailed
 
-REST_S_MIN = 0.25
-REST_S_MAX = 10.0
-REST_FACTOR = 2.0
+PAUSE_S_MIN = 0.25
+PAUSE_S_MAX = 10.0
+PAUSE_FACTOR = 2.0
 FAN_OUT_PATHS = re.compile(r"/v1/(diagnose|crashes|audit|doctor|traffic|metrics|voters|tasks/[^/]+/snapshot)")
-FAN_OUT_REST_FACTOR = 12
-"""How much longer a watch rests if its route queries other nodes."""
+FAN_OUT_PAUSE_FACTOR = 12
+"""How many times longer a watch pauses if its route sends requests to other nodes."""
 POLL_INTERVAL_S = 5.0
 """Responses also depend on the time and on other nodes, for which there is no change signal."""
-TURN_S_MAX = 0.03
+LOCK_HOLD_S_MAX = 0.03
+"""How long one request may keep the other watches waiting. A slower request continues concurrently with them."""
 REQUEST_TIMEOUT_S = 30.0
 FINAL_STATUSES = (400, 403, 406)
-"""Not retried: each denial is audited, and a change of roles closes the WebSocket."""
+"""Errors that end a watch. Each retry of a denied request would be audited, and could not succeed anyway.
+
+When the user's roles change, the WebSocket is closed and the tab opens its watches again.
+"""
 Message = dict[str, object]
 
 
@@ -48,6 +52,7 @@ class _Watch:
         """The message for a tab that has the previous version."""
 
     def publish(self, snapshot: Message, patch: Message | None = None) -> None:
+        """Store a new version of the response and wake the tabs that follow it."""
         self.snapshot = snapshot
         self.update = {"patch": patch} if patch else snapshot
         self.version += 1
@@ -59,7 +64,7 @@ class Watches:
 
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
-        self._turn = asyncio.Lock()
+        self._request_lock = asyncio.Lock()
         self._scope = TaskScope("dashboard watches")
         self._watches: dict[tuple[SessionClient, str], _Watch] = {}
 
@@ -70,7 +75,8 @@ class Watches:
     async def follow(self, client: SessionClient, path: str, send: Callable[[Message], Awaitable[None]]) -> None:
         """Send a route's response, and then its changes and errors, until cancelled."""
         if (watch := self._watches.get((client, path))) is None:
-            watch = self._watches[client, path] = _Watch()
+            watch = _Watch()
+            self._watches[client, path] = watch
             watch.task = self._scope.spawn(self._keep_current(watch, client, path))
 
         sent_version = 0
@@ -80,28 +86,31 @@ class Watches:
                     changed.clear()
                     previous_version, sent_version = sent_version, watch.version
                     if sent_version != previous_version:
+                        # A patch applies only to the preceding version. A tab that missed one gets the full response.
                         await send(watch.update if sent_version == previous_version + 1 else watch.snapshot)
                     await changed.wait()
         finally:
+            # Stop the watch when its last tab has left.
             if not watch.changed.listeners:
                 self._watches.pop((client, path)).task.cancel()
 
     async def _keep_current(self, watch: _Watch, client: SessionClient, path: str) -> None:
-        factor = FAN_OUT_REST_FACTOR if FAN_OUT_PATHS.match(path) else 1
+        """Repeat the GET request when the cluster changes, and publish each response or error that differs."""
+        factor = FAN_OUT_PAUSE_FACTOR if FAN_OUT_PATHS.match(path) else 1
         previous_body = b""
         with subscribe_to_signals(self._agent.consensus.applied, self._agent.membership.changed) as changed:
             while True:
                 try:
-                    async with self._turn:
+                    async with self._request_lock:
                         changed.clear()
                         started = time.monotonic()
-                        fetching = asyncio.create_task(_fetch(client, path))
+                        fetch_task = asyncio.create_task(_fetch(client, path))
                         try:
-                            await asyncio.wait([fetching], timeout=TURN_S_MAX)
+                            await asyncio.wait([fetch_task], timeout=LOCK_HOLD_S_MAX)
                         except asyncio.CancelledError:
-                            fetching.cancel()
+                            fetch_task.cancel()
                             raise
-                    body = await fetching
+                    body = await fetch_task
                     if not previous_body or not is_same_content(previous_body, body):
                         watch.publish({"data": msgspec.Raw(body)}, compute_patch(previous_body, body))
                         previous_body = body
@@ -112,8 +121,8 @@ class Watches:
                     if error.status in FINAL_STATUSES:
                         return
 
-                rest_s = factor * max(REST_S_MIN, REST_FACTOR * (time.monotonic() - started))
-                await asyncio.sleep(min(rest_s, REST_S_MAX))
+                pause_s = factor * max(PAUSE_S_MIN, PAUSE_FACTOR * (time.monotonic() - started))
+                await asyncio.sleep(min(pause_s, PAUSE_S_MAX))
                 await wait_for_event(changed, POLL_INTERVAL_S)
 
 

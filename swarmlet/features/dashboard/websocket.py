@@ -31,9 +31,9 @@ from swarmlet.features.nodes.schema.cluster import EVENTS_TYPE
 from swarmlet.model.access import Permission
 
 HEARTBEAT_S = 5.0
-"""Scripts cannot see pings, so the tab gets heartbeat messages."""
+"""The interval of heartbeat messages, by which a tab detects a dead connection. Its script cannot see pings."""
 PING_S = 40.0
-"""Pings detect a dead tab."""
+"""The interval of WebSocket pings, by which the agent detects a dead tab."""
 CHANNELS_MAX = 1024
 """The limit for one principal, over all its tabs."""
 MESSAGE_BYTES_MAX = 32 * 1024
@@ -42,6 +42,7 @@ OUTPUT_BYTES_PER_S = 1024 * 1024
 """The limit on a tab's logs, and separately on its terminals. Browsers buffer messages without backpressure."""
 COMMAND_INTERVAL_S = 0.002
 ID_BYTES = 4
+"""A binary message is a channel id of this length, followed by one frame of a terminal session."""
 routes = web.RouteTableDef()
 
 
@@ -93,11 +94,12 @@ async def serve_socket(request: web.Request) -> web.WebSocketResponse:
 class _Pacer:
     """Limits output to `OUTPUT_BYTES_PER_S`, after a burst of one second's worth."""
 
-    _free_at = 0.0
+    _next_send_at = 0.0
 
     async def wait(self, size_bytes: int) -> None:
-        self._free_at = max(self._free_at, time.monotonic() - 1) + size_bytes / OUTPUT_BYTES_PER_S
-        await asyncio.sleep(max(self._free_at - time.monotonic(), 0))
+        """Account for bytes that were just sent, and sleep until the rate limit allows more."""
+        self._next_send_at = max(self._next_send_at, time.monotonic() - 1) + size_bytes / OUTPUT_BYTES_PER_S
+        await asyncio.sleep(max(self._next_send_at - time.monotonic(), 0))
 
 
 class _Terminal:
@@ -129,19 +131,22 @@ class _Terminal:
 class _Tab:
     """One WebSocket and its open channels."""
 
-    def __init__(self, hub: SocketHub, socket: web.WebSocketResponse, client: SessionClient, owner: str) -> None:
+    def __init__(
+        self, hub: SocketHub, socket: web.WebSocketResponse, client: SessionClient, principal_name: str
+    ) -> None:
         self._hub = hub
         self._socket = socket
         self._client = client
-        self._owner = owner
+        self._principal_name = principal_name
         self._scope = TaskScope("dashboard tab")
-        self._sending = asyncio.Lock()
+        self._send_lock = asyncio.Lock()
         self._stream_pacer = _Pacer()
         self._terminal_pacer = _Pacer()
         self._channels: dict[int, asyncio.Task[None]] = {}
         self._terminals: dict[int, _Terminal] = {}
 
     async def run(self) -> None:
+        """Serve the tab's commands and send heartbeats until the WebSocket closes, then close all channels."""
         try:
             await run_with_background(self._read_commands(), self._send_heartbeats())
         except msgspec.DecodeError:
@@ -155,6 +160,7 @@ class _Tab:
             await asyncio.sleep(HEARTBEAT_S)
 
     async def _read_commands(self) -> None:
+        """Handle the tab's messages: a text message is a command, and a binary message is input for a terminal."""
         async for message in self._socket:
             if message.type is WSMsgType.TEXT:
                 await self._execute(msgspec.json.decode(message.data, type=Command))
@@ -162,44 +168,52 @@ class _Tab:
                 channel = int.from_bytes(message.data[:ID_BYTES])
                 if channel in self._terminals and not self._terminals[channel].offer(frame):
                     self._channels[channel].cancel()
-                    await self._fail(channel, SubrequestFailed(413, "the command does not read its input"))
+                    await self._send_error(channel, SubrequestFailed(413, "the command does not read its input"))
             await asyncio.sleep(COMMAND_INTERVAL_S)  # a flood of messages must not starve the event loop
 
     async def _execute(self, command: Command) -> None:
+        """Open or close a channel. Each open channel is served by its own task."""
         if command.type == "close":
             if command.id in self._channels:
                 self._channels[command.id].cancel()
         elif command.id in self._channels:
             raise msgspec.DecodeError("the id is in use")
-        elif self._hub.channel_counts[self._owner] >= CHANNELS_MAX:
-            await self._fail(command.id, SubrequestFailed(429, "too many views and logs are open: close some tabs"))
+        elif self._hub.channel_counts[self._principal_name] >= CHANNELS_MAX:
+            await self._send_error(
+                command.id, SubrequestFailed(429, "too many views and logs are open: close some tabs")
+            )
         else:
-            self._hub.channel_counts[self._owner] += 1
+            self._hub.channel_counts[self._principal_name] += 1
             self._channels[command.id] = self._scope.spawn(self._serve_channel(command))
             self._channels[command.id].add_done_callback(lambda _: self._release(command.id))
 
     def _release(self, channel: int) -> None:
+        """Forget a channel whose task has ended, and stop counting it against the user's limit."""
         del self._channels[channel]
         self._terminals.pop(channel, None)
-        self._hub.channel_counts -= Counter([self._owner])
+        self._hub.channel_counts -= Counter([self._principal_name])
 
     async def _serve_channel(self, command: Command) -> None:
+        """Run a watch, line stream or terminal session, then tell the tab that it has ended or failed."""
         try:
             if command.type == "watch":
-                paced = replace(self._client, caller=replace(self._client.caller, is_paced=True))
-                await self._hub.watches.follow(paced, command.path, partial(self._send, command.id))
+                # Watches limit their own request rate, so `is_paced` exempts them from the API's rate limit.
+                watch_client = replace(self._client, caller=replace(self._client.caller, is_paced=True))
+                await self._hub.watches.follow(watch_client, command.path, partial(self._send, command.id))
             elif command.type == "stream":
                 await self._stream_lines(command)
             else:
-                terminal = self._terminals[command.id] = _Terminal(partial(self._send_frame, command.id))
+                terminal = _Terminal(partial(self._send_frame, command.id))
+                self._terminals[command.id] = terminal
                 async with self._client.open(command.path, terminal=terminal, body=command.body.encode()):
                     pass  # the response arrives when the session has ended
         except SubrequestFailed as error:
-            await self._fail(command.id, error)
+            await self._send_error(command.id, error)
         else:
             await self._send(command.id, {"end": True})
 
     async def _stream_lines(self, command: Command) -> None:
+        """Relay a streaming API response, such as logs, to the tab in whole lines."""
         async with self._client.open(command.path, [JSON_LINES, EVENTS_TYPE]) as chunks:
             incomplete = b""
             async for chunk in chunks:
@@ -207,7 +221,7 @@ class _Tab:
                 await self._send(command.id, {"lines": [line.decode() for line in lines]})
                 await self._stream_pacer.wait(len(chunk))
 
-    async def _fail(self, channel: int, error: SubrequestFailed) -> None:
+    async def _send_error(self, channel: int, error: SubrequestFailed) -> None:
         await self._send(channel, {"error": error.problem, "end": True})
 
     async def _send(self, channel: int, message: Message) -> None:
@@ -219,7 +233,8 @@ class _Tab:
 
     async def _write(self, message: bytes | Message, kind: WSMsgType) -> None:
         # Encode under the lock, so that a stalled tab holds one encoded message, not one per channel.
-        async with self._sending:
-            with suppress(ConnectionError):  # the reader notices it too, and closes all channels
+        async with self._send_lock:
+            # `_read_commands` also notices a closed connection, and then all channels are closed.
+            with suppress(ConnectionError):
                 frame = message if isinstance(message, bytes) else msgspec.json.encode(message)
                 await self._socket.send_frame(frame, kind)
