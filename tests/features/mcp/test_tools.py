@@ -10,7 +10,7 @@ from swarmlet.features.mcp.commands.tools import build_server
 
 
 async def test_logs_cannot_leave_the_redacted_archive_by_omitting_every_filter(tmp_path: Path) -> None:
-    server = build_server(ApiClient(f"unix://{tmp_path}/none"), writes=False, is_confined=False)
+    server = build_server(ApiClient(f"unix://{tmp_path}/none"), writes=False, clones_only=False)
 
     with pytest.raises(ToolError, match="at least 1 character"):
         await server.call_tool("logs", {"stack": "shop", "since": ""})

@@ -35,4 +35,4 @@ def mcp(
         raise ActionFailed("NoToken", f"a coding agent must not act as {name}: {remedy}")
     from swarmlet.features.mcp.commands.tools import build_server
 
-    build_server(client, writes=write, is_confined=clones_only).run("stdio")
+    build_server(client, writes=write, clones_only=clones_only).run("stdio")

@@ -1,4 +1,4 @@
-"""The tools. Each runs one command of the CLI, so it has the same permissions, checks and redaction.
+"""MCP tools for coding agents. Each runs one CLI command, so it has the same permissions, checks and redaction.
 
 No argument can become an option, and no tool removes a stack or a volume, or restores older data.
 """
@@ -50,10 +50,10 @@ File = Annotated[str, Field(max_length=500, description="A Compose file in the p
 class Tools:
     """The tools for one cluster and one project directory. Their docstrings are shown to the model."""
 
-    def __init__(self, client: ApiClient, is_confined: bool) -> None:
+    def __init__(self, client: ApiClient, clones_only: bool) -> None:
         self._client = client
-        self._is_confined = is_confined
-        self._writing = anyio.Lock()
+        self._clones_only = clones_only
+        self._write_lock = anyio.Lock()
 
     async def status(self, context: Context, stack: Annotated[str, Field(pattern=f"^$|{NAME_PATTERN}")] = "") -> str:
         """List the stacks and their health, or show the services, tasks and URLs of one stack."""
@@ -69,7 +69,8 @@ class Tools:
         context: Context,
         stack: Stack,
         service: Service = "",
-        since: Annotated[Time, Field(min_length=1)] = "1h",  # without any filter, the command does not redact
+        # `since` must not be empty, because `swarmlet logs` redacts secrets only when it is given a filter.
+        since: Annotated[Time, Field(min_length=1)] = "1h",
         until: Time = "",
         grep: Annotated[str, Field(max_length=1000, description="A regular expression.")] = "",
         revision: Revision = 0,
@@ -98,7 +99,7 @@ class Tools:
 
     async def clone(self, context: Context, stack: Stack, name: Stack) -> str:
         """Start an isolated copy of a stack with its data, to reproduce a bug and try fixes. It expires in a day."""
-        return await self._write(context, stack, "stack", "clone", stack, name, f"--ttl={CLONE_TTL}")
+        return await self._run_exclusively(context, stack, "stack", "clone", stack, name, f"--ttl={CLONE_TTL}")
 
     async def rehearse(
         self,
@@ -109,18 +110,18 @@ class Tools:
     ) -> str:
         """Try the project's files on a temporary copy of a stack and its data. The stack does not change."""
         options = (*_select_file(file), *_format_options(check=check))
-        return await self._write(context, stack, "deploy", stack, "--rehearse", *options)
+        return await self._run_exclusively(context, stack, "deploy", stack, "--rehearse", *options)
 
     async def deploy(self, context: Context, stack: Stack, file: File = "") -> str:
         """Deploy the project's files to an existing stack or clone, and wait for the outcome. Rehearse first."""
-        # The snapshot keeps whatever the new code may delete.
+        # Unless the stack is a clone, snapshot its volumes first, in case the new code destroys data.
         snapshot = () if await self._check_target(stack) else ("--snapshot",)
-        return await self._write(context, stack, "deploy", stack, *snapshot, *_select_file(file))
+        return await self._run_exclusively(context, stack, "deploy", stack, *snapshot, *_select_file(file))
 
     async def rollback(self, context: Context, stack: Stack, to: Revision = 0) -> str:
         """Return a stack's services to the previous healthy revision, or to another. Its data stays as it is."""
         await self._check_target(stack)
-        return await self._write(context, stack, "stack", "rollback", stack, *_format_options(to=to))
+        return await self._run_exclusively(context, stack, "stack", "rollback", stack, *_format_options(to=to))
 
     async def _check_target(self, stack: str) -> bool:
         """Return whether a stack is a clone. Raises `ToolError` unless it may be changed."""
@@ -128,21 +129,29 @@ class Tools:
             is_clone = bool((await run_sync(partial(self._client.latest.call, GET_STACK, stack))).parent)
         except SwarmletError as error:
             raise ToolError(format_response(str(error), ())) from error
-        if self._is_confined and not is_clone:
+        if self._clones_only and not is_clone:
             raise ToolError(f"{stack} is not a clone, and this server changes only clones: ask the user to deploy it")
         return is_clone
 
-    async def _write(self, context: Context, stack: str, *arguments: str) -> str:
-        async with self._writing:
+    async def _run_exclusively(self, context: Context, stack: str, *arguments: str) -> str:
+        """Run a command that changes the cluster. Only one such command runs at a time."""
+        async with self._write_lock:
             return await self._run(context, stack, *arguments)
 
     async def _run(self, context: Context, stack: str, *arguments: str) -> str:
         """Run a command and return its output. Raises `ToolError` with that output if it fails."""
-        selected = _format_options(context=CONTEXT.get())
-        command = (sys.executable, "-P", "-c", "from swarmlet.main.entry import main; main()", *arguments, *selected)
+        context_option = _format_options(context=CONTEXT.get())
+        command = (
+            sys.executable,
+            "-P",
+            "-c",
+            "from swarmlet.main.entry import main; main()",
+            *arguments,
+            *context_option,
+        )
         output = bytearray()
         try:
-            secret_texts = await run_sync(self._list_secrets, stack)
+            secret_values = await run_sync(self._list_secrets, stack)
         except SwarmletError as error:
             raise ToolError(format_response(str(error), ())) from error
 
@@ -151,7 +160,8 @@ class Tools:
             with anyio.move_on_after(COMMAND_TIMEOUT_S):
                 async for chunk in process.stdout:
                     output += chunk
-                    await context.report_progress(len(output))  # it keeps the client waiting
+                    # Progress notifications keep the MCP client from timing out.
+                    await context.report_progress(len(output))
                     if len(output) > OUTPUT_BYTES_MAX:
                         # Drop the older half, up to the end of a line.
                         line_end = output.find(b"\n", OUTPUT_BYTES_MAX // 2) + 1
@@ -160,33 +170,34 @@ class Tools:
             if process.returncode is None:
                 process.terminate()
 
-        response = format_response(output.decode(errors="replace"), secret_texts)
-        # A rehearsal that ends with this status has passed.
+        response = format_response(output.decode(errors="replace"), secret_values)
+        # A rehearsal that exits with UNSAFE_STATUS has still passed, so it is not reported as a tool error.
         is_unsafe_rehearsal = process.returncode == UNSAFE_STATUS and "--rehearse" in arguments
         if process.returncode and not is_unsafe_rehearsal:
             raise ToolError(response)
         return response
 
     def _list_secrets(self, stack: str) -> list[str]:
-        """Return the values that a command may quote: stored variables, and local ones whose names sound secret."""
-        local = [(name, value) for name, value in os.environ.items() if name not in ("PWD", "OLDPWD")]
+        """Return the values to mask in a command's output: stored variables, and local ones with secret-like names."""
+        local_variables = [(name, value) for name, value in os.environ.items() if name not in ("PWD", "OLDPWD")]
         with suppress(SwarmletError):  # the command reports a malformed file
-            local += load_variables(Path(), {}).items()
-        texts = [value for name, value in local if SOUNDS_SECRET.search(name)]
+            local_variables += load_variables(Path(), {}).items()
+        secret_values = [value for name, value in local_variables if SOUNDS_SECRET.search(name)]
 
         stacks = [stack] if stack else [view.name for view in self._client.call(LIST_STACKS)]
         for name in stacks:
             try:
-                texts += fetch_stored_variables(self._client, name).values()
+                secret_values += fetch_stored_variables(self._client, name).values()
             except ApiError as error:
-                if error.problem.status != HTTPStatus.FORBIDDEN:  # a viewer sees no declared values either
+                # A caller that may not read the variables cannot see their values in any command's output either.
+                if error.problem.status != HTTPStatus.FORBIDDEN:
                     raise
-        return texts
+        return secret_values
 
 
-def build_server(client: ApiClient, *, writes: bool, is_confined: bool) -> MCPServer:
+def build_server(client: ApiClient, *, writes: bool, clones_only: bool) -> MCPServer:
     """Return a server with the read-only tools, and with `writes` also the others."""
-    tools = Tools(client, is_confined)
+    tools = Tools(client, clones_only)
     server = MCPServer("swarmlet", instructions=INSTRUCTIONS, log_level="WARNING")
     reading = (tools.status, tools.diagnose, tools.logs, tools.activity, tools.history, tools.source, tools.plan)
     copying = (tools.clone, tools.rehearse)
@@ -208,6 +219,7 @@ def _format_target(stack: str, service: str) -> str:
 
 
 def _select_file(file: str) -> list[str]:
+    """Return the `--file` option for a Compose file. Raises `ToolError` if it is outside the project's directory."""
     if "\0" in file or file == "-" or not Path(file).resolve().is_relative_to(Path.cwd().resolve()):
         raise ToolError("the file must be in the project's directory")
     return _format_options(file=file)
