@@ -192,14 +192,16 @@ def allow(
     client = connect()
     _change_all(
         rules,
-        lambda rule, is_dry: client.call(
-            GRANT_POLICY_EXCEPTION, stack, to_rule_name(rule), body=request, dry_run=is_dry
+        lambda rule, is_dry_run: client.call(
+            GRANT_POLICY_EXCEPTION, stack, to_rule_name(rule), body=request, dry_run=is_dry_run
         ),
         dry_run,
     )
     if not dry_run and not is_machine_readable():
-        term = "until you revoke that" if lasts is None else f"for {lasts}"
-        print_text(f"{target} is now exempt from {', '.join(rules)} entirely, whatever a later deploy adds, {term}")
+        duration_text = "until you revoke that" if lasts is None else f"for {lasts}"
+        print_text(
+            f"{target} is now exempt from {', '.join(rules)} entirely, whatever a later deploy adds, {duration_text}"
+        )
 
 
 @app.command()
@@ -227,8 +229,8 @@ def allow_path(
     client = connect()
     _change_all(
         paths,
-        lambda path, is_dry: client.call(
-            ALLOW_HOST_PATH, stack, body=HostPathRequest.model_construct(path=path), dry_run=is_dry
+        lambda path, is_dry_run: client.call(
+            ALLOW_HOST_PATH, stack, body=HostPathRequest.model_construct(path=path), dry_run=is_dry_run
         ),
         dry_run,
     )
@@ -295,6 +297,7 @@ def _print_policy_report(policy_report: PolicyReport, dry_run: bool) -> None:
 
 
 def _format_violations(policy_report: PolicyReport) -> Iterator[str]:
+    """Yield a line for each violation, and a last line that names the services whose updates would be refused."""
     for finding in policy_report.findings:
         exception = f" (exception: {_format_exception_terms(finding.exception)})" if finding.exception else ""
         yield f"{finding.service}: {finding.rule}: {finding.message}{exception}"
@@ -307,6 +310,7 @@ def _format_violations(policy_report: PolicyReport) -> Iterator[str]:
 
 
 def _format_policy(policy: PolicyView) -> Iterator[str]:
+    """Yield the lines that describe the policy of the cluster or of one stack."""
     scope = "cluster" if policy.scope == CLUSTER_SCOPE else f"stack {policy.scope}"
     yield f"{scope}: {policy.level}"
     for title, entries in (
@@ -336,6 +340,7 @@ def _format_policy(policy: PolicyView) -> Iterator[str]:
 
 
 def _format_exception_terms(exception: PolicyException) -> str:
+    """Describe a policy exception's owner, expiry and reason."""
     terms = f"{exception.owner}, permanent"
     if exception.expires_at is not None:
         end = format_time(exception.expires_at)

@@ -57,7 +57,7 @@ def _notes(snapshot: ClusterSnapshot, scope: str) -> Iterator[str]:
 @routes.view(endpoints.CHECK_POLICIES, by_voter=True, in_thread=True)
 def check_policies(snapshot: ClusterSnapshot, call: Call) -> PolicyReport:
     """List the running workloads that would be rejected if they were deployed now."""
-    return _report(snapshot, lambda stack: call.principal.has_permission(Permission.INSPECT, stack))
+    return _build_report(snapshot, lambda stack: call.principal.has_permission(Permission.INSPECT, stack))
 
 
 @routes.handle(endpoints.CONFIGURE_POLICY)
@@ -68,7 +68,7 @@ async def configure_policy(call: Call[PolicySettings]) -> PolicyReport:
     for name, value in request:
         if name != "reset" and (request.reset or value is not None):
             settings[name] = value
-    return await _change(call, lambda state, scope: commands.configure_policy(state, scope, **settings))
+    return await _change_policy(call, lambda state, scope: commands.configure_policy(state, scope, **settings))
 
 
 @routes.handle(endpoints.ADD_IMAGE_SIGNER)
@@ -79,15 +79,15 @@ async def add_image_signer(call: Call[ImageSignerRequest]) -> PolicyReport:
         key = normalize_public_key(request.public_key)
     except ImageUnverified as error:
         raise web.HTTPBadRequest(text=f"public_key: {error}") from error
-    signer = ImageSigner(name=_name(call, "name"), public_key=key, images=request.images)
-    return await _change(call, lambda state, scope: commands.add_signer(state, scope, signer))
+    signer = ImageSigner(name=_require_valid_name(call, "name"), public_key=key, images=request.images)
+    return await _change_policy(call, lambda state, scope: commands.add_signer(state, scope, signer))
 
 
 @routes.handle(endpoints.REMOVE_IMAGE_SIGNER)
 async def remove_image_signer(call: Call) -> PolicyReport:
     """Remove a trusted image signer from a policy."""
-    name = _name(call, "name")
-    return await _change(call, lambda state, scope: commands.remove_signer(state, scope, name))
+    name = _require_valid_name(call, "name")
+    return await _change_policy(call, lambda state, scope: commands.remove_signer(state, scope, name))
 
 
 @routes.handle(endpoints.GRANT_POLICY_EXCEPTION)
@@ -95,38 +95,41 @@ async def grant_policy_exception(call: Call[PolicyExceptionRequest]) -> PolicyRe
     """Exempt a stack or service from a policy rule, permanently or for a period."""
     request = call.body
     exception = PolicyException(
-        rule=_name(call, "rule"),
+        rule=_require_valid_name(call, "rule"),
         service=request.service,
         owner=request.owner or call.principal.name,
         reason=request.reason,
         expires_at=None if request.duration_s is None else call.now() + request.duration_s,
     )
-    return await _change(call, lambda state, scope: commands.grant_policy_exception(state, scope, exception))
+    return await _change_policy(call, lambda state, scope: commands.grant_policy_exception(state, scope, exception))
 
 
 @routes.handle(endpoints.REVOKE_POLICY_EXCEPTION)
 async def revoke_policy_exception(call: Call[None, ServiceQuery]) -> PolicyReport:
     """Revoke an exemption from a policy rule."""
     service = call.query.service
-    rule = _name(call, "rule")
-    return await _change(call, lambda state, scope: commands.revoke_policy_exception(state, scope, service, rule))
+    rule = _require_valid_name(call, "rule")
+    return await _change_policy(
+        call, lambda state, scope: commands.revoke_policy_exception(state, scope, service, rule)
+    )
 
 
 @routes.handle(endpoints.ALLOW_HOST_PATH)
 async def allow_host_path(call: Call[HostPathRequest]) -> PolicyReport:
     """Allow a stack to mount a host path and everything below it, permanently."""
     path = call.body.path
-    return await _change(call, lambda state, scope: commands.allow_host_path(state, scope, path))
+    return await _change_policy(call, lambda state, scope: commands.allow_host_path(state, scope, path))
 
 
 @routes.handle(endpoints.REVOKE_HOST_PATH)
 async def revoke_host_path(call: Call[None, HostPathQuery]) -> PolicyReport:
     """Remove an allowed host path from a stack's policy."""
     path = call.query.path
-    return await _change(call, lambda state, scope: commands.revoke_host_path(state, scope, path))
+    return await _change_policy(call, lambda state, scope: commands.revoke_host_path(state, scope, path))
 
 
-def _name(call: Call, part: str) -> str:
+def _require_valid_name(call: Call, part: str) -> str:
+    """Return a parameter of the URL's path, or raise HTTP 400 if it is not a valid name."""
     name = call.path[part]
     if not re.fullmatch(NAME_PATTERN, name):
         raise web.HTTPBadRequest(
@@ -135,8 +138,9 @@ def _name(call: Call, part: str) -> str:
     return name
 
 
-async def _change(call: Call, command: Callable[[ClusterState, str], Transaction]) -> PolicyReport:
-    scope = CLUSTER_SCOPE if call.path["scope"] == CLUSTER_SCOPE else _name(call, "scope")
+async def _change_policy(call: Call, command: Callable[[ClusterState, str], Transaction]) -> PolicyReport:
+    """Commit a policy change, or only plan it in a dry run, and report the services that violate the new policy."""
+    scope = CLUSTER_SCOPE if call.path["scope"] == CLUSTER_SCOPE else _require_valid_name(call, "scope")
 
     if call.is_dry_run:
         revision = 0
@@ -145,18 +149,21 @@ async def _change(call: Call, command: Callable[[ClusterState, str], Transaction
         revision = (await call.commit(lambda state: command(state, scope))).revision
         change = call.committed
 
-    def after(snapshot: ClusterSnapshot) -> PolicyReport:
+    def report_after_change(snapshot: ClusterSnapshot) -> PolicyReport:
+        # The snapshot is a private copy. Applying the change to it shows the result even for a dry run.
         for key, value in change.final_values().items():
             if value is None:
                 snapshot.state.delete(key, revision)
             else:
                 snapshot.state.put(key, value, revision)
-        return _report(snapshot, lambda stack: scope in (CLUSTER_SCOPE, stack))
+        return _build_report(snapshot, lambda stack: scope in (CLUSTER_SCOPE, stack))
 
-    return (await call.compute_in_thread(after))[1]
+    _, report = await call.compute_in_thread(report_after_change)
+    return report
 
 
-def _report(snapshot: ClusterSnapshot, includes_stack: Callable[[str], bool]) -> PolicyReport:
+def _build_report(snapshot: ClusterSnapshot, includes_stack: Callable[[str], bool]) -> PolicyReport:
+    """List the policy violations of the running services in the selected stacks."""
     context = AdmissionContext.from_observed_state(snapshot.observed, DYNAMIC_PORT_RANGE)
     findings = PolicyChecker(snapshot.state, context).audit_running_services(includes_stack)
     views = [PolicyFindingView.from_sources(finding, allowed=finding.is_allowed(snapshot.now)) for finding in findings]
