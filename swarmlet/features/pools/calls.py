@@ -32,6 +32,7 @@ async def call_provider(
     result = Future[T]()
 
     def run() -> None:
+        # False means that the caller was cancelled before this thread started.
         if result.set_running_or_notify_cancel():
             try:
                 result.set_result(call(create_provider(pool.provider, pool.settings, credentials)))

@@ -31,7 +31,7 @@ from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefus
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 CHECK_TIMEOUT_S = 45.0
-"""Shorter than the time for which a worker waits for the voter that it forwards to."""
+"""The limit for checking a pool with its provider. It is shorter than the timeout of a forwarded API request."""
 POOLS_MAX = 32
 OFFERS_MAX = 200
 
@@ -52,19 +52,20 @@ def list_machines(state: ClusterState, pool: str) -> list[Versioned[Machine]]:
 async def check_pool(
     inputs: ReconcileInput, vault: Vault, pool: NodePool, credentials: Mapping[str, str] | None
 ) -> tuple[NodePool, Mapping[str, str]]:
-    """Return a pool with its provider's offers, and its credentials. Raises `AdmissionError`.
+    """Validate a pool, and return it with its server sizes filled in, and its credentials. Raises `AdmissionError`.
 
-    Without new credentials or settings the provider is not called, so that a cap can be lowered while it is down.
+    If neither the credentials nor the settings change, the provider is not called, so that an operator can lower a cap
+    while the provider is down.
     """
     state = inputs.state
-    before = state.node_pools[pool.name].value if pool.name in state.node_pools else None
-    is_same_provider = before is not None and before.provider is pool.provider
-    _check_provider(state, pool)
+    stored_pool = state.node_pools[pool.name].value if pool.name in state.node_pools else None
+    is_same_provider = stored_pool is not None and stored_pool.provider is pool.provider
+    _refuse_provider_change(state, pool)
 
-    if before and is_same_provider and credentials is None:
-        credentials = decrypt_credentials(state, vault, before)
-        if before.settings == pool.settings:
-            offers = before.offers
+    if stored_pool and is_same_provider and credentials is None:
+        credentials = decrypt_credentials(state, vault, stored_pool)
+        if stored_pool.settings == pool.settings:
+            offers = stored_pool.offers
         else:
             offers = await _fetch_offers(inputs, pool, credentials)
     else:
@@ -73,7 +74,9 @@ async def check_pool(
 
     for offer in offers:
         if pool.max_hourly_cost is not None and offer.hourly_cost is None:
-            raise _refuse(pool, f"the price of {offer.size} is unknown: add it to the settings, or drop the cost cap")
+            raise _build_refusal(
+                pool, f"the price of {offer.size} is unknown: add it to the settings, or drop the cost cap"
+            )
     return pool.model_copy(update={"offers": offers}), credentials
 
 
@@ -88,26 +91,32 @@ def preview_pool(inputs: ReconcileInput, pool: NodePool) -> list[str]:
 
 
 def build_pool_update(state: ClusterState, vault: Vault, pool: NodePool, credentials: Mapping[str, str]) -> Transaction:
-    """Return the transaction that saves a pool, which also resets its failures. It is empty if neither is needed."""
+    """Return the transaction that saves a pool and thereby resets its recorded purchase failures.
+
+    The transaction is empty if the pool is unchanged and has no failures.
+    """
     before = state.node_pools.get(pool.name)
     history = state.tables[NODE_POOL_HISTORIES].objects.get(pool.name)
     if before is None and len(state.node_pools) >= POOLS_MAX:
-        raise _refuse(pool, f"there are {POOLS_MAX} pools already: remove one with 'swarmlet machine pool rm'")
-    _check_provider(state, pool)  # again, since a machine may have been bought during the provider's response
+        raise _build_refusal(pool, f"there are {POOLS_MAX} pools already: remove one with 'swarmlet machine pool rm'")
+    # `check_pool` did this too, but a machine may have been bought while it waited for the provider.
+    _refuse_provider_change(state, pool)
 
     has_failures = history and (history.value.failure or history.value.offer_failures or history.value.unsatisfied)
     is_same = before and before.value.model_copy(update={"credentials": None}) == pool
-    with suppress(SecretUndecryptable):  # saving replaces lost credentials
+    # If the stored credentials cannot be decrypted, the pool counts as changed, and saving replaces them.
+    with suppress(SecretUndecryptable):
         if before and is_same and not has_failures and decrypt_credentials(state, vault, before.value) == credentials:
             return Transaction((), ())
 
+    # The first pool creates the random tag by which providers identify this cluster's servers.
     steps = [] if state.server_tag else [build_write(ServerTag(value=secrets.token_hex(8)), None)]
     if credentials:
         data_key, encrypt = vault.prepare_encryption(state)
         pool = pool.model_copy(update={"credentials": encrypt(json.dumps(dict(credentials)).encode())})
         steps.append(data_key)
     reason = f"save node pool {pool.name} with {pool.min_count} to {pool.max_count} machines"
-    pool_write = build_write(pool, before, reason).with_preconditions(_guard_purchases(state, pool.name))
+    pool_write = build_write(pool, before, reason).with_preconditions(_require_no_new_purchase(state, pool.name))
     return reduce(Transaction.merge, steps, pool_write)
 
 
@@ -122,56 +131,69 @@ def build_pool_removal(state: ClusterState, name: str, keeps_servers: bool) -> T
     if not keeps_servers:
         return stored.build_update(f"remove node pool {name}, which drains and deletes {names}", is_removed=True)
     steps = [machine.build_delete() for machine in machines]
-    steps.append(Transaction((_guard_purchases(state, name),), (Delete(NODE_POOL_HISTORIES + name),)))
+    steps.append(Transaction((_require_no_new_purchase(state, name),), (Delete(NODE_POOL_HISTORIES + name),)))
     return reduce(Transaction.merge, steps, stored.build_delete(f"forget node pool {name}, and keep {names}"))
 
 
-def _guard_purchases(state: ClusterState, name: str) -> RevisionPrecondition:
-    """Return a precondition that a pool has bought no further machine. Every purchase writes its history."""
+def _require_no_new_purchase(state: ClusterState, name: str) -> RevisionPrecondition:
+    """Return a precondition that fails if the pool buys a machine meanwhile. Every purchase writes its history."""
     return RevisionPrecondition(NODE_POOL_HISTORIES + name, state.revision_of(NODE_POOL_HISTORIES + name))
 
 
-def _check_provider(state: ClusterState, pool: NodePool) -> None:
+def _refuse_provider_change(state: ClusterState, pool: NodePool) -> None:
+    """Raise `AdmissionError` if the change would switch the provider of a pool that still has machines."""
     if list_machines(state, pool.name) and find_pool(state, pool.name).value.provider is not pool.provider:
-        raise _refuse(pool, "it has machines at another provider: create a second pool, and then remove this one")
+        raise _build_refusal(
+            pool, "it has machines at another provider: create a second pool, and then remove this one"
+        )
 
 
 async def _fetch_offers(
     inputs: ReconcileInput, pool: NodePool, credentials: Mapping[str, str]
 ) -> tuple[MachineOffer, ...]:
-    """Return the provider's offers, provided that they can run the release and it knows the running machines."""
+    """Fetch the server sizes that a pool's provider offers. Raises `AdmissionError`.
+
+    The cluster must store a release for each offered architecture, and the provider must list the pool's running
+    machines.
+    """
     tag = inputs.state.server_tag
-    running = []
+    running_machines = []
     for stored in list_machines(inputs.state, pool.name):
         machine = stored.value
         if machine.state is MachineState.CREATED or inputs.observed.liveness(machine.node) is Liveness.ALIVE:
-            running.append(machine)
+            running_machines.append(machine)
 
     def fetch(provider: Provider) -> tuple[list[MachineOffer], list[Server]]:
-        return provider.list_offers(), provider.list_servers(tag) if running else []
+        return provider.list_offers(), provider.list_servers(tag) if running_machines else []
 
     try:
         offers, servers = await call_provider(pool, credentials, fetch, CHECK_TIMEOUT_S)
     except SwarmletError as error:
-        raise _refuse(pool, str(error)) from None
+        raise _build_refusal(pool, str(error)) from None
     if not 0 < len(offers) <= OFFERS_MAX:
-        raise _refuse(pool, f"the provider has {len(offers)} offers: choose 1 to {OFFERS_MAX} sizes and locations")
+        raise _build_refusal(
+            pool, f"the provider has {len(offers)} offers: choose 1 to {OFFERS_MAX} sizes and locations"
+        )
 
     release = get_releases(inputs.state).current
-    missing = {normalize_architecture(offer.architecture) for offer in offers}
+    unsupported_architectures = {normalize_architecture(offer.architecture) for offer in offers}
     if release:
-        missing -= {architecture for _, architecture in release.targets}
-    if missing:
-        raise _refuse(pool, f"the cluster stores no release for new {min(missing)} servers: pass one with --release")
+        unsupported_architectures -= {architecture for _, architecture in release.targets}
+    if unsupported_architectures:
+        raise _build_refusal(
+            pool,
+            f"the cluster stores no release for new {min(unsupported_architectures)} servers: pass one with --release",
+        )
 
-    # In another account or region, a delete would find nothing and succeed, and the server would run on.
+    # Refuse settings that point at another account or region. There, deleting one of the pool's servers would find
+    # nothing and report success, while the server kept running.
     listed_machine_ids = {server.machine_id for server in servers}
-    for machine in running:
+    for machine in running_machines:
         if machine.id not in listed_machine_ids:
             problem = f"with these settings and credentials, the provider does not list {machine.name}: use a new pool"
-            raise _refuse(pool, problem)
+            raise _build_refusal(pool, problem)
     return tuple(offers)
 
 
-def _refuse(pool: NodePool, problem: str) -> AdmissionError:
+def _build_refusal(pool: NodePool, problem: str) -> AdmissionError:
     return AdmissionError(AdmissionRefusal("invalid-pool", pool.key, f"node pool {pool.name} was not saved: {problem}"))

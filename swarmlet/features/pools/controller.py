@@ -47,11 +47,11 @@ from swarmlet.model.observed import POOL_DECISIONS_KEY, Liveness, PoolDecision, 
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 PAUSE_S = 0.5
-"""The shortest time until a pass that a timer asks for."""
+"""The shortest delay before a pass that one of the autoscaler's timers requests."""
 CALL_TIMEOUT_S = CREATE_START_S + CREATE_TIMEOUT_MAX_S + 10.0
-"""A backstop: providers have their own deadlines."""
+"""The last-resort limit for a provider call. Providers normally enforce their own, shorter deadlines."""
 REPORT_BYTES_MAX = 48 << 10
-"""Below the size limit of a gossip record."""
+"""The most bytes of decisions to publish, which is below the size limit of a gossip record."""
 Call = ListServers | DeleteServer | Purchase
 Result = Sequence[Server] | Server | Exception | None
 
@@ -71,11 +71,13 @@ class PoolController:
         self._core = Autoscaler(term.state.server_tag, SystemRandom())
         self._counters = counters
         self._results: list[tuple[Call, Result, float]] = []
+        """Finished provider calls with their results and end times, which the next pass hands to the core."""
         self._published: Sequence[Decision] = ()
+        # Withdraw the published decisions when this node stops leading.
         term.resources.callback(self._publish, ())
 
     async def step(self) -> StepResult:
-        """Run a pass. Its failure is also a problem of every pool, so that it raises an alert."""
+        """Run one autoscaler pass. If it fails, publish that as a problem of every pool, which raises an alert."""
         try:
             return await self._run_pass()
         except Exception as error:
@@ -86,6 +88,7 @@ class PoolController:
             raise
 
     async def _run_pass(self) -> StepResult:
+        """Give the core the latest call results, let it decide, and carry out its decisions."""
         term = self._term
         while self._results:
             self._core.record(*self._results.pop(0))
@@ -111,16 +114,22 @@ class PoolController:
         return StepResult(wake_at=inf if result.wake_at is None else max(result.wake_at, term.now() + PAUSE_S))
 
     async def _buy(self, purchase: Purchase, inputs: ReconcileInput, create_by: float) -> None:
-        """Commit a machine with its join token, and start to create its server before the monotonic `create_by`."""
+        """Commit a new machine with its join token, and then create its server in the background.
+
+        The provider is not called after the monotonic time `create_by`, because later leaders rely on that limit.
+        """
         try:
-            text, token = create_join_token(inputs.state, JoinTokenOptions(NodeRole.NODE, 0.0, 1), inputs.now)
+            # `purchase.build_transaction` sets the token's real expiry.
+            options = JoinTokenOptions(NodeRole.NODE, ttl_s=0.0, uses=1)
+            token_text, token = create_join_token(inputs.state, options, inputs.now)
         except CaOperationRefused as error:
             self._finish(purchase, ProviderRefused(str(error)))
             return
 
         def create(provider: Provider) -> Server:
-            # After the commit, so that the core counts a failure here against the machine, and backs off.
-            request = _build_request(purchase, inputs, text)
+            # The request is built only after the commit, so that the core counts an error in building it as a failed
+            # purchase, and backs off.
+            request = _build_request(purchase, inputs, token_text)
             if time.monotonic() > create_by:
                 raise ProviderRefused(f"the leader did not get to call the provider within {CREATE_START_S:g} s")
             return provider.create_server(request)
@@ -131,6 +140,7 @@ class PoolController:
             self._finish(purchase, ProviderRefused("the leader could not record the machine in time"))
 
     async def _call(self, call: Call, pool: NodePool, work: Callable[[Provider], Result]) -> None:
+        """Run `work` on the pool's provider, and queue its result or error for the next pass."""
         self._counters["provider_calls"] += 1
         try:
             credentials = decrypt_credentials(self._term.state, self._vault, pool)
@@ -139,7 +149,8 @@ class PoolController:
             result = error
         except SwarmletError as error:  # the provider or the request could not be built
             result = ProviderRefused(str(error))
-        except Exception as error:  # noqa: BLE001 - the core waits for a result; the message may quote a credential
+        except Exception as error:  # noqa: BLE001 - the core needs a result for every call
+            # Only the error's type is reported, because its message may quote a credential.
             result = ProviderFailed(f"{pool.provider}: unexpected {type(error).__name__}")
         if isinstance(result, Exception):
             self._counters["provider_failures"] += 1
@@ -147,15 +158,17 @@ class PoolController:
         self._finish(call, result)
 
     def _finish(self, call: Call, result: Result) -> None:
+        """Queue a call's result for the core, and trigger the next pass."""
         self._results.append((call, result, self._term.now()))
         self._term.woken.notify()
 
     def _publish(self, decisions: Sequence[Decision]) -> None:
-        """Gossip the decisions. If they are too many, problems take precedence, and single machines come last."""
+        """Share the decisions with all nodes through gossip, as many as fit in one record."""
         if decisions == self._published:
             return
         self._published = decisions
 
+        # Problems come first and messages about single machines last, since the end of the list may be cut off.
         by_precedence = sorted(decisions, key=lambda decision: (decision.problem is None, bool(decision.machine)))
         items = []
         for decision in by_precedence:
@@ -175,12 +188,14 @@ class PoolController:
 
 
 def _bind_call(call: ListServers | DeleteServer, server_tag: str) -> Callable[[Provider], Result]:
+    """Return a function that performs a list or delete call on a provider."""
     if isinstance(call, DeleteServer):
         return lambda provider: provider.delete_server(call.server)
     return lambda provider: provider.list_servers(server_tag)
 
 
 def _build_request(purchase: Purchase, inputs: ReconcileInput, token: str) -> ServerRequest:
+    """Build the provider request for a new server, with the scripts that install swarmlet and join the cluster."""
     machine = purchase.machine
     observed = inputs.observed
     if (release := get_releases(inputs.state).current) is None:

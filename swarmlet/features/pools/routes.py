@@ -33,6 +33,7 @@ async def set_node_pool(call: Call[NodePoolRequest]) -> WriteReply:
     request = call.body
     fields = request.model_dump(exclude={"credentials", "explain_only"})
     pool = NodePool(name=call.path["pool"], offers=(), is_dry_run=request.explain_only, **fields)
+    # The pool is checked with its provider before the commit, so the check needs an up-to-date state.
     await call.catch_up()
     pool, credentials = await changes.check_pool(
         agent.take_snapshot().reconcile_input, agent.vault, pool, request.credentials

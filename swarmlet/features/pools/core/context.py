@@ -21,8 +21,10 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
-ON_THE_WAY = (MachineState.REQUESTED, MachineState.CREATED)
+PROVISIONING_STATES = (MachineState.REQUESTED, MachineState.CREATED)
+"""The states of a machine that has been purchased, but whose node has not joined the cluster yet."""
 COST_ROUNDING = 1e-9
+"""The tolerance for floating-point error when a sum of prices is compared with a cost cap."""
 
 
 class PoolView(Struct, frozen=True):
@@ -37,11 +39,13 @@ class PoolView(Struct, frozen=True):
 
     @classmethod
     def from_state(cls, state: ClusterState, name: str, log: ProviderLog) -> "PoolView":
-        """Build the view of a pool, without the failures that predate its last change."""
+        """Build the view of a pool. Failures that were recorded before the pool was last saved are dropped."""
         stored = state.node_pools[name]
         stored_history = state.tables[NODE_POOL_HISTORIES].objects.get(name)
         history = stored_history.value if stored_history else None
         if history is None or history.pool_revision != stored.revision:
+            # Saving the pool resets its failures. The IDs of former ("retired") machines are carried over, because
+            # their servers may still appear at the provider and must then be deleted.
             retired = history.retired if history else ()
             history = NodePoolHistory(name=name, pool_revision=stored.revision, retired=retired)
 
@@ -59,11 +63,14 @@ class PoolView(Struct, frozen=True):
         return update.with_preconditions(self.stored.unchanged_precondition)
 
     def count_duplicates(self, machine: Machine) -> int:
-        """Return how many servers beyond the first were last listed with a machine's ID."""
+        """Return how many extra servers carry a machine's ID in the provider's latest server listing."""
         return max(len(self.log.latest.servers.get(machine.id, ())) - 1, 0)
 
     def describe_duplicates(self, machine: Machine) -> str:
-        """Return a message if two recent listings agree that a machine has several servers. One may be wrong."""
+        """Return a message if the provider created several servers for one machine; otherwise an empty string.
+
+        A single server listing may be wrong, so two recent listings must show the same servers.
+        """
         ids_per_listing = []
         for listing in self.log.listings:
             servers = listing.servers.get(machine.id, ())
@@ -75,9 +82,9 @@ class PoolView(Struct, frozen=True):
         return ""
 
     def describe_excess(self) -> str:
-        """Return why the pool must shrink; empty if it need not."""
+        """Return why the pool must shrink (it is being removed, or exceeds a cap); otherwise an empty string."""
         spec = self.spec
-        live_machines = self.select(*ON_THE_WAY, MachineState.JOINED, MachineState.DRAINING)
+        live_machines = self.select(*PROVISIONING_STATES, MachineState.JOINED, MachineState.DRAINING)
         if spec.is_removed:
             return "the pool is being removed"
         if len(live_machines) > spec.max_count:
@@ -88,28 +95,32 @@ class PoolView(Struct, frozen=True):
         return ""
 
 
-class Pass(Struct):
+class AutoscalerPass(Struct):
     """One run of the autoscaler: its inputs, and the results so far."""
 
     inputs: ReconcileInput
     cluster_id: str
     pools: list[PoolView]
     may_remove: bool = False
-    """Few enough nodes have been unreachable for long enough."""
+    """Whether servers may be drained or deleted: no election or outage was recent, and no upgrade is running."""
     transactions: list[Transaction] = field(default_factory=list)
     calls: list[ListServers | DeleteServer] = field(default_factory=list)
     purchase: Purchase | None = None
     decisions: list[Decision] = field(default_factory=list)
     wake_at: float = inf
+    """The earliest time at which a pending timer needs another pass."""
 
     def is_due(self, time: float) -> bool:
-        """Return whether a time has come, and otherwise set a timer for it."""
+        """Return whether `time` has been reached. If it has not, schedule another pass for that time."""
         if time > self.inputs.now:
             self.wake_at = min(self.wake_at, time)
         return time <= self.inputs.now
 
     def has_elapsed(self, since: float, duration_s: float) -> bool:
-        """Return whether a timeout is over, and otherwise set a timer. A clock jump restarts it."""
+        """Return whether `duration_s` has passed after `since`. If it has not, schedule another pass for then.
+
+        A jump of the clock restarts the duration, so that the jump cannot make a timeout expire.
+        """
         return self.is_due(max(since, self.inputs.clock_jumped_at) + duration_s)
 
     def explain(
@@ -120,12 +131,15 @@ class Pass(Struct):
         problem: ProblemKind | None = None,
         service: str = "",
     ) -> None:
-        """Add an explanation, prefixed with the machine's name if it concerns one."""
+        """Record a message for the operator, prefixed with the machine's name if it concerns a machine."""
         text = f"{machine.name}: {message}" if machine else message
         self.decisions.append(Decision(pool.spec.name, text, machine.id if machine else "", problem, service))
 
     def propose(self, transaction: Transaction) -> None:
-        """Add a transaction, unless an earlier one invalidates it. In that case the next pass decides again."""
+        """Queue a transaction for commit, unless an already queued one writes a key that it depends on.
+
+        Such a transaction would fail its preconditions, so it is dropped and the next pass decides again.
+        """
         compared_keys = {compare.key for compare in transaction.compares}
         for earlier in self.transactions:
             for operation in earlier.operations:
@@ -141,7 +155,7 @@ class Pass(Struct):
         return stored.build_update(summary, state=state, since=self.inputs.now, reason=reason, **fields)
 
 
-def name_offer(offer: MachineOffer) -> str:
+def format_offer(offer: MachineOffer) -> str:
     """Return an offer's size and location, which identify it within its pool."""
     return f"{offer.size} in {offer.location}" if offer.location else offer.size
 

@@ -1,4 +1,7 @@
-"""The autoscaler's entry point. The package's docstring describes how to drive it."""
+"""The node autoscaler's entry point: each pass decides which cloud servers to create, drain and delete.
+
+The package's docstring describes how to drive it.
+"""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -8,7 +11,7 @@ from random import Random
 from msgspec import Struct
 
 from swarmlet.features.machines.providers.interface import Server
-from swarmlet.features.pools.core.context import Pass, PoolView
+from swarmlet.features.pools.core.context import AutoscalerPass, PoolView
 from swarmlet.features.pools.core.demand import Demand, has_unplaceable_tasks
 from swarmlet.features.pools.core.effects import (
     AutoscalerResult,
@@ -21,7 +24,7 @@ from swarmlet.features.pools.core.effects import (
 from swarmlet.features.pools.core.lifecycle import advance_pool
 from swarmlet.features.pools.core.provider_log import CallRecord, Listing, ProviderLog
 from swarmlet.features.pools.core.safety import describe_outage
-from swarmlet.features.pools.core.scale_down import Retiree, advance_drain, find_retirees, start_drain
+from swarmlet.features.pools.core.scale_down import DrainCandidate, advance_drain, find_drain_candidates, start_drain
 from swarmlet.features.pools.core.scale_up import count_missing, record_unsatisfied, scale_up
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.model.machines import Machine, MachineState
@@ -29,16 +32,18 @@ from swarmlet.model.transaction import Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 STABLE_S = 30.0
-"""How long after an election or an outage nothing is removed, so that the remaining nodes can report."""
+"""How long after an election or an outage no server is removed, so that the nodes can report their state first."""
 REPLAN_S = 600.0
 """How long a plan without actions is reused while the store and the nodes' availability are unchanged."""
 FAILURE_SHOWN_S = 2 * 3600.0
+"""How long a failed purchase is reported as a problem of its pool."""
 
 
-class _Plan(Struct, frozen=True):
-    """The explanations of the last simulation, and the conditions under which they still hold."""
+class _CachedPlan(Struct, frozen=True):
+    """The messages of the last scaling simulation, and the conditions under which they are still valid."""
 
     inputs: object = None
+    """The result of `_summarize_plan_inputs` for that simulation. None if the plan must not be reused."""
     decisions: Sequence[Decision] = ()
     expires_at: float = inf
 
@@ -50,24 +55,33 @@ class Autoscaler:
         """`rng` generates machine IDs. Production code passes `random.SystemRandom()`."""
         self._cluster_id = cluster_id
         self._rng = rng
-        self._logs: dict[str, ProviderLog] = {}
+        self._provider_logs: dict[str, ProviderLog] = {}
+        """By pool name: the running and finished calls to the pool's cloud provider."""
         self._underused_since: dict[str, float] = {}
+        """By machine ID: the time since which the machine's load has been low."""
         self._stable_since: float | None = None
-        self._plan = _Plan()
+        """The time since which this leader has seen no outage. None during an outage."""
+        self._cached_plan = _CachedPlan()
 
     def decide(self, inputs: ReconcileInput) -> AutoscalerResult:
-        """Return the next transactions and provider calls. The calls and the purchase count as running from now on."""
+        """Run one pass, and return the transactions to commit and the provider calls to make.
+
+        The returned calls and the purchase count as running until their results are passed to `record`.
+        """
         state = inputs.state
-        self._logs = {name: self._logs.get(name) or ProviderLog() for name in sorted(state.node_pools)}
-        if not self._logs:
+        self._provider_logs = {
+            name: self._provider_logs.get(name) or ProviderLog() for name in sorted(state.node_pools)
+        }
+        if not self._provider_logs:
             return AutoscalerResult()
         if state.unreadable:
-            # Any such object might be a machine that counts, a volume or a task.
+            # An unreadable object might be a machine, a volume or a task, so no decision would be safe.
             message = "paused: a newer version wrote objects that this leader cannot read"
-            return AutoscalerResult(decisions=tuple(Decision(name, message) for name in self._logs))
+            return AutoscalerResult(decisions=tuple(Decision(name, message) for name in self._provider_logs))
 
-        pools = [PoolView.from_state(state, name, log) for name, log in self._logs.items()]
-        run = Pass(inputs, self._cluster_id, pools)
+        pools = [PoolView.from_state(state, name, log) for name, log in self._provider_logs.items()]
+        run = AutoscalerPass(inputs, self._cluster_id, pools)
+        # Allow removals only after the cluster has been free of outages for `STABLE_S`.
         outage = describe_outage(inputs)
         if outage:
             self._stable_since = None
@@ -75,24 +89,27 @@ class Autoscaler:
             self._stable_since = inputs.now
         run.may_remove = self._stable_since is not None and run.has_elapsed(self._stable_since, STABLE_S)
         if state.upgrade and state.upgrade.value.is_active:
-            run.may_remove = False  # one disruption at a time
+            run.may_remove = False  # an upgrade already restarts nodes; do not also remove any
 
         for pool in pools:
-            _follow_up(run, pool, outage)
+            _advance_and_report(run, pool, outage)
 
-        # Decide which machines to buy or drain.
-        retirees, self._underused_since = find_retirees(run, self._underused_since)
+        # Decide which machines to buy or drain. If transactions are queued, the state is about to change, so planning
+        # waits for the next pass.
+        drain_candidates, self._underused_since = find_drain_candidates(run, self._underused_since)
         if not run.transactions:
-            self._update_plan(run, retirees)
-        run.decisions += (decision for decision in self._plan.decisions if decision.pool in self._logs)
+            self._update_plan(run, drain_candidates)
+        run.decisions += (decision for decision in self._cached_plan.decisions if decision.pool in self._provider_logs)
+        # Every pool gets at least one message.
         explained_pools = {decision.pool for decision in run.decisions}
         for pool in pools:
             if pool.spec.name not in explained_pools:
                 run.explain(pool, "nothing to do: no pending task needs a new node")
 
         if run.purchase:
-            self._logs[run.purchase.pool.name].creates[run.purchase.machine.id] = None
-        wake_at = min(run.wake_at, self._plan.expires_at)
+            # None marks the create call as running.
+            self._provider_logs[run.purchase.pool.name].creates[run.purchase.machine.id] = None
+        wake_at = min(run.wake_at, self._cached_plan.expires_at)
         return AutoscalerResult(
             tuple(run.transactions),
             tuple(run.calls),
@@ -107,10 +124,13 @@ class Autoscaler:
         result: Sequence[Server] | Server | Exception | None,
         now: float,
     ) -> None:
-        """Record what the provider returned or raised. Any error but `ProviderRefused` leaves the effect unknown."""
-        log = self._logs.get(call.pool.name if isinstance(call, Purchase) else call.pool)
+        """Store what a provider call returned or raised, for the next pass.
+
+        `ProviderRefused` means that the call had no effect. After any other error, its effect is unknown.
+        """
+        log = self._provider_logs.get(call.pool.name if isinstance(call, Purchase) else call.pool)
         if log is None:
-            return
+            return  # the pool was deleted while the call ran
         if isinstance(call, Purchase):
             assert isinstance(result, Server | Exception)
             log.creates[call.machine.id] = result
@@ -131,8 +151,8 @@ class Autoscaler:
                 own_servers[server.machine_id].append(Server(server.id, server.cluster_id, server.machine_id))
         return dict(own_servers)
 
-    def _update_plan(self, run: Pass, retirees: Sequence[Retiree]) -> None:
-        """Simulate scaling up and down, unless there is no reason to or nothing has changed since the last time."""
+    def _update_plan(self, run: AutoscalerPass, drain_candidates: Sequence[DrainCandidate]) -> None:
+        """Simulate the scheduler to decide on drains and purchases, unless the cached plan is still valid."""
         reconcile_input = run.inputs
         draining: list[tuple[PoolView, Versioned[Machine]]] = []
         for pool in run.pools:
@@ -140,37 +160,43 @@ class Autoscaler:
                 if stored.value.state is MachineState.DRAINING:
                     draining.append((pool, stored))
 
-        is_short = has_unplaceable_tasks(reconcile_input) or any(count_missing(run, pool) > 0 for pool in run.pools)
-        if not (is_short or retirees or draining):
-            self._plan = _Plan()
+        needs_capacity = has_unplaceable_tasks(reconcile_input) or any(
+            count_missing(run, pool) > 0 for pool in run.pools
+        )
+        if not (needs_capacity or drain_candidates or draining):
+            self._cached_plan = _CachedPlan()
             return
 
         # A simulation costs more than a full reconcile pass, so its result is reused.
-        inputs = _summarize_plan_inputs(run, retirees, is_short)
-        if inputs == self._plan.inputs and reconcile_input.now < self._plan.expires_at and not draining:
+        inputs = _summarize_plan_inputs(run, drain_candidates, needs_capacity)
+        if inputs == self._cached_plan.inputs and reconcile_input.now < self._cached_plan.expires_at and not draining:
             return
 
-        plan = Pass(reconcile_input, run.cluster_id, run.pools, run.may_remove, run.transactions)
+        # A separate pass object collects the messages and timers to cache. It shares its transactions with `run`.
+        planning_pass = AutoscalerPass(reconcile_input, run.cluster_id, run.pools, run.may_remove, run.transactions)
         demand = Demand.measure(reconcile_input)
-        for pool, stored in draining:
-            advance_drain(plan, pool, stored, demand)
-        displaced = [] if plan.transactions else start_drain(plan, demand, retirees)
-        for pool in run.pools:
-            record_unsatisfied(plan, pool, demand, displaced)
-        if not plan.transactions:
-            scale_up(plan, demand, displaced, self._rng)
-        run.purchase = plan.purchase
 
-        # An action may fail to commit, so its plan is never reused.
-        is_final = not (plan.transactions or plan.purchase)
-        self._plan = _Plan(
-            inputs=inputs if is_final else None,
-            decisions=plan.decisions,
-            expires_at=min(plan.wake_at, reconcile_input.now + REPLAN_S),
+        # Existing drains come first, then a new drain, then a purchase. `displaced` are the tasks that must leave a
+        # machine but fit on no other node.
+        for pool, stored in draining:
+            advance_drain(planning_pass, pool, stored, demand)
+        displaced = [] if planning_pass.transactions else start_drain(planning_pass, demand, drain_candidates)
+        for pool in run.pools:
+            record_unsatisfied(planning_pass, pool, demand, displaced)
+        if not planning_pass.transactions:
+            scale_up(planning_pass, demand, displaced, self._rng)
+        run.purchase = planning_pass.purchase
+
+        # A plan with a transaction or a purchase is never reused: the commit may fail, and must then be decided again.
+        is_reusable = not (planning_pass.transactions or planning_pass.purchase)
+        self._cached_plan = _CachedPlan(
+            inputs=inputs if is_reusable else None,
+            decisions=planning_pass.decisions,
+            expires_at=min(planning_pass.wake_at, reconcile_input.now + REPLAN_S),
         )
 
 
-def _follow_up(run: Pass, pool: PoolView, outage: str) -> None:
+def _advance_and_report(run: AutoscalerPass, pool: PoolView, outage: str) -> None:
     """Advance a pool's existing machines, and report an outage or a recent failure."""
     _forget_finished_calls(pool)
     advance_pool(run, pool)
@@ -181,17 +207,20 @@ def _follow_up(run: Pass, pool: PoolView, outage: str) -> None:
         run.explain(pool, f"a purchase failed: {failure.reason}", problem=ProblemKind.PURCHASE_FAILED)
 
 
-def _summarize_plan_inputs(run: Pass, retirees: Sequence[Retiree], is_short: bool) -> object:
+def _summarize_plan_inputs(
+    run: AutoscalerPass, drain_candidates: Sequence[DrainCandidate], needs_capacity: bool
+) -> object:
     """Return a value that stays equal for as long as a plan may be reused."""
     node_conditions = []
     for node_id, node in run.inputs.observed.nodes.items():
         node_conditions.append((is_available(run.inputs, node_id), node.facts, node.problems))
-    retiree_ids = {retiree.stored.value.id for retiree in retirees}
+    candidate_ids = {candidate.stored.value.id for candidate in drain_candidates}
     listed_servers = [pool.log.latest.servers for pool in run.pools]
-    return run.inputs.state.revision, is_short, run.may_remove, node_conditions, retiree_ids, listed_servers
+    return run.inputs.state.revision, needs_capacity, run.may_remove, node_conditions, candidate_ids, listed_servers
 
 
 def _forget_finished_calls(pool: PoolView) -> None:
+    """Drop the results of finished create and delete calls whose machines no longer matter."""
     log = pool.log
     machine_ids = {stored.value.id for stored in pool.machines}
     for machine_id, result in list(log.creates.items()):

@@ -30,19 +30,21 @@ class Demand(Struct, frozen=True):
     view: ClusterView
     nodes: Mapping[NodeId, SchedulerNode]
     allocations: list[Allocation]
+    """The resource reservations of the tasks that keep running."""
     pending: list[PlacementRequest]
-    """One request per task, or per group of tasks that must share a node."""
+    """The tasks that fit on no node: one request per task, or per group of tasks that must share a node."""
     global_requests: list[PlacementRequest]
+    """One request per global service. Such a service runs a task on every node, including a new one."""
     is_changing: bool
-    """The leader is about to create tasks."""
+    """Whether the leader is about to create tasks."""
 
     @classmethod
     def measure(cls, inputs: ReconcileInput) -> "Demand":
         """Compute the demand, leaving out services that the leader fails to reconcile."""
-        return run_with_fault_isolation(lambda aside: _measure(replace(inputs, aside=aside)))
+        return run_with_fault_isolation(lambda failed_services: _measure(replace(inputs, aside=failed_services)))
 
     def copy_nodes(self, without: NodeId | None = None) -> list[SchedulerNode]:
-        """Return node accounts that a simulation may modify."""
+        """Return copies of the nodes with their reservations, except node `without`, for a simulation to modify."""
         copies = []
         for node_id, node in self.nodes.items():
             if node_id != without:
@@ -50,12 +52,13 @@ class Demand(Struct, frozen=True):
         return copies
 
     def add_global_tasks(self, node: SchedulerNode) -> SchedulerNode:
-        """Book the global services on an empty node, even those that it is too small for, and return it."""
-        ledger = ClusterCapacity([node])
+        """Reserve resources for the global services' tasks on an empty node, and return the node."""
+        cluster_capacity = ClusterCapacity([node])
         for request in self.global_requests:
-            result = ledger.place_on(node.id, request)
+            result = cluster_capacity.place_on(node.id, request)
+            # A global task that is too large for the node is reserved anyway, so its resources never count as free.
             if isinstance(result, Unplaceable) and result.rule == rule_display_name(resources_fit):
-                ledger.assign(node.id, request)
+                cluster_capacity.assign(node.id, request)
         return node
 
     def find_displaced(self, node: NodeId) -> list[PlacementRequest]:
@@ -75,7 +78,10 @@ class Demand(Struct, frozen=True):
 
 
 def has_unplaceable_tasks(inputs: ReconcileInput) -> bool:
-    """Return whether demand is worth measuring. A stale report only costs time."""
+    """Return whether a service reports a task that fits on no node, or a one-off run has not started.
+
+    This is a cheap test before the expensive `Demand.measure`. An outdated report only wastes that measurement.
+    """
     for node in inputs.observed.nodes.values():
         for problem in node.problems.values():
             if problem.unplaceable:
@@ -87,56 +93,61 @@ def has_unplaceable_tasks(inputs: ReconcileInput) -> bool:
 
 
 def place_all(nodes: Iterable[SchedulerNode], requests: Iterable[PlacementRequest]) -> list[PlacementRequest]:
-    """Book tasks on nodes with the scheduler, and return the tasks that do not fit."""
-    ledger = ClusterCapacity(nodes)
+    """Simulate scheduling the tasks onto `nodes`, which this modifies, and return the tasks that do not fit."""
+    cluster_capacity = ClusterCapacity(nodes)
     unplaced = []
     for request in requests:
-        if ledger.try_place(request) is None:
+        if cluster_capacity.try_place(request) is None:
             unplaced.append(request)
     return unplaced
 
 
 def sort_requests(requests: Iterable[PlacementRequest]) -> list[PlacementRequest]:
-    """Sort tasks for packing: by priority, then those that follow others last, then the largest first."""
+    """Sort tasks for bin packing: by priority, then tasks with a required affinity last, then the largest first."""
 
     def rank(request: PlacementRequest) -> tuple[int, bool, int, float, str]:
-        follows = any(affinity.required and not affinity.anti for affinity in request.placement.affinities)
+        needs_other_service = any(affinity.required and not affinity.anti for affinity in request.placement.affinities)
         size = request.reservations
-        return -request.priority, follows, -size.memory_bytes, -size.cpus, request.service
+        return -request.priority, needs_other_service, -size.memory_bytes, -size.cpus, request.service
 
     return sorted(requests, key=rank)
 
 
 def _measure(inputs: ReconcileInput) -> Demand:
+    """Run the leader's planning and placement without committing anything, and collect the unplaced tasks."""
     view = ClusterView.from_input(inputs)
     allocations = Allocations()
     planned = ReconcilePlans.build(view)
     place_planned_tasks(view, planned, allocations, None)
     plans: list[Plan] = [*planned.services.values(), *planned.runs.values()]
 
-    # Book the nodes as they will be: without the tasks that stop, and with those that are about to be created.
+    # Compute the nodes' future capacity. First, release the resources of the tasks that are about to stop.
     stopping_ids = set[str]()
     for plan in plans:
         stopping_ids.update(plan.stops)
-    residents = allocations.all(view)
-    staying = {}
-    for resident in residents:
-        if resident.task.should_run and resident.task.id not in stopping_ids:
-            staying[resident.task.id] = resident
-    leaving = (resident for resident in residents if resident.task.id not in staying)
-    ledger = allocations.build_cluster_capacity(view, leaving)
+    current_allocations = allocations.all(view)
+    remaining_allocations = {}
+    for allocation in current_allocations:
+        if allocation.task.should_run and allocation.task.id not in stopping_ids:
+            remaining_allocations[allocation.task.id] = allocation
+    stopping_allocations = (
+        allocation for allocation in current_allocations if allocation.task.id not in remaining_allocations
+    )
+    cluster_capacity = allocations.build_cluster_capacity(view, stopping_allocations)
 
+    # Then reserve resources for the tasks that are about to be created. A vacancy (a replica that needs a new task) for
+    # which placement found no node is pending demand.
     pending = dict[object, PlacementRequest]()
     for plan in plans:
         for creation in plan.creations:
             request = replace(_build_request(creation.vacancy.service), allocated=creation.task.devices)
-            ledger.assign(creation.task.node, request)
+            cluster_capacity.assign(creation.task.node, request)
         if not plan.report.unplaceable:
             continue
         placed_keys = {creation.vacancy.key for creation in plan.creations}
         for vacancy in plan.vacancies:
             if vacancy.key not in placed_keys:
-                pending.update(_describe_vacancy(view, plan, vacancy))
+                pending.update(_build_pending_request(view, plan, vacancy))
 
     global_requests = []
     for service_plan in planned.services.values():
@@ -145,8 +156,8 @@ def _measure(inputs: ReconcileInput) -> Demand:
 
     return Demand(
         view=view,
-        nodes=ledger.cluster.nodes,
-        allocations=list(staying.values()),
+        nodes=cluster_capacity.cluster.nodes,
+        allocations=list(remaining_allocations.values()),
         pending=sort_requests(pending.values()),
         global_requests=global_requests,
         is_changing=any(plan.creations for plan in plans),
@@ -157,13 +168,19 @@ def _build_request(service: Service) -> PlacementRequest:
     return build_placement_request(service.id, service.spec.template, service.spec)
 
 
-def _describe_vacancy(view: ClusterView, plan: Plan, vacancy: MissingTask) -> Iterator[tuple[object, PlacementRequest]]:
-    """Yield a missing task's request, with a key that is equal for all tasks that must share its node."""
+def _build_pending_request(
+    view: ClusterView, plan: Plan, vacancy: MissingTask
+) -> Iterator[tuple[object, PlacementRequest]]:
+    """Yield the request of an unplaced task, or nothing if a new node could not run the task.
+
+    The request comes with a key that is equal for all tasks that must share a node, so that they count once.
+    """
     state = view.state
     service = vacancy.service
     pod = vacancy.pod
+    # The task is tied to an existing node: by its slot, or because its pod runs there and is not being evicted.
     if vacancy.node or (pod in view.pods.anchors and pod not in view.pods.leaving):
-        return  # only one existing node will do
+        return
 
     key: object = pod or (service.id, plan.run_id, vacancy.key)
     members = list(view.pods.members[pod.stack, pod.pod]) if pod else [service]
@@ -171,7 +188,8 @@ def _describe_vacancy(view: ClusterView, plan: Plan, vacancy: MissingTask) -> It
 
     # Volumes tie a task to the nodes that have their data, and to the other replicas that mount them.
     if any(view.volumes.concerns(member.id) for member in members):
-        replicas = [Replica(member.id, vacancy.key[0]) for member in members]
+        slot_index, _ = vacancy.key
+        replicas = [Replica(member.id, slot_index) for member in members]
         group = view.volumes.usage.group_of(replicas=replicas)
         data_nodes = _find_volume_holders(view, group.volumes) or _find_host_path_holders(view, group.replicas)
         request = replace(request, data_nodes=frozenset(data_nodes))
@@ -185,6 +203,7 @@ def _describe_vacancy(view: ClusterView, plan: Plan, vacancy: MissingTask) -> It
 
 
 def _find_volume_holders(view: ClusterView, volume_names: Iterable[str]) -> set[NodeId]:
+    """Return the nodes on which the named volumes are provisioned."""
     holders = set()
     for name in volume_names:
         stored = view.state.volumes.get(name)

@@ -14,7 +14,10 @@ from swarmlet.model.transaction import Transaction, build_write
 POOL_LABEL = "swarmlet.pool"
 MACHINE_LABEL = "swarmlet.machine"
 CREATE_START_S = 30.0
-"""How long after its intent a create may still be started. Other leaders rely on this limit."""
+"""How long after a machine's record is written its `create_server` call may still be started.
+
+A later leader relies on this limit to know when a server can no longer appear.
+"""
 
 
 class ProblemKind(StrEnum):
@@ -50,23 +53,23 @@ class ListServers(Struct, frozen=True):
 
 
 class DeleteServer(Struct, frozen=True):
-    """A call that deletes a server, whose intent is already committed."""
+    """A call that deletes a server. The decision to delete it is already committed to the store."""
 
     pool: str
     server: Server
 
 
 class Purchase(Struct, frozen=True):
-    """A machine to record and then to create."""
+    """A new machine: its record must be committed first, and then its server is created."""
 
     pool: NodePool
     machine: Machine
     guard: Transaction
-    """Makes concurrent purchases and changes of the pool conflict, which protects its caps."""
+    """A write to the pool's history. It conflicts with concurrent purchases and pool changes, so the caps hold."""
 
     def build_transaction(self, token: JoinToken) -> Transaction:
         """Return the transaction that stores the machine and its join token, restricted to this machine."""
-        terms = {
+        token_restrictions = {
             "role": NodeRole.NODE,
             "labels": build_node_labels(self.pool, self.machine),
             "taints": self.pool.taints,
@@ -74,11 +77,13 @@ class Purchase(Struct, frozen=True):
             "expires_at": self.machine.since + self.pool.join_timeout_s,
         }
         machine = self.machine.model_copy(update={"join_token": token.id})
-        return self.guard.merge(build_write(machine, None)).merge(build_write(token.model_copy(update=terms), None))
+        return self.guard.merge(build_write(machine, None)).merge(
+            build_write(token.model_copy(update=token_restrictions), None)
+        )
 
 
 class AutoscalerResult(Struct, frozen=True):
-    """The work for the shell after one pass."""
+    """The work that the caller must carry out after one autoscaler pass."""
 
     transactions: tuple[Transaction, ...] = ()
     calls: tuple[ListServers | DeleteServer, ...] = ()

@@ -1,4 +1,7 @@
-"""One leader's memory of its calls to a pool's provider. Losing it delays decisions, but never makes them unsafe."""
+"""The leader's in-memory record of its calls to a node pool's cloud provider.
+
+Losing the record in a leader change delays decisions, but never makes them unsafe.
+"""
 
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -10,12 +13,12 @@ from swarmlet._util.backoff import Backoff
 from swarmlet.features.machines.providers.interface import Server
 
 BUSY_POLL_S = 30.0
-"""The interval between listings while a machine waits for one."""
+"""The interval between server listings while a machine cannot progress without a new listing."""
 IDLE_POLL_S = 900.0
-"""The interval between listings while no machine waits for one."""
+"""The interval between server listings at all other times."""
 CALL_BACKOFF = Backoff(BUSY_POLL_S, IDLE_POLL_S)
 LISTINGS_KEPT = 5
-"""How many listings in a row must lack a server to prove, without a successful delete, that it does not exist."""
+"""How many consecutive listings must lack a server before it counts as gone, if no delete call succeeded."""
 
 
 class Listing(Struct, frozen=True):
@@ -32,7 +35,7 @@ class CallRecord(Struct):
     is_running: bool = False
     ended_at: float = -inf
     repeats: int = 0
-    """Consecutive failures of a listing, or all attempts to delete a server."""
+    """The attempts that determine the back-off: a listing's consecutive failures, or all deletes of a server."""
     error: Exception | None = None
 
     @property
@@ -54,7 +57,7 @@ class ProviderLog(Struct):
     listing_call: CallRecord = field(default_factory=CallRecord)
     listings: deque[Listing] = field(default_factory=lambda: deque(maxlen=LISTINGS_KEPT))
     creates: dict[str, Server | Exception | None] = field(default_factory=dict)
-    """Keyed by machine ID. None while the call is running."""
+    """The result of each `create_server` call, by machine ID. None while the call is running."""
     deletes: dict[Server, CallRecord] = field(default_factory=dict)
 
     @property
@@ -63,7 +66,7 @@ class ProviderLog(Struct):
         return self.listings[-1] if self.listings else Listing(-inf, {})
 
     def has_been_absent(self, machine_id: str, since: float) -> bool:
-        """Return whether enough listings in a row, all started after `since`, had no server of a machine."""
+        """Return whether the last `LISTINGS_KEPT` listings all began after `since` and show no server of a machine."""
         if len(self.listings) != LISTINGS_KEPT:
             return False
         return all(listing.started_at >= since and machine_id not in listing.servers for listing in self.listings)

@@ -1,4 +1,7 @@
-"""The conditions for removing a node: it is no voter, it holds no only copy, and the cluster is not partitioned."""
+"""Safety checks before the autoscaler deletes a node's server.
+
+The node must not be a Raft voter or hold the only copy of any data, and the cluster must not be partitioned.
+"""
 
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
@@ -17,7 +20,9 @@ from swarmlet.model.volumes import CopyRole
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 UNREACHABLE_SHARE_MAX = 1 / 3
+"""If a larger share of the nodes is unreachable, a network partition is assumed."""
 DATA_GUARDS_MAX = 5_000
+"""The most preconditions that `build_data_guards` adds to one transaction."""
 
 
 def describe_outage(inputs: ReconcileInput) -> str:
@@ -39,21 +44,21 @@ def describe_outage(inputs: ReconcileInput) -> str:
 
 
 def find_removal_obstacle(inputs: ReconcileInput, node: NodeId) -> str:
-    """Return why a node's server must not be deleted; empty if it may be. Unavailable copies do not count."""
+    """Return why a node's server must not be deleted, or an empty string if deleting it is safe."""
     if inputs.state.role_of(node) is NodeRole.VOTER or node in inputs.voters:
         return "it is a voter: see 'swarmlet node demote'"
     return next(_find_only_copies(inputs, node), "") if node else ""
 
 
 def is_handing_over_data(inputs: ReconcileInput, node: NodeId) -> bool:
-    """Return whether a draining node still has replicas or image blobs whose successors are incomplete."""
+    """Return whether a draining node still has volume replicas or image blobs that are being copied elsewhere."""
     state = inputs.state
     has_replica = any(node in stored.value.replica_nodes for stored in state.volumes.values())
     return has_replica or count_leaving_blobs(state, node, inputs.now) > 0
 
 
 def build_data_guards(state: ClusterState, node: NodeId) -> Iterator[RevisionPrecondition]:
-    """Return the preconditions that the volumes, backups, a node's blobs and the other holders are unchanged."""
+    """Return preconditions that make a node's removal fail if the locations of data changed after the check."""
     blobs = (stored for stored in state.image_blobs.values() if node in stored.value.holders)
     backups = state.tables[VOLUME_BACKUPS].objects.values()
     guarded: Iterator[Versioned[Any]] = chain(state.nodes.values(), state.volumes.values(), backups, blobs)
@@ -61,6 +66,10 @@ def build_data_guards(state: ClusterState, node: NodeId) -> Iterator[RevisionPre
 
 
 def _find_only_copies(inputs: ReconcileInput, node: NodeId) -> Iterator[str]:
+    """Yield a message for each volume, backup or image that deleting the node's server could destroy.
+
+    Copies on unavailable nodes do not count as copies.
+    """
     state = inputs.state
     for stored_volume in state.volumes.values():
         volume = stored_volume.value

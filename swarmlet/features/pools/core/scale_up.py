@@ -1,7 +1,8 @@
 """Choose the machines to buy, by packing pending tasks onto hypothetical nodes with the real scheduler.
 
-The first pending task that any available offer can run decides the candidates. The winner has the lowest cost per task
-among those with which the pool's caps would still fit all tasks. A pass buys one machine; the next counts it as coming.
+An offer is a server size in a location. The candidates are the offers that can run the first pending task that any
+offer can run. Offers with which all pending tasks fit within the pool's caps are preferred, and then the lowest cost
+per task wins. A pass buys one machine, and the next pass counts that machine's capacity although it has not joined yet.
 """
 
 import hashlib
@@ -14,7 +15,14 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from swarmlet._util.backoff import Backoff
-from swarmlet.features.pools.core.context import COST_ROUNDING, ON_THE_WAY, Pass, PoolView, name_offer, sum_costs
+from swarmlet.features.pools.core.context import (
+    COST_ROUNDING,
+    PROVISIONING_STATES,
+    AutoscalerPass,
+    PoolView,
+    format_offer,
+    sum_costs,
+)
 from swarmlet.features.pools.core.demand import Demand, place_all
 from swarmlet.features.pools.core.effects import ProblemKind, Purchase, build_node_labels
 from swarmlet.features.volumes.core.cluster import absence_s
@@ -29,7 +37,7 @@ from swarmlet.workloads.controllers.nodes.records import LINUX, WORKER, build_sc
 from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest, SchedulerNode, Unplaceable, filters
 from swarmlet.workloads.scheduler.rules import SchedulerRules
 
-# An offer waits longer than its pool, so that the next attempt tries another.
+# Delays after a failed purchase. The failed offer waits longer than its pool, so the next attempt uses another offer.
 POOL_BACKOFF = Backoff(30.0, 1800.0)
 OFFER_BACKOFF = Backoff(120.0, 3600.0)
 # Firmware and the kernel keep a share of a server's advertised memory, and a fixed amount on top.
@@ -37,13 +45,15 @@ SYSTEM_MEMORY_SHARE = 0.06
 SYSTEM_MEMORY_BYTES = 64 << 20
 CREATES_RUNNING_MAX = 5
 PROBATION_S = 600.0
-"""How long a new node is compared with the expectation for which it was bought."""
+"""How long after a node has joined it is checked for rejecting the tasks that it was bought for."""
 UNSATISFIED_KEPT_MAX = 100
-_PASSING_FILTERS = (
+"""How many such rejections a pool's history remembers."""
+_TRANSIENT_FILTERS = (
     *(filters.data_locality, filters.node_is_up, filters.node_is_alive, filters.node_cordon),
     *(filters.service_affinity, filters.service_anti_affinity, filters.receives_log),
 )
-_LASTING_RULES = SchedulerRules([rule for rule in filters.FILTERS if rule not in _PASSING_FILTERS], ())
+"""Scheduler filters whose result depends on the cluster's current state, not on the kind of server."""
+_PERMANENT_RULES = SchedulerRules([rule for rule in filters.FILTERS if rule not in _TRANSIENT_FILTERS], ())
 
 
 class _Candidate(Struct, frozen=True):
@@ -52,44 +62,57 @@ class _Candidate(Struct, frozen=True):
     pool: PoolView
     machine: Machine
     node: SchedulerNode
-    left: list[PlacementRequest]
+    unplaced: list[PlacementRequest]
 
 
 class _PoolOffer(NamedTuple):
+    """A server size and location, with the pool that may buy it."""
+
     pool: PoolView
     offer: MachineOffer
 
 
-def count_missing(run: Pass, pool: PoolView) -> int:
-    """Return how many machines a pool lacks for its minimum. Those whose nodes are down do not count."""
+def count_missing(run: AutoscalerPass, pool: PoolView) -> int:
+    """Return how many machines a pool lacks for its minimum; negative if it has more.
+
+    Machines that have not joined yet count. Machines whose nodes are down do not.
+    """
     if pool.spec.is_removed:
         return 0
-    count = len(pool.select(*ON_THE_WAY))
+    count = len(pool.select(*PROVISIONING_STATES))
     for machine in pool.select(MachineState.JOINED, MachineState.DRAINING):
         if absence_s(run.inputs, machine.node) is None:
             count += 1
     return pool.spec.min_count - count
 
 
-def record_unsatisfied(run: Pass, pool: PoolView, demand: Demand, displaced: Sequence[PlacementRequest]) -> None:
-    """Remember the pending tasks that a node bought for them refuses even when it is empty."""
+def record_unsatisfied(
+    run: AutoscalerPass, pool: PoolView, demand: Demand, displaced: Sequence[PlacementRequest]
+) -> None:
+    """Record in the pool's history the pending tasks that a node bought for them would reject even when empty.
+
+    Otherwise the autoscaler would buy the same unsuitable size again and again.
+    """
     inputs = run.inputs
     waiting = [*demand.pending, *displaced]
     refusals = dict[str, str]()
     for machine in pool.select(MachineState.JOINED):
-        record = demand.view.nodes.get(machine.node)
+        node_record = demand.view.nodes.get(machine.node)
         requests = {request.service: request for request in waiting if request.service in machine.bought_for}
-        if not requests or record is None or not record.is_alive or inputs.now > machine.since + PROBATION_S:
+        if not requests or node_record is None or not node_record.is_alive or inputs.now > machine.since + PROBATION_S:
             continue
 
-        level = inputs.state.active_feature_level
-        empty_node = build_scheduler_node(record.node, record.observed, inputs.voters, inputs.now, level)
-        ledger = ClusterCapacity([demand.add_global_tasks(empty_node)], _LASTING_RULES)
+        # Ask the scheduler whether the real node would accept each task if it ran only the global services.
+        feature_level = inputs.state.active_feature_level
+        empty_node = build_scheduler_node(
+            node_record.node, node_record.observed, inputs.voters, inputs.now, feature_level
+        )
+        cluster_capacity = ClusterCapacity([demand.add_global_tasks(empty_node)], _PERMANENT_RULES)
         for service, request in requests.items():
             key = _hash_requirements(machine.offer, request)
             if key in pool.history.unsatisfied:
                 continue
-            reason = ledger.prepare_filters(request).rejection_reason(empty_node)
+            reason = cluster_capacity.prepare_filters(request).rejection_reason(empty_node)
             if reason:
                 refusals[key] = f"{machine.name} was bought for {service} but refused it ({reason})"
 
@@ -99,15 +122,15 @@ def record_unsatisfied(run: Pass, pool: PoolView, demand: Demand, displaced: Seq
         run.propose(pool.build_history_update("; ".join(refusals.values()), unsatisfied=latest_refusals))
 
 
-def scale_up(run: Pass, demand: Demand, displaced: Sequence[PlacementRequest], rng: Random) -> None:
-    """Buy a machine for pending tasks, for `displaced` ones that must leave their node, or for a pool's minimum."""
-    # The machines that are on their way take tasks first, so that no task is bought for twice.
-    coming = []
+def scale_up(run: AutoscalerPass, demand: Demand, displaced: Sequence[PlacementRequest], rng: Random) -> None:
+    """Buy one machine for pending tasks, for `displaced` tasks that must leave their node, or for a pool's minimum."""
+    # Place tasks first on the machines that are bought but have not joined, so that no task causes two purchases.
+    joining_nodes = []
     for pool in run.pools:
-        for machine in pool.select(*ON_THE_WAY):
-            coming.append(_build_node(pool, machine, demand))
-    nodes = [*demand.copy_nodes(), *coming]
-    pending = place_all(nodes, demand.pending) + place_all(coming, displaced)
+        for machine in pool.select(*PROVISIONING_STATES):
+            joining_nodes.append(_build_node(pool, machine, demand))
+    nodes = [*demand.copy_nodes(), *joining_nodes]
+    pending = place_all(nodes, demand.pending) + place_all(joining_nodes, displaced)
 
     planner = _Planner(run, demand, nodes, rng)
     pools = [pool for pool in run.pools if not pool.spec.is_removed]
@@ -116,46 +139,47 @@ def scale_up(run: Pass, demand: Demand, displaced: Sequence[PlacementRequest], r
     if chosen:
         pool = chosen.pool
         machine = chosen.machine
-        summary = f"machine {machine.name} is requested as {name_offer(machine.offer)}, {machine.reason}"
+        summary = f"machine {machine.name} is requested as {format_offer(machine.offer)}, {machine.reason}"
         run.purchase = Purchase(pool.spec, machine, pool.build_history_update(summary))
         return
 
-    # No later pass sees the purchases of a dry run, so this pass plays through all of them.
+    # A dry-run pool stores no purchase that a later pass could build on, so this pass simulates all of its purchases.
     dry_run_pools = [pool for pool in pools if pool.spec.is_dry_run]
     for _ in range(POOL_MACHINES_MAX):
         chosen = planner.choose(dry_run_pools, pending)
         if not chosen:
             break
         offer = chosen.machine.offer
-        pending = chosen.left
-        run.explain(chosen.pool, f"would create a {name_offer(offer)} (dry run), {chosen.machine.reason}")
+        pending = chosen.unplaced
+        run.explain(chosen.pool, f"would create a {format_offer(offer)} (dry run), {chosen.machine.reason}")
         nodes.append(chosen.node)
-        planner.imagined.append(chosen.machine)
+        planner.dry_run_machines.append(chosen.machine)
 
     for pool in pools:
         planner.explain_refusal(pool, pending)
 
 
 class _Planner:
-    """The comparison of offers within one pass."""
+    """Compares the pools' offers (server sizes in locations) within one pass, to choose the machine to buy."""
 
-    def __init__(self, run: Pass, demand: Demand, nodes: list[SchedulerNode], rng: Random) -> None:
+    def __init__(self, run: AutoscalerPass, demand: Demand, nodes: list[SchedulerNode], rng: Random) -> None:
         self._run = run
         self._demand = demand
         self._nodes = nodes
+        """The existing nodes, and those that are expected to join."""
         self._rng = rng
-        self.imagined: list[Machine] = []
+        self.dry_run_machines: list[Machine] = []
         """The machines that dry-run pools would have bought so far."""
 
     def choose(self, pools: Sequence[PoolView], pending: list[PlacementRequest]) -> _Candidate | None:
-        """Return the best machine for the first task that can be helped, or else for a pool below its minimum."""
+        """Return the best machine for the first pending task that an offer can run, else for a pool's minimum."""
         offers = []
         for pool in pools:
             for offer in pool.spec.offers:
-                if not self._find_obstacle(pool, offer):
+                if not self._find_purchase_obstacle(pool, offer):
                     offers.append(_PoolOffer(pool, offer))
 
-        for request in _distinct(pending):
+        for request in _skip_repeats(pending):
             candidate = self._choose_for_task(offers, request, pending)
             if candidate:
                 return candidate
@@ -171,27 +195,31 @@ class _Planner:
             if _hash_requirements(offer, request) in pool.history.unsatisfied:
                 continue  # an earlier machine of this size refused the task
             candidate = self._pack(pool, offer, request_first)
-            if len(candidate.left) < len(pending):
+            if len(candidate.unplaced) < len(pending):
                 candidates.append(candidate)
         if not candidates:
             return None
 
         def count_placed(candidate: _Candidate) -> int:
-            return len(pending) - len(candidate.left)
+            return len(pending) - len(candidate.unplaced)
 
         most_placed = max(map(count_placed, candidates))
         needed = max(pending.count(request), most_placed)
         return min(candidates, key=lambda candidate: self._rank(candidate, count_placed(candidate), needed))
 
     def _choose_for_minimum(self, offers: Sequence[_PoolOffer], pending: list[PlacementRequest]) -> _Candidate | None:
-        """Return the best empty machine of a pool that is below its minimum."""
+        """Return the best machine for a pool that is below its minimum count, or None if there is no such pool."""
         candidates = []
         for pool, offer in offers:
             if self._count_missing(pool) > 0:
                 candidates.append(self._pack(pool, offer, []))
         if not candidates:
             return None
-        best = min(candidates, key=lambda candidate: self._rank(candidate, 1, self._count_missing(candidate.pool)))
+        # Each machine contributes one to the minimum, as if it ran one of the `needed` tasks.
+        best = min(
+            candidates,
+            key=lambda candidate: self._rank(candidate, placed=1, needed=self._count_missing(candidate.pool)),
+        )
         return _Candidate(best.pool, best.machine, best.node, pending)
 
     def explain_refusal(self, pool: PoolView, pending: list[PlacementRequest]) -> None:
@@ -201,68 +229,72 @@ class _Planner:
             return
         problem = None if pool.spec.is_dry_run else ProblemKind.DEMAND_UNMET
         if self._count_missing(pool) > 0:
-            cause = self._find_obstacle(pool, largest_first[-1])
+            cause = self._find_purchase_obstacle(pool, largest_first[-1])  # the smallest offer
             self._run.explain(pool, f"the pool is below its minimum of {pool.spec.min_count}: {cause}", problem=problem)
 
-        for request in _distinct(pending):
+        for request in _skip_repeats(pending):
+            # Find the offers whose servers could run the task. If there is none, the pool is not meant for it.
             subject = f"no machine for {pending.count(request)} pending of {request.service}"
             refusals = []
             suitable_offers = []
             for offer in largest_first:
-                refusal = self._find_refusal(pool, offer, request)
+                refusal = self._find_scheduler_rejection(pool, offer, request)
                 if refusal:
                     refusals.append(refusal)
                 else:
                     suitable_offers.append(offer)
             if not suitable_offers:
-                cause = f"a new {name_offer(largest_first[0])} would not do: {refusals[0]}"
+                cause = f"a new {format_offer(largest_first[0])} would not do: {refusals[0]}"
                 self._run.explain(pool, f"{subject}: {cause}", service=request.service)
                 continue
 
-            # The pool could run the task, so it is a problem that it buys nothing.
+            # The pool could run the task but buys no machine for it, which is reported as a problem.
             smallest_offer = suitable_offers[-1]
             earlier_refusal = pool.history.unsatisfied.get(_hash_requirements(smallest_offer, request))
             if earlier_refusal:
                 cause = f"{earlier_refusal}: fix that and save the pool again"
             else:
-                cause = self._find_obstacle(pool, smallest_offer)
+                cause = self._find_purchase_obstacle(pool, smallest_offer)
             self._run.explain(pool, f"{subject}: {cause}", problem=problem, service=request.service)
 
     def _count_missing(self, pool: PoolView) -> int:
-        imagined_count = sum(machine.pool == pool.spec.name for machine in self.imagined)
-        return count_missing(self._run, pool) - imagined_count
+        """Return how many machines a pool lacks for its minimum, after this pass's dry-run purchases."""
+        dry_run_count = sum(machine.pool == pool.spec.name for machine in self.dry_run_machines)
+        return count_missing(self._run, pool) - dry_run_count
 
-    def _count_room(self, pool: PoolView, offer: MachineOffer) -> int:
-        """Return how many more machines of an offer the caps allow. Every server that may exist counts."""
+    def _count_purchasable(self, pool: PoolView, offer: MachineOffer) -> int:
+        """Return how many more machines of an offer fit within the pool's caps on machine count and hourly cost."""
         spec = pool.spec
-        used = [machine.offer for machine in self.imagined if machine.pool == spec.name]
+        # Collect one offer for every server that may exist, including duplicates and leftovers of former machines.
+        existing_offers = [machine.offer for machine in self.dry_run_machines if machine.pool == spec.name]
         for stored in pool.machines:
-            used += [stored.value.offer] * (1 + pool.count_duplicates(stored.value))
+            existing_offers += [stored.value.offer] * (1 + pool.count_duplicates(stored.value))
         for machine_id, servers in pool.log.latest.servers.items():
             if machine_id not in self._run.inputs.state.machines and machine_id in pool.history.retired:
-                # The record with the offer of this stray is gone, so assume the worst.
-                dearest_offer = max(spec.offers, key=lambda offer: offer.hourly_cost or 0.0)
-                used += [dearest_offer] * len(servers)
+                # The machine's record is gone, so the size of its leftover server is unknown. Assume the highest price.
+                costliest_offer = max(spec.offers, key=lambda offer: offer.hourly_cost or 0.0)
+                existing_offers += [costliest_offer] * len(servers)
 
-        room = spec.max_count - len(used)
+        free_count = spec.max_count - len(existing_offers)
         if spec.max_hourly_cost is None:
-            return room
-        budget = spec.max_hourly_cost + COST_ROUNDING - sum_costs(used)
+            return free_count
+        budget = spec.max_hourly_cost + COST_ROUNDING - sum_costs(existing_offers)
         cost = sum_costs([offer])
         if budget < cost:
             return 0
         if not cost:
-            return room
-        return min(room, int(budget / cost))
+            return free_count
+        return min(free_count, int(budget / cost))
 
-    def _find_obstacle(self, pool: PoolView, offer: MachineOffer) -> str:
+    def _find_purchase_obstacle(self, pool: PoolView, offer: MachineOffer) -> str:
+        """Return why the pool cannot buy an offer now (a cap or a back-off), or an empty string if it can."""
         spec = pool.spec
         failure = pool.history.failure
-        if self._count_room(pool, offer) <= 0:
+        if self._count_purchasable(pool, offer) <= 0:
             cost = "" if spec.max_hourly_cost is None else f" or {spec.max_hourly_cost:g} an hour"
             return f"the pool is at its cap of {spec.max_count} machines{cost}"
 
-        offer_failure = pool.history.offer_failures.get(name_offer(offer))
+        offer_failure = pool.history.offer_failures.get(format_offer(offer))
         for last_failure, backoff in ((failure, POOL_BACKOFF), (offer_failure, OFFER_BACKOFF)):
             if not last_failure:
                 continue
@@ -270,13 +302,14 @@ class _Planner:
             if not self._run.is_due(last_failure.at + delay_s):
                 return f"waiting {delay_s:g} s after a failure: {last_failure.reason}"
 
-        if failure and pool.select(*ON_THE_WAY):
+        if failure and pool.select(*PROVISIONING_STATES):
             return "after a failure, one machine must join before the next is created"
         if len(pool.select(MachineState.REQUESTED)) >= CREATES_RUNNING_MAX:
             return "earlier creates are unconfirmed"
         return ""
 
-    def _find_refusal(self, pool: PoolView, offer: MachineOffer, request: PlacementRequest) -> str:
+    def _find_scheduler_rejection(self, pool: PoolView, offer: MachineOffer, request: PlacementRequest) -> str:
+        """Return why the scheduler would not put a task on a new, empty server of an offer; otherwise ""."""
         node = self._pack(pool, offer, []).node
         return ClusterCapacity([*self._nodes, node]).prepare_filters(request).rejection_reason(node) or ""
 
@@ -291,40 +324,45 @@ class _Planner:
             reason=f"for the pool's minimum of {pool.spec.min_count}",
         )
         node = _build_node(pool, machine, self._demand)
-        ledger = ClusterCapacity([*self._nodes, node])
-        left = list[PlacementRequest]()
-        placed = Counter[ServiceId]()
+        cluster_capacity = ClusterCapacity([*self._nodes, node])
+        unplaced = list[PlacementRequest]()
+        placed_counts = Counter[ServiceId]()
         for request in requests:
-            # Skip a task if an equal one was just refused, and all tasks if the first one was refused.
-            is_hopeless = left and (request == left[-1] or not placed)
-            if is_hopeless or isinstance(ledger.place_on(node.id, request), Unplaceable):
-                left.append(request)
+            # Skip the scheduler if it just rejected an identical task, or if it rejected the very first task.
+            is_hopeless = unplaced and (request == unplaced[-1] or not placed_counts)
+            if is_hopeless or isinstance(cluster_capacity.place_on(node.id, request), Unplaceable):
+                unplaced.append(request)
             else:
-                placed[request.service] += 1
+                placed_counts[request.service] += 1
 
-        if placed:
-            reason = "for " + ", ".join(f"{count} pending of {service}" for service, count in placed.most_common(3))
-            machine = machine.model_copy(update={"reason": reason, "bought_for": tuple(placed)})
-        return _Candidate(pool, machine, node, left)
+        if placed_counts:
+            reason = "for " + ", ".join(
+                f"{count} pending of {service}" for service, count in placed_counts.most_common(3)
+            )
+            machine = machine.model_copy(update={"reason": reason, "bought_for": tuple(placed_counts)})
+        return _Candidate(pool, machine, node, unplaced)
 
     def _rank(self, candidate: _Candidate, placed: int, needed: int) -> tuple[float, ...]:
-        """Rank a machine that takes `placed` tasks; lower is better. Ties go to the emptiest location."""
+        """Return the sort key of a candidate machine that runs `placed` of `needed` tasks. Lower is better."""
         pool = candidate.pool
         offer = candidate.machine.offer
-        shortfall = max(needed - placed * self._count_room(pool, offer), 0)
+        # The tasks that would stay pending even if the pool bought this offer up to its caps.
+        shortfall = max(needed - placed * self._count_purchasable(pool, offer), 0)
         cost = inf if offer.hourly_cost is None else round(offer.hourly_cost / placed, 9)
-        neighbours = sum(stored.value.offer.location == offer.location for stored in pool.machines)
-        return shortfall, cost, offer.memory_bytes / placed, offer.cpus / placed, -placed, neighbours
+        machines_in_location = sum(stored.value.offer.location == offer.location for stored in pool.machines)
+        # Among equally cheap offers, prefer the tightest fit, then more tasks, then the least used location.
+        return shortfall, cost, offer.memory_bytes / placed, offer.cpus / placed, -placed, machines_in_location
 
 
-def _distinct(requests: Sequence[PlacementRequest]) -> Iterator[PlacementRequest]:
-    """Yield the first of each run of equal requests."""
+def _skip_repeats(requests: Sequence[PlacementRequest]) -> Iterator[PlacementRequest]:
+    """Yield the requests, without those that equal their predecessor."""
     for index, request in enumerate(requests):
         if index == 0 or request != requests[index - 1]:
             yield request
 
 
 def _hash_requirements(offer: MachineOffer, request: PlacementRequest) -> str:
+    """Return the key under which a pool's history records that this server size rejected this kind of task."""
     names = f"{offer.size} {request.service} {request.image} {request.host_ports}".encode()
     return hashlib.sha256(names + encode(request.reservations) + encode(request.placement)).hexdigest()[:16]
 

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet._util.backoff import Backoff
 from swarmlet.features.pools.core import core, lifecycle, safety, scale_down, scale_up
-from swarmlet.features.pools.core.context import Pass, PoolView
+from swarmlet.features.pools.core.context import AutoscalerPass, PoolView
 from swarmlet.features.pools.core.provider_log import ProviderLog
 from tests.features.pools.core.cloud import Violation
 from tests.features.pools.core.simulation import Simulation
@@ -22,13 +22,13 @@ def test_the_invariants_hold_under_random_faults() -> None:
 
 
 def _delete_unknown_servers(patch: pytest.MonkeyPatch) -> None:
-    def delete_unrecorded(run: Pass, pool: PoolView) -> bool:
+    def delete_unrecorded(run: AutoscalerPass, pool: PoolView) -> bool:
         for machine_id, servers in pool.log.latest.servers.items():
             if machine_id not in run.inputs.state.machines:
                 lifecycle._delete_servers(run, pool, servers)
         return False
 
-    patch.setattr(lifecycle, "_delete_strays", delete_unrecorded)
+    patch.setattr(lifecycle, "_delete_leftover_servers", delete_unrecorded)
 
 
 def _trust_one_listing(patch: pytest.MonkeyPatch) -> None:
@@ -37,13 +37,16 @@ def _trust_one_listing(patch: pytest.MonkeyPatch) -> None:
 
 def _drain_without_simulating(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(scale_down, "place_all", lambda *_: [])
-    patch.setattr(scale_down, "_is_needed", lambda *_: False)
+    patch.setattr(scale_down, "_is_needed_for_pending_tasks", lambda *_: False)
 
 
 PLANTED: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], str]] = {
     "deleting by tag": (_delete_unknown_servers, "foreign server"),
     "trusting one listing": (_trust_one_listing, "cap is exceeded"),
-    "no tombstones": (lambda patch: patch.setattr(lifecycle, "_retire", lambda *_: ()), "orphans|demand is not met"),
+    "no tombstones": (
+        lambda patch: patch.setattr(lifecycle, "_append_retired_id", lambda *_: ()),
+        "orphans|demand is not met",
+    ),
     "ignoring data": (lambda patch: patch.setattr(safety, "_find_only_copies", lambda *_: iter(())), "only copy"),
     "draining without simulating": (_drain_without_simulating, "flapping"),
     "ignoring partitions": (lambda patch: patch.setattr(core, "describe_outage", lambda _: ""), "during a partition"),
