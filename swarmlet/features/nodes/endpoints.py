@@ -155,6 +155,6 @@ DOWNLOAD_STATE_BACKUP = Endpoint(
     timeout_s=600,
     produces=(BACKUP_MEDIA_TYPE,),
 )
-"""The node is silent while it fetches a layer from another."""
+"""The timeout is long because the response pauses while the node fetches an image layer from another node."""
 
 GET_OPENAPI_DOCUMENT = Endpoint("GET /v1/openapi.json", in_any_stack(Permission.READ), reply=bytes)

@@ -34,7 +34,7 @@ class EventCursor:
                     # Only a transaction's last change has an id, so an interrupted transaction is replayed in full.
                     revision = _parse_id(line, address)
                 elif not line:
-                    self.after = revision  # advance only once the whole event has arrived
+                    self.after = revision  # a blank line ends an event, so it has arrived completely
                 elif line.startswith(b"data: {"):
                     yield parse_reply(STREAM_EVENTS, line.removeprefix(b"data: "), address)
 

@@ -20,7 +20,7 @@ def wait_until_drained(
 
     Without a timeout, this waits until the drain's deadline, and beyond that as long as there is progress.
     """
-    grace_s = 0.0
+    longest_stop_grace_s = 0.0
     remaining = ""
     for view in poll_until_timeout(lambda: client.latest.call(GET_NODE, node), timeout_s, progress):
         drain = view.drain
@@ -30,6 +30,7 @@ def wait_until_drained(
         volume_notes = []
         for name, reason in drain.staying_volumes.items():
             volume_notes.append(f"volume {name} stays on {node}: {reason}")
+        # `drain.left` counts the remaining tasks by service.
         if not (drain.left or drain.moving_volumes or drain.moving_blobs):
             for note in volume_notes:
                 print(f"warning: {escape_unprintable(note)}", file=sys.stderr)
@@ -45,16 +46,20 @@ def wait_until_drained(
             )
 
         progress.update(f"remaining: {remaining}")
-        grace_s = max(grace_s, drain.stop_grace_s)
-        is_due = timeout_s is None and progress.elapsed_s > (deadline_s or 0) and not drain.moving_volumes
-        if is_due:
+        longest_stop_grace_s = max(longest_stop_grace_s, drain.stop_grace_s)
+        # Without a timeout, give up only when nothing progresses. Waiting for the drain's deadline or for a moving
+        # volume is not a stall.
+        checks_for_stall = timeout_s is None and progress.elapsed_s > (deadline_s or 0) and not drain.moving_volumes
+        if checks_for_stall:
+            # The first measurement under a new name counts as progress, so the stall timer starts here.
             progress.measure("the deadline has passed")
-            if is_move_stalled(client, drain.left, progress, grace_s):
+            if is_move_stalled(client, drain.left, progress, longest_stop_grace_s):
                 break
     raise ActionFailed("NotDrained", f"{node} is not drained after {progress.elapsed_s:.0f} s, remaining: {remaining}")
 
 
 def _format_remaining_tasks(drain: schema.DrainView) -> str:
+    """List the volumes, tasks and image blobs that still have to leave a draining node, in one line."""
     parts = []
     for name, state in drain.moving_volumes.items():
         parts.append(f"volume {name} ({state})")

@@ -57,8 +57,8 @@ def list_nodes() -> None:
 
 def _format_scheduling_state(node: schema.NodeView) -> str:
     if node.drain is not None:
-        left = sum(node.drain.left.values()) + len(node.drain.moving_volumes) + node.drain.moving_blobs
-        return f"draining ({left} left)" if left else "drained"
+        remaining_count = sum(node.drain.left.values()) + len(node.drain.moving_volumes) + node.drain.moving_blobs
+        return f"draining ({remaining_count} left)" if remaining_count else "drained"
     return "cordoned" if node.cordoned else ""
 
 
@@ -128,16 +128,16 @@ def label(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Set or remove labels. They override those in the node's configuration file."""
-    requested: dict[str, str | None] = {}
+    label_changes: dict[str, str | None] = {}
     for argument in labels:
         key, equals, value = argument.partition("=")
         if equals:
-            requested[key] = value
+            label_changes[key] = value
         elif argument.endswith("-"):
-            requested[argument[:-1]] = None
+            label_changes[argument.removesuffix("-")] = None
         else:
             raise InvalidArgument(argument, "KEY=VALUE to set a label, KEY- to remove it")
-    _update_node(node, schema.NodeChange(labels=requested), "labelled")
+    _update_node(node, schema.NodeChange(labels=label_changes), "labelled")
 
 
 @app.command()
@@ -155,25 +155,25 @@ def taint(
     """
     request = schema.NodeChange()
     for argument in taints:
-        named, _, effect = argument.removesuffix("-").partition(":")
+        key_and_value, _, effect = argument.removesuffix("-").partition(":")
         if argument.endswith("-"):
-            unwanted = {
-                "key": named.partition("=")[0],
+            removal = {
+                "key": key_and_value.partition("=")[0],
                 "effect": _parse_taint_effect(argument, effect) if effect else None,
             }
-            request.untaint.append(schema.TaintRemoval.model_validate(unwanted))
+            request.untaint.append(schema.TaintRemoval.model_validate(removal))
         else:
-            key, _, value = named.partition("=")
-            added = {"key": key, "value": value, "effect": _parse_taint_effect(argument, effect)}
-            request.taints.append(schema.TaintView.model_validate(added))
+            key, _, value = key_and_value.partition("=")
+            addition = {"key": key, "value": value, "effect": _parse_taint_effect(argument, effect)}
+            request.taints.append(schema.TaintView.model_validate(addition))
     _update_node(node, request, "tainted" if request.taints else "untainted")
 
 
 def _parse_taint_effect(argument: str, effect: str) -> str:
-    plain = effect.lower().replace("-", "")
-    if plain not in TAINT_EFFECTS:
+    normalized = effect.lower().replace("-", "")
+    if normalized not in TAINT_EFFECTS:
         raise InvalidArgument(argument, "KEY:no-schedule or KEY=VALUE:no-execute, and KEY- to remove it")
-    return TAINT_EFFECTS[plain]
+    return TAINT_EFFECTS[normalized]
 
 
 @app.command()
@@ -192,20 +192,22 @@ def demote(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
 def remove(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Remove a node and revoke its certificate immediately. Drain a healthy node first."""
     client = connect()
-    loss = _data_loss_warning(client, node)
-    confirm(" ".join([*loss, f"Permanently remove the node {node} from the cluster?"]), yes)
+    loss_warnings = _data_loss_warning(client, node)
+    confirm(" ".join([*loss_warnings, f"Permanently remove the node {node} from the cluster?"]), yes)
     reply = client.call(REMOVE_NODE, node)
-    print_result(reply, [f"{node}: removed; its certificate and its join token are revoked", *loss, *reply.warnings])
+    print_result(
+        reply, [f"{node}: removed; its certificate and its join token are revoked", *loss_warnings, *reply.warnings]
+    )
 
 
 @app.command()
 def forget(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Delete the record of a host that is gone. It must be down and have no tasks."""
     client = connect()
-    loss = _data_loss_warning(client, node)
-    confirm(" ".join([*loss, f"Forget the node {node}, with its labels and taints?"]), yes)
+    loss_warnings = _data_loss_warning(client, node)
+    confirm(" ".join([*loss_warnings, f"Forget the node {node}, with its labels and taints?"]), yes)
     reply = client.call(FORGET_NODE, node)
-    print_result(reply, [f"{node}: forgotten", *loss, *reply.warnings])
+    print_result(reply, [f"{node}: forgotten", *loss_warnings, *reply.warnings])
 
 
 def _set_role(node: str, role: Literal["node", "voter"]) -> None:
@@ -214,15 +216,22 @@ def _set_role(node: str, role: Literal["node", "voter"]) -> None:
 
 
 def _data_loss_warning(client: ApiClient, node: str) -> list[str]:
-    """Return warnings about the volumes, backups and images that removing the node strands."""
+    """Return warnings about the volumes, backups and images that the cluster would lose with the node."""
     view = client.call(GET_NODE, node)
-    warning = (
+    volume_warning = (
         f"{node} holds the data of {', '.join(view.data)}. Services that mount it wait until you run "
         "'swarmlet volume restore', 'volume promote' or 'volume rm'."
     )
-    images = f"{node} holds the only copy of some pushed images, which must then be pushed again."
-    retained = f"{node} holds {', '.join(view.retained_data)}, which the cluster loses with it."
-    return [warning] * bool(view.data) + [images] * bool(view.last_blob_copies) + [retained] * bool(view.retained_data)
+    image_warning = f"{node} holds the only copy of some pushed images, which must then be pushed again."
+    retained_warning = f"{node} holds {', '.join(view.retained_data)}, which the cluster loses with it."
+    warnings = []
+    if view.data:
+        warnings.append(volume_warning)
+    if view.last_blob_copies:
+        warnings.append(image_warning)
+    if view.retained_data:
+        warnings.append(retained_warning)
+    return warnings
 
 
 def _update_node(node: str, change: schema.NodeChange, outcome: str) -> None:

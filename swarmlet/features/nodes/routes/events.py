@@ -37,6 +37,7 @@ from swarmlet.model.state import ClusterState
 
 KEEPALIVE_S = 15.0
 NAMED_BY_STACK = (STACKS, SERVICES, ROLLOUTS, HISTORY, AUTOSCALING, ASLEEP, JOBS)
+"""The store key prefixes that are followed by a name from which the object's stack is known."""
 routes = Routes()
 
 
@@ -44,23 +45,23 @@ routes = Routes()
 async def stream_events(call: Call[None, EventsQuery]) -> web.StreamResponse:
     """Stream state changes and task and node status changes as server-sent events."""
     agent = call.agent
-    last = await _start_revision(call, agent)
+    start_revision = await _start_revision(call, agent)
     async with stream_response(call.request, {"Content-Type": EVENTS_TYPE, "Cache-Control": "no-store"}) as response:
-        await _follow(agent, call.principal, last, response)
+        await _follow(agent, call.principal, start_revision, response)
     return response
 
 
-async def _follow(agent: AgentContext, principal: Principal, last: int, response: web.StreamResponse) -> None:
+async def _follow(agent: AgentContext, principal: Principal, last_revision: int, response: web.StreamResponse) -> None:
     """Write events until the client falls behind the retained history."""
-    await response.write(f"id: {last}\n: follow\n\n".encode())
+    await response.write(f"id: {last_revision}\n: follow\n\n".encode())
     observed = agent.membership.observed()
     epoch = agent.consensus.machine.epoch
-    alive_at = time.monotonic() + KEEPALIVE_S
+    keepalive_due_at = time.monotonic() + KEEPALIVE_S
     with subscribe_to_signals(agent.consensus.applied, agent.membership.changed) as woken:
         while True:
             woken.clear()
             try:
-                changes = _changes_after(agent, last, epoch)
+                changes = _changes_after(agent, last_revision, epoch)
             except RevisionCompacted as error:
                 last_event = EventView(
                     revision=agent.consensus.store.revision,
@@ -69,31 +70,41 @@ async def _follow(agent: AgentContext, principal: Principal, last: int, response
                     message=str(error),
                     at=agent.clocks.now(),
                 )
-                await response.write(_frame(last_event))
+                await response.write(_encode_event(last_event))
                 return
 
+            # Send the committed changes. Only a transaction's last change gets an event ID, so that a client that
+            # reconnects in the middle of a transaction receives all of it again.
             if changes:
-                last = changes[-1].revision
+                last_revision = changes[-1].revision
             visible_changes = [candidate for candidate in changes if _may_see(principal, candidate)]
-            for change, following in pairwise((*visible_changes, None)):
-                assert change is not None, "only the end has nothing"
+            for change, next_change in pairwise((*visible_changes, None)):
+                assert change is not None, "only the end has nothing"  # None is never the first of a pair
                 kind = "put" if change.value is not None else "delete"
                 reason = decrypt_reason(agent.consensus.replica.state, change.reason)
                 event = EventView.from_sources(change, kind=kind, message=reason, at=agent.clocks.now())
-                is_last = following is None or following.revision != change.revision
-                await response.write(_frame(event, event_id=change.revision if is_last else None))
+                ends_transaction = next_change is None or next_change.revision != change.revision
+                await response.write(_encode_event(event, event_id=change.revision if ends_transaction else None))
 
-            now_observed = agent.membership.observed()
+            # Send the status changes of nodes and tasks, which come from gossip and not from the store.
+            latest_observed = agent.membership.observed()
             for event in diff_observed_state(
-                observed, now_observed, agent.consensus.replica.state, last, agent.clocks.now(), principal.can_read
+                observed,
+                latest_observed,
+                agent.consensus.replica.state,
+                last_revision,
+                agent.clocks.now(),
+                principal.can_read,
             ):
-                await response.write(_frame(event))
-            observed = now_observed
+                await response.write(_encode_event(event))
+            observed = latest_observed
 
             # Send keep-alives even when busy: all changes may be in stacks that this client cannot see.
-            if time.monotonic() >= alive_at or not await wait_for_event(woken, alive_at - time.monotonic()):
+            if time.monotonic() >= keepalive_due_at or not await wait_for_event(
+                woken, keepalive_due_at - time.monotonic()
+            ):
                 await response.write(b": alive\n\n")
-                alive_at = time.monotonic() + KEEPALIVE_S
+                keepalive_due_at = time.monotonic() + KEEPALIVE_S
 
 
 def _may_see(principal: Principal, change: Change) -> bool:
@@ -102,20 +113,21 @@ def _may_see(principal: Principal, change: Change) -> bool:
     The deletion of a task or run names no stack, so it requires cluster-wide read permission.
     """
     if change.key.startswith(tuple(SHARED_PREFIXES)):
-        return principal.has_permission(Permission.INSPECT)  # their names are digests of configured values
+        return principal.has_permission(Permission.INSPECT)  # these keys contain digests of configured values
     if principal.has_permission(Permission.READ):
         return True
     if change.key.startswith(NAMED_BY_STACK):
-        return principal.can_read(change.key.partition("/")[2])
+        _, _, object_name = change.key.partition("/")
+        return principal.can_read(object_name)
     if change.key.startswith((TASKS, JOB_RUNS, ONE_OFF_RUNS)) and change.value is not None:
         return principal.can_read(extract_string_field(change.value, "service"))
     return False
 
 
 def _changes_after(agent: AgentContext, revision: int, epoch: int) -> list[Change]:
-    """Return the changes after a revision.
+    """Return the changes after a revision. `epoch` counts the store's replacements when the stream began.
 
-    Raises `RevisionCompacted`, also if the store was replaced by an older one.
+    Raises `RevisionCompacted` if the changes are no longer retained, or if the store was replaced by an older one.
     """
     store = agent.consensus.store
     if agent.consensus.machine.epoch != epoch and revision > store.revision:
@@ -131,16 +143,19 @@ async def _start_revision(call: Call[None, EventsQuery], agent: AgentContext) ->
     if revision is None:
         return agent.consensus.store.revision
     if revision > agent.consensus.store.revision:
-        # This node may be lagging. If the revision is still ahead after a barrier, it belongs to another history.
+        # This node may be lagging, so catch up with the leader. A revision that is still ahead afterwards comes from a
+        # different history of the store.
         await agent.consensus.read_barrier()
     try:
+        # No store has epoch -1, so a revision that is ahead of the store is rejected too.
         _changes_after(agent, revision, epoch=-1)
     except RevisionCompacted as error:
         raise web.HTTPGone(text=f"{error}; read the current state and follow from its revision") from error
     return revision
 
 
-def _frame(event: EventView, event_id: int | None = None) -> bytes:
+def _encode_event(event: EventView, event_id: int | None = None) -> bytes:
+    """Encode an event in the wire format of server-sent events."""
     lines = [] if event_id is None else [f"id: {event_id}"]
     lines += [f"event: {event.kind}", f"data: {event.model_dump_json()}"]
     return ("\n".join(lines) + "\n\n").encode()
@@ -152,9 +167,9 @@ def diff_observed_state(
     state: ClusterState,
     revision: int,
     now: float,
-    sees: Callable[[str], bool] = bool,
+    can_read_service: Callable[[str], bool] = bool,
 ) -> Iterator[EventView]:
-    """Yield an event for each node and task whose observed status changed. `sees` filters by service id."""
+    """Yield an event for each node and task whose observed status changed. `can_read_service` filters by service id."""
     for node_id, node in after.nodes.items():
         previous_node = before.nodes.get(node_id)
         if previous_node is node:
@@ -166,7 +181,8 @@ def diff_observed_state(
 
         for task, status in node.tasks.items():
             assigned = state.tasks.get(task)
-            if not sees(status.service) or (assigned is not None and assigned.value.node != node_id):
+            # Skip tasks that the client may not see, and reports from a node that the task is not assigned to.
+            if not can_read_service(status.service) or (assigned is not None and assigned.value.node != node_id):
                 continue
             previous = previous_node.tasks.get(task) if previous_node else None
             summary = (status.phase, status.health, status.message)

@@ -50,23 +50,25 @@ async def create_join_token(call: Call[JoinTokenRequest]) -> NewJoinToken:
     """Create a token with which hosts can join the cluster."""
     agent = call.agent
     request = call.body
-    terms = JoinTokenOptions(request.role, request.ttl_s, request.uses, request.labels)
+    options = JoinTokenOptions(request.role, request.ttl_s, request.uses, request.labels)
     await agent.consensus.read_barrier()
     await agent.authority.wait_for_rotation(agent.membership.observed)
-    text, stored = await agent.authority.create_token(terms, dry_run=call.is_dry_run)
+    token_text, stored = await agent.authority.create_token(options, dry_run=call.is_dry_run)
     if call.is_dry_run:
-        hosts = "1 host" if terms.uses == 1 else f"{terms.uses} hosts"
-        call.end_dry_run(f"create a token that joins {hosts} as {terms.role} within {timedelta(seconds=terms.ttl_s)}")
+        hosts = "1 host" if options.uses == 1 else f"{options.uses} hosts"
+        call.end_dry_run(
+            f"create a token that joins {hosts} as {options.role} within {timedelta(seconds=options.ttl_s)}"
+        )
 
     snapshot = agent.take_snapshot()
     observed = snapshot.observed
     live_voters = [observed.nodes[node] for node in snapshot.voters if observed.liveness(node) is Liveness.ALIVE]
     live_voters.sort(key=lambda voter: voter.address)
-    # The list is cut off, so each voter's main address comes before any other address.
+    # The list is cut to `JOIN_ADDRESSES_MAX`, so all voters' main addresses come before their additional ones.
     addresses = [str(voter.address) for voter in live_voters]
     for voter in live_voters:
         addresses.extend(map(str, voter.connectivity.other_addresses))
-    return NewJoinToken(id=stored.id, token=text, addresses=addresses[:JOIN_ADDRESSES_MAX])
+    return NewJoinToken(id=stored.id, token=token_text, addresses=addresses[:JOIN_ADDRESSES_MAX])
 
 
 @routes.handle(endpoints.REVOKE_JOIN_TOKEN)
@@ -93,15 +95,18 @@ async def rotate_ca(call: Call[CaRotationRequest]) -> CaView:
     await agent.authority.rotate_root(request.overlap_s, dry_run=call.is_dry_run)
     state = agent.consensus.replica.state
     if call.is_dry_run:
-        old = signing_root(state).id
+        old_root_id = signing_root(state).id
         overlap = timedelta(seconds=request.overlap_s)
         names = ", ".join(sorted(outdated_credentials(state, after_rotation=True)))
         warnings = [f"clients could not verify the cluster with the root CA of {names}"] if names else []
-        call.end_dry_run(f"replace root {old}, which expires with its join tokens after {overlap}", warnings=warnings)
+        call.end_dry_run(
+            f"replace root {old_root_id}, which expires with its join tokens after {overlap}", warnings=warnings
+        )
     return _build_ca_view(call, outdated_credentials(state))
 
 
 def _build_ca_view(call: Call, outdated: Iterable[str] = ()) -> CaView:
+    """Describe the CA's roots and each member's certificate. `outdated` names the API credentials to reissue."""
     state = call.state
     trusted = TrustedNodes.from_state(state)
     in_use: dict[str, CertificateInUse] = {}

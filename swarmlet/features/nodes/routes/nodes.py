@@ -133,9 +133,10 @@ async def forget_node(call: Call) -> RoleChangeReply:
     name = call.path["node"]
 
     def make(state: ClusterState) -> Transaction:
-        forgotten = nodes.build_node_deletion(state, name)
-        id_ = nodes.find_stored_node(state, name).value.id
-        return _build_removal(call, state, id_) if state.role_of(id_) else forgotten
+        # Building the deletion also checks that the node is down and has no tasks.
+        deletion = nodes.build_node_deletion(state, name)
+        node_id = nodes.find_stored_node(state, name).value.id
+        return _build_removal(call, state, node_id) if state.role_of(node_id) else deletion
 
     return await _change_role(call, make)
 
@@ -157,40 +158,46 @@ async def set_node_role(call: Call[RoleChange]) -> RoleChangeReply:
 
 
 def _build_removal(call: Call, state: ClusterState, name: str) -> Transaction:
+    """Return the transaction that removes a node, given by name or ID, and logs who removed it."""
     agent = call.agent
     raft = agent.consensus.raft.membership
     quorums = raft.voters, raft.outgoing
     removal = roles.build_node_removal(state, agent.membership.observed(), quorums, name, call.now())
-    by_id = state.identities.get(NodeId(name))
-    text = f"{call.principal.name} removed node {by_id.value.name if by_id else name}"
+    identity = state.identities.get(NodeId(name))
+    text = f"{call.principal.name} removed node {identity.value.name if identity else name}"
     return removal.merge(build_activity(call.now(), "", text, kind=ActivityKind.NODE))
 
 
 async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]) -> schema.RoleChangeReply:
-    """Commit a change to a node's identity, and wait for the CA rotation that the loss of a voter causes."""
+    """Commit a change to a node's role or membership, and return warnings about its consequences.
+
+    When a node stops being a voter, the cluster rotates its CA. This waits for that rotation.
+    """
     agent = call.agent
     former_voters: list[str] = []
-    ended_tokens: list[str] = []
+    invalidated_tokens: list[str] = []
 
     def make(state: ClusterState) -> Transaction:
         transaction = change(state)
         now = call.now()
-        after = state.after(transaction)
+        state_after = state.after(transaction)
 
+        # The commit calls this function again after a conflict, so the results of an earlier attempt are replaced.
         former_voters.clear()
         for node, stored in state.identities.items():
             identity = stored.value
-            if state.role_of(node) is NodeRole.VOTER and after.role_of(identity.node) is not NodeRole.VOTER:
+            if state.role_of(node) is NodeRole.VOTER and state_after.role_of(identity.node) is not NodeRole.VOTER:
                 former_voters.append(identity.name)
-        ended_tokens[:] = sorted(list_valid_tokens(state, now) - list_valid_tokens(after, now))
+        invalidated_tokens[:] = sorted(list_valid_tokens(state, now) - list_valid_tokens(state_after, now))
         return transaction
 
     await call.commit(make)
 
     warnings = [roles.VOTER_REMOVED_WARNING.format(name=name) for name in former_voters]
-    if ended_tokens:
-        warnings.append(f"These unused join tokens no longer work: {', '.join(ended_tokens)}. {NEW_TOKEN_HINT}")
-    is_member = agent.consensus.replica.state.role_of(agent.node_id) is not None  # or else the log no longer arrives
+    if invalidated_tokens:
+        warnings.append(f"These unused join tokens no longer work: {', '.join(invalidated_tokens)}. {NEW_TOKEN_HINT}")
+    # If this node removed itself, it no longer receives the Raft log, and so cannot see the rotation finish.
+    is_member = agent.consensus.replica.state.role_of(agent.node_id) is not None
     if former_voters and not (is_member and await agent.authority.wait_for_rotation(agent.membership.observed)):
         warnings.append(
             "The rotation has not finished: check 'swarmlet cluster ca status' before you issue credentials"
@@ -208,15 +215,17 @@ async def rebalance_cluster(call: Call[RebalanceRequest]) -> RebalanceReply:
     attempts: list[tuple[ClusterSnapshot, RebalancePlan]] = []
 
     async def make(_state: ClusterState | None = None) -> Transaction:
-        attempts.append(
-            await call.compute_in_thread(lambda snapshot: plan_rebalance(snapshot.reconcile_input, request.moves_max))
+        planned_from, plan = await call.compute_in_thread(
+            lambda snapshot: plan_rebalance(snapshot.reconcile_input, request.moves_max)
         )
-        return attempts[-1][1].transaction
+        attempts.append((planned_from, plan))
+        return plan.transaction
 
     if call.is_dry_run:
         await make()
     else:
         await call.commit(make)
+    # A conflicting commit is planned again, so the last attempt is the plan that took effect.
     snapshot, rebalancing = attempts[-1]
     moves = []
     for move in rebalancing.moves:
@@ -232,16 +241,19 @@ async def rebalance_cluster(call: Call[RebalanceRequest]) -> RebalanceReply:
 
 def node_views(snapshot: ClusterSnapshot) -> list[NodeView]:
     """Build the API representation of every node, sorted by name."""
-    tasks: dict[NodeId, int] = defaultdict(int)
+    task_counts: dict[NodeId, int] = defaultdict(int)
     for task in snapshot.state.tasks.values():
         if task.value.may_start:
-            tasks[task.value.node] += 1
+            task_counts[task.value.node] += 1
 
-    ids = {*filter(snapshot.is_member, snapshot.observed.nodes), *snapshot.state.nodes}
-    ids.update(filter(snapshot.state.role_of, snapshot.state.identities))  # includes nodes that joined but never ran
+    node_ids = {*filter(snapshot.is_member, snapshot.observed.nodes), *snapshot.state.nodes}
+    # Include the nodes that have joined but never ran.
+    node_ids.update(filter(snapshot.state.role_of, snapshot.state.identities))
     last_copies = count_last_copies(snapshot.state)
     retained = describe_retained_data(snapshot.state, snapshot.observed)
-    views = (_node_view(snapshot, node, tasks[node], last_copies[node], retained.get(node, [])) for node in ids)
+    views = (
+        _node_view(snapshot, node, task_counts[node], last_copies[node], retained.get(node, [])) for node in node_ids
+    )
     return sorted(views, key=lambda view: (view.name, view.id))
 
 
@@ -257,12 +269,14 @@ def find_nodes(snapshot: ClusterSnapshot, requested: str) -> list[NodeView]:
 def _node_view(
     snapshot: ClusterSnapshot, node: NodeId, tasks: int, last_blob_copies: int, retained_data: list[str]
 ) -> NodeView:
+    """Build a node's API representation from its stored record (`committed`) and its gossiped state (`observed`)."""
     observed = snapshot.observed.nodes.get(node)
     stored = snapshot.state.nodes.get(node)
     facts = observed.facts if observed else None
     committed = stored.value if stored else None
     usage = snapshot.observed.usage.get(node) if snapshot.observed.liveness(node) is Liveness.ALIVE else None
 
+    # `own_labels` come from the node's configuration file. Workers are not trusted to label themselves.
     own_labels = facts.labels if facts else {}
     committed_labels = committed.labels if committed else {}
     ignored_keys = []
@@ -305,8 +319,10 @@ def _node_view(
 
 
 def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainView:
+    """Describe a drain's progress: the volumes and tasks that remain on the node, and why they remain."""
     inputs = snapshot.reconcile_input
     usage = snapshot.volume_relations.usage
+    # Sort the node's volumes into those that can move and those that cannot.
     volumes = [volume for volume in snapshot.state.volumes_on(node.id) if volume.is_provisioned]
     staying_volumes = {}
     moving_volumes = {}
@@ -316,14 +332,15 @@ def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainVie
         else:
             moving_volumes[volume.name] = describe_drain_progress(inputs, volume)
 
+    # Count the remaining tasks, and find out whether each can leave or is pinned to the node by its data.
     remaining_counts: dict[str, int] = defaultdict(int)
     waits_for: dict[str, str] = {}
     grace_s = 0.0
     pinned_services: set[str] = set()
     has_leaving_task = False
     for task in snapshot.state.tasks_on(node.id):
-        is_given_up = task.desired is DesiredTaskState.STOP and node.status is not NodeStatus.UP
-        if not occupies_node(task, snapshot.task_status(task)) or is_given_up:
+        is_stopped_on_down_node = task.desired is DesiredTaskState.STOP and node.status is not NodeStatus.UP
+        if not occupies_node(task, snapshot.task_status(task)) or is_stopped_on_down_node:
             continue
         remaining_counts[task.service] += 1
         grace_s = max(grace_s, task.template.stop_timeout_s)
@@ -335,8 +352,8 @@ def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainVie
             if immovable_reason(snapshot.state, group) or staying_volumes.keys() & group.volumes:
                 pinned_services.add(task.service)
             else:
-                has_leaving_task = True  # it follows its volumes
-        elif task.slot:  # global tasks (slot 0) wait for all others
+                has_leaving_task = True  # the task leaves once its volumes have moved
+        elif task.slot:  # tasks of global services (slot 0) leave only after all other tasks
             has_leaving_task = True
 
     for service in remaining_counts:

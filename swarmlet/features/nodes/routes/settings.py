@@ -42,13 +42,13 @@ async def list_settings(snapshot: ClusterSnapshot, _call: Call) -> list[SettingV
 @routes.handle(endpoints.CHANGE_SETTINGS)
 async def change_settings(call: Call[SettingsChange]) -> WriteReply:
     """Set cluster settings, or return them to their defaults. Every node applies them without a restart."""
-    texts = call.body.values
-    live = call.agent.config
+    raw_values = call.body.values
+    live_config = call.agent.config
 
     def build(state: ClusterState) -> Transaction:
         try:
-            values = _parse_values(texts)
-            _check_result(state, live.current, values)
+            values = _parse_values(raw_values)
+            _check_result(state, live_config.current, values)
         except BadSetting as error:
             raise AdmissionError(AdmissionRefusal(rule="bad-setting", object=SETTINGS, message=str(error))) from error
         return _plan_change(state, values)
@@ -68,6 +68,7 @@ def _describe_keys() -> dict[str, str]:
 
 
 def _parse_values(texts: Mapping[str, str | None]) -> dict[str, Any]:
+    """Validate the keys and parse their values. A value of None, which resets the key, stays None."""
     for key in texts:
         check_key(key)
     values = {}
@@ -82,7 +83,7 @@ def _check_result(state: ClusterState, before: Config, values: Mapping[str, Any]
     new_values = {key: value for key, value in values.items() if value is not None}
     after = replace_values(before, unchanged_values | new_values)
 
-    # Each check below rejects only what this change introduces.
+    # Each check below rejects only problems that this change introduces, not problems that already exist.
     earlier_violations = set(find_rule_violations(before))
     for key, message in find_rule_violations(after):
         if (key, message) not in earlier_violations:
@@ -100,6 +101,7 @@ def _check_result(state: ClusterState, before: Config, values: Mapping[str, Any]
 
 
 def _plan_change(state: ClusterState, values: Mapping[str, Any]) -> Transaction:
+    """Return the transaction that stores the changed settings, and deletes those whose value is None."""
     steps = []
     summaries = []
     for key, value in values.items():

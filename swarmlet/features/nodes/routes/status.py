@@ -42,7 +42,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
 
     revision = snapshot.state.revision
     services = await service_views(snapshot, is_counted)
-    serving = [view for view in services if not view.mode.endswith("-job") and view.status != "succeeded"]
+    long_running_services = [view for view in services if not view.mode.endswith("-job") and view.status != "succeeded"]
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
 
     node_problems = []
@@ -62,15 +62,19 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     for stack in filter(is_counted, sorted(snapshot.state.stacks)):
         service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)
     service_problems += volume_problems(snapshot, principal)
-    readable = (stored.value for _, stored in sorted(snapshot.state.services.items()) if is_counted(stored.value.stack))
-    service_problems += single_voter_warnings(snapshot.state, readable)
+    counted_services = (
+        stored.value for _, stored in sorted(snapshot.state.services.items()) if is_counted(stored.value.stack)
+    )
+    service_problems += single_voter_warnings(snapshot.state, counted_services)
 
+    # A caller who may read only some stacks sees no problems of nodes.
     problems = service_problems
     if principal.has_permission(Permission.READ):
         problems = [*agent.problems(), *node_problems, *service_problems]
 
     architectures = (node.facts.architecture for node in nodes if node.facts)
-    builders = sorted(list_builders(snapshot).items(), key=lambda builder: builder[0] == agent.node_id)  # the last wins
+    # The response names one builder per platform, the last in this list. Sorting this node last makes it preferred.
+    builders = sorted(list_builders(snapshot).items(), key=lambda builder: builder[0] == agent.node_id)
     return StatusView.from_sources(
         agent,
         node=agent.name,
@@ -83,8 +87,8 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         nodes_alive=sum(1 for node in nodes if node.liveness is Liveness.ALIVE),
         nodes_total=len(nodes),
         services=len(services),
-        tasks_desired=sum(service.desired for service in serving),
-        tasks_ready=sum(service.ready for service in serving),
+        tasks_desired=sum(service.desired for service in long_running_services),
+        tasks_ready=sum(service.ready for service in long_running_services),
         feature_level=snapshot.state.active_feature_level,
         platforms=sorted({f"linux/{normalize_architecture(name)}" for name in architectures if name}),
         builders={platform: snapshot.node_name(node) for node, platform in builders},

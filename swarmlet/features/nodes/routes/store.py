@@ -72,13 +72,13 @@ async def backup(call: Call[None, StateBackupQuery]) -> web.StreamResponse:
     consensus = agent.consensus
     if consensus.machine.is_diverged:
         raise StateDiverged
-    view = consensus.store.view()
+    store_view = consensus.store.view()
     encoder = BackupEncoder()
     files = {} if call.query.without_images else select_files(consensus.replica.state)
-    head = BackupHeader(
+    header = BackupHeader(
         cluster=agent.cluster,
         node=agent.name,
-        revision=view.revision,
+        revision=store_view.revision,
         index=consensus.applied_index,
         term=consensus.raft.term,
         taken_at=call.now(),
@@ -86,10 +86,10 @@ async def backup(call: Call[None, StateBackupQuery]) -> web.StreamResponse:
         state_keys=state_keys.keys_for_backup(consensus.replica.state, agent.vault),
     )
     async with stream_response(
-        call.request, {"Content-Type": endpoints.BACKUP_MEDIA_TYPE, REVISION_HEADER: str(view.revision)}
+        call.request, {"Content-Type": endpoints.BACKUP_MEDIA_TYPE, REVISION_HEADER: str(store_view.revision)}
     ) as response:
-        await response.write(encoder.start(head))
-        for piece in view.snapshot_chunks():
+        await response.write(encoder.start(header))
+        for piece in store_view.snapshot_chunks():
             await response.write(encoder.add(PIECE, piece))
             await asyncio.sleep(0)  # yield to other tasks: with a fast reader the write never blocks
         if files:

@@ -52,7 +52,7 @@ def voters_view(
     stored = snapshot.state.voter_list
     listed = frozenset(stored.value.nodes) if stored else None
     members = membership.members | (listed or frozenset())
-    items = [_voter(snapshot, node, membership, listed, positions) for node in members]
+    items = [_build_voter_view(snapshot, node, membership, listed, positions) for node in members]
     return VotersView(
         automatic=listed is None,
         listed=sorted(map(snapshot.node_name, listed or ())),
@@ -60,20 +60,22 @@ def voters_view(
         term=term,
         leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,
         last_index=positions.last_index if positions else None,
-        problem=_problem(snapshot, membership, listed),
+        problem=_describe_problem(snapshot, membership, listed),
         items=sorted(items, key=lambda view: (not view.votes, view.name, view.id)),
     )
 
 
-def _voter(
+def _build_voter_view(
     snapshot: ClusterSnapshot,
     node: NodeId,
     membership: Membership,
     listed: frozenset[NodeId] | None,
     positions: LogPositions | None,
 ) -> VoterView:
+    """Describe one Raft member. `listed` is the operator's list of voters, or None if the leader chooses them."""
     observed = snapshot.observed.nodes.get(node)
     position = positions.of.get(node) if positions else None
+    # The lag is the number of log entries that the leader has and this member lacks.
     lag = positions.last_index - position.match_index if positions and position else None
 
     liveness = observed.liveness if observed else None
@@ -100,7 +102,8 @@ def _voter(
     )
 
 
-def _problem(snapshot: ClusterSnapshot, membership: Membership, listed: frozenset[NodeId] | None) -> str:
+def _describe_problem(snapshot: ClusterSnapshot, membership: Membership, listed: frozenset[NodeId] | None) -> str:
+    """Return why the voters cannot change or differ from the operator's list (`listed`); otherwise ""."""
     if snapshot.leader is None:
         return "no leader: nothing can be changed until a majority of voters is back"
     if membership.is_joint:

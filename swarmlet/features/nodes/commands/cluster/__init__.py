@@ -82,9 +82,9 @@ def _wait_voters_applied(client: ApiClient, timeout_s: float | None, progress: P
         measure_voters(view, progress)
         if not view.changing and all(member.votes == member.listed for member in view.items):
             return
-    why = view.problem or "see swarmlet cluster voters"
+    cause = view.problem or "see swarmlet cluster voters"
     raise ActionFailed(
-        "NotFollowed", f"committed, but not in effect after {timeout_s or round(progress.elapsed_s):g} s: {why}"
+        "NotFollowed", f"committed, but not in effect after {timeout_s or round(progress.elapsed_s):g} s: {cause}"
     )
 
 
@@ -113,11 +113,13 @@ def rebalance(
 
 
 def _wait_tasks_moved(client: ApiClient, tasks: list[str], timeout_s: float | None, progress: ProgressPrinter) -> None:
+    """Wait until the moved tasks have been replaced and no longer exist. Raises `ActionFailed` if that stalls."""
     for current_tasks in poll_until_timeout(partial(client.latest.call, LIST_TASKS), timeout_s, progress):
         current_ids = {task.id for task in current_tasks}
         unmoved_ids = [task_id for task_id in tasks if task_id in current_ids]
         if not unmoved_ids:
             return
+        # A rising value counts as progress, so the number of remaining tasks is negated.
         progress.measure("moved", -len(unmoved_ids))
         services = {task.service for task in current_tasks if task.id in unmoved_ids}
         if timeout_s is None and is_move_stalled(client, services, progress):

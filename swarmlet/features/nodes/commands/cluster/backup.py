@@ -43,18 +43,18 @@ def save(
     client = connect()
     images = FileStreamParser()
     query = StateBackupQuery(consistency="local" if local else "linearizable", without_images=without_images)
-    parts = client.stream(DOWNLOAD_STATE_BACKUP, query=query)
+    chunks = client.stream(DOWNLOAD_STATE_BACKUP, query=query)
     try:
         with heartbeat("saving the cluster state"):
-            head = backup_file.save_backup(file, parts, images.feed)
+            header = backup_file.save_backup(file, chunks, images.feed)
     except OSError as error:
         raise ActionFailed("NotSaved", f"{file} was not written: {error.strerror or error}") from error
     _warn_of_missing_files(images.missing)
     if is_machine_readable():
-        print_record({"file": str(file), **head.public_fields()})
+        print_record({"file": str(file), **header.public_fields()})
         return
     size_bytes = file.stat().st_size
-    print(f"{file}: cluster {head.cluster}, store revision {head.revision}, from {head.node}, {size_bytes} bytes")
+    print(f"{file}: cluster {header.cluster}, store revision {header.revision}, from {header.node}, {size_bytes} bytes")
     if not client.call(GET_RECIPIENTS).recipients:
         message = "only a voter's node.key can decrypt its secrets: add a key with `swarmlet cluster backup recipients`"
         print(f"warning: {message}", file=sys.stderr)
@@ -90,9 +90,10 @@ def verify(
 
 
 def _warn_of_missing_files(digests: list[str]) -> None:
+    """Print a warning if the backup lacks the image files with these digests."""
     if digests:
-        lacking = format_count(len(digests), "file")
-        print(f"warning: it lacks {lacking} of images, which no node had: see 'swarmlet image ls'", file=sys.stderr)
+        file_count = format_count(len(digests), "file")
+        print(f"warning: it lacks {file_count} of images, which no node had: see 'swarmlet image ls'", file=sys.stderr)
 
 
 @app.command()

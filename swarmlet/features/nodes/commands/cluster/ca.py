@@ -25,8 +25,8 @@ def status() -> None:
     view = connect().call(GET_CA)
     if not is_machine_readable():
         for root in view.roots:
-            part = f"retires after {format_time(root.retires_at)}" if root.retires_at else "active"
-            print(f"root {root.id}, created {format_time(root.created_at)}, {part}")
+            state = f"retires after {format_time(root.retires_at)}" if root.retires_at else "active"
+            print(f"root {root.id}, created {format_time(root.created_at)}, {state}")
     show_table(
         view.nodes,
         "node=name role root expires=expires_at",

@@ -63,7 +63,8 @@ def revoke(
     dry_run: DryRunOption = False,
 ) -> None:
     """Revoke a join token. Nodes that joined with it stay."""
-    if "-" in id_:  # the request path is audited, so it must not contain the token
+    # Only a whole token contains "-". The request's path goes to the audit log, so it must not contain that secret.
+    if "-" in id_:
         raise ActionFailed(
             "BadOption", "pass the token's id, which `swarmlet cluster join-token ls` shows, and not the token itself"
         )

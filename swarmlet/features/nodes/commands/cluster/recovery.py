@@ -54,29 +54,33 @@ def restore(
     )
     from swarmlet.features.backups.core.recovery import describe_doubt
 
-    with prepare_config(config, settings or [], dry_run=dry_run) as loaded:
+    with prepare_config(config, settings or [], dry_run=dry_run) as node_config:
         if password_file:
             access = read_access(source, password_file, ca_file, ssh_key, known_hosts)
-            head, backups = restore_from_repository(loaded, access, state, other_cluster=other_cluster, dry_run=dry_run)
+            header, backups = restore_from_repository(
+                node_config, access, state, other_cluster=other_cluster, dry_run=dry_run
+            )
         elif source.startswith(("s3:", "sftp:")) or strict_paths.is_dir(Path(source)):
             raise typer.BadParameter("a repository needs --password-file")
         else:
-            head = restore_from_file(loaded, Path(source), other_cluster, identity, without_secrets, dry_run=dry_run)
+            header = restore_from_file(
+                node_config, Path(source), other_cluster, identity, without_secrets, dry_run=dry_run
+            )
             backups = {}
-    node = f"{loaded.data_dir}: node '{loaded.name}'"
-    held = f"cluster '{head.cluster}' as of store revision {head.revision}"
+    node = f"{node_config.data_dir}: node '{node_config.name}'"
+    restored_state = f"cluster '{header.cluster}' as of store revision {header.revision}"
     if dry_run:
-        print(f"dry run: {node} would hold {held}")
+        print(f"dry run: {node} would hold {restored_state}")
     else:
         print(
-            f"{node} holds {held}; start its agent, then join the others with empty data directories "
+            f"{node} holds {restored_state}; start its agent, then join the others with empty data directories "
             "(and new tokens: `swarmlet cluster join-token create`)"
         )
     for volume, backup in sorted(backups.items()):
         if backup:
             print(f"volume {volume}: the running cluster restores backup {backup.id}")
-            if doubt := describe_doubt(volume, backup):
-                print(f"warning: {doubt}", file=sys.stderr)
+            if caveat := describe_doubt(volume, backup):
+                print(f"warning: {caveat}", file=sys.stderr)
         else:
             print(f"warning: volume {volume} has no backup, so its services wait for its data", file=sys.stderr)
     print("API tokens and client certificates are not restored: issue them again", file=sys.stderr)
@@ -109,23 +113,26 @@ def recover(
     from swarmlet.cluster.recovery.recover import discard_damaged_log, recover_from_survivor
     from swarmlet.node.config import Config
 
-    def confirmed(found: Sequence[str]) -> bool:
-        print(*found, sep="\n", file=sys.stderr)
+    def show_and_confirm(findings: Sequence[str]) -> bool:
+        """Print what the recovery found, and return whether it may change the data directory."""
+        print(*findings, sep="\n", file=sys.stderr)
         return yes
 
     if survivor == discard:
         message = "pass either --survivor (the quorum is lost) or --discard (this node's log is damaged)"
         raise ActionFailed("ChooseOne", message)
-    loaded = Config.load(config, settings or [])
+    node_config = Config.load(config, settings or [])
     if discard:
-        done = (
-            f"the old log is kept in {discard_damaged_log(loaded, confirmed)}; start the agent "
+        success_message = (
+            f"the old log is kept in {discard_damaged_log(node_config, show_and_confirm)}; start the agent "
             "to fetch the log from its peers"
         )
     else:
-        recover_from_survivor(loaded, confirmed)
-        done = "this node is the only voter now: start its agent; the other surviving nodes rejoin automatically"
+        recover_from_survivor(node_config, show_and_confirm)
+        success_message = (
+            "this node is the only voter now: start its agent; the other surviving nodes rejoin automatically"
+        )
     if not yes:
         message = "nothing was changed: review the output above, then repeat the command with --yes"
         raise ActionFailed("NotConfirmed", message)
-    print(done)
+    print(success_message)
