@@ -43,4 +43,4 @@ SET_NODE_POOL = Endpoint(
     dry_run=DryRun.PLAN,
     timeout_s=70,
 )
-"""Saving a pool waits for its provider."""
+"""The timeout is long because saving a pool waits for its cloud provider to check the settings."""

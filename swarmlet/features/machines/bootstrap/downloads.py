@@ -62,7 +62,7 @@ class ReleaseDownloads:
                     async for chunk in parts:
                         stream.send(chunk)
                         async with asyncio.timeout(CHUNK_TIMEOUT_S):
-                            await stream.receive(0)
+                            await stream.receive(0)  # the host's empty acknowledgement
             except SwarmletError as error:
                 raise ConnectionError(f"the release cannot be read: {error}") from error
 
@@ -70,6 +70,7 @@ class ReleaseDownloads:
         self._audit.record(f"join-token:{token_id}", "release.download", digest, "done", source=source)
 
     def _find_refusal(self, token_id: str, digest: str, greeting: bytes, proof: str) -> str:
+        """Return why a download is refused, or "" if the host has proved a valid join token and the release exists."""
         state = self._distributor.calls.state
         token = state.tables[JOIN_TOKENS].objects.get(token_id)
         if token is None:

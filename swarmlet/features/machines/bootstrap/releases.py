@@ -1,4 +1,4 @@
-"""Release archives in the registry, which replicates them and collects those that the cluster no longer names."""
+"""Release archives stored in the cluster's image registry, which replicates them and deletes untagged ones."""
 
 import asyncio
 from contextlib import aclosing
@@ -30,7 +30,11 @@ def get_releases(state: ClusterState) -> ClusterReleases:
 
 
 def build_release_change(state: ClusterState, reason: str, now: float, **fields: StoredRelease | None) -> Transaction:
-    """Set fields of `ClusterReleases` and move their tags. Raises `CatalogError` if an archive was collected."""
+    """Return the transaction that sets fields of `ClusterReleases`, such as `current`.
+
+    Each field has a registry tag of the same name, which protects its archive from garbage collection. Raises
+    `CatalogError` if an archive has already been collected.
+    """
     after = get_releases(state).model_copy(update=fields)
     transaction = build_write(after, state.tables[RELEASES].objects.get("cluster"), reason)
     for tag, release in fields.items():
@@ -49,7 +53,8 @@ async def fetch_release(distributor: Distributor, digest: str) -> Release:
     """
     blob = f"sha256:{digest}"
     async with aclosing(distributor.read(RELEASE_REPOSITORY, blob)) as chunks:
-        async for _ in chunks:  # reading replaces a corrupt copy
+        # Reading the blob fetches it to this node's disk, and replaces a corrupt local copy.
+        async for _ in chunks:
             pass
     release = await asyncio.to_thread(read_release, distributor.store.path_of(blob))
     if release.digest != digest:
@@ -58,7 +63,7 @@ async def fetch_release(distributor: Distributor, digest: str) -> Release:
 
 
 async def validate_upload(distributor: Distributor, digest: str) -> tuple[StoredRelease, ImageManifest]:
-    """Check that an uploaded blob is a release, and return it with the unwritten record of its manifest."""
+    """Check that an uploaded blob is a release. Return the release, and its manifest for the caller to commit."""
     state = distributor.calls.state
     blob = f"sha256:{digest}"
     size_bytes = linked_size(state, RELEASE_REPOSITORY, blob)

@@ -69,6 +69,7 @@ def doctor(
         results += [CheckResultView.from_sources(result, scope="host") for result in run_host_checks(node_config)]
 
     if only is not DoctorScope.HOST:
+        # With an explicit --config and no --context, ask the agent that this configuration describes.
         socket = node_config.api.unix if node_config and config and not CONTEXT.get() else None
         try:
             client = ApiClient((f"unix://{socket}",), None) if socket else connect()
@@ -104,6 +105,7 @@ def _load_config(file: Path | None, settings: list[str]) -> "Config":
 
 
 def _skipped_cluster_result(error: SwarmletError) -> CheckResultView:
+    """Return the result that says why the cluster checks could not run."""
     message = str(error)
     fix = "run `swarmlet doctor cluster` on a voter"
     if isinstance(error, NoAgentError):
@@ -113,16 +115,17 @@ def _skipped_cluster_result(error: SwarmletError) -> CheckResultView:
 
 
 def _format_results(results: Sequence[CheckResultView]) -> Iterator[str]:
+    """Yield the report's lines: the results in columns under a heading per scope, and then the totals."""
     width = max(len(result.check) for result in results)
     for scope, group in groupby(results, lambda result: result.scope):
         yield "This host" if scope == DoctorScope.HOST else "The cluster"
         for result in group:
             severity = f"{escape_unprintable(result.severity):7}"
-            shown = typer.style(severity, COLOURS.get(result.severity)) if sys.stdout.isatty() else severity
-            yield f"  {shown}  {escape_unprintable(result.check):{width}}  {escape_unprintable(result.message)}"
+            label = typer.style(severity, COLOURS.get(result.severity)) if sys.stdout.isatty() else severity
+            yield f"  {label}  {escape_unprintable(result.check):{width}}  {escape_unprintable(result.message)}"
             if result.fix:
                 yield f"  {'':7}  {'':{width}}  fix: {escape_unprintable(result.fix)}"
 
-    grades = Counter(result.severity for result in results)
-    skipped = f", {grades['skipped']} skipped" if grades["skipped"] else ""
-    yield f"{format_count(grades['failure'], 'failure')}, {format_count(grades['warning'], 'warning')}{skipped}"
+    counts = Counter(result.severity for result in results)
+    skipped = f", {counts['skipped']} skipped" if counts["skipped"] else ""
+    yield f"{format_count(counts['failure'], 'failure')}, {format_count(counts['warning'], 'warning')}{skipped}"

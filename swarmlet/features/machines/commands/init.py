@@ -40,25 +40,37 @@ def init(
     from swarmlet.node.config.cluster_keys import extract_values, select_host_overrides
 
     overrides = merge_settings(settings, name=name, address=address)
-    # A copy of a cluster setting in the file would contradict the cluster after its first change.
+    # Cluster-wide settings go into the cluster's state, not into the file, where a copy would soon be outdated.
     host_overrides = select_host_overrides(overrides)
     planned = PlannedConfig(config or default_config_path(), host_overrides)
-    own = planned.config.with_overrides([text for text in overrides if text not in host_overrides])
-    if is_agent_running(own):
-        raise AlreadyMember(own.data_dir)
-    check_host(own, is_joining=True)
+    node_config = planned.config.with_overrides([text for text in overrides if text not in host_overrides])
+    if is_agent_running(node_config):
+        raise AlreadyMember(node_config.data_dir)
+    check_host(node_config, is_joining=True)
     planned.write()
-    terms = [FIRST_TOKEN] if with_token else []
-    token = "".join(bootstrap_cluster(own.data_dir, own.cluster, own.name, terms, settings=extract_values(own)))
-    at = str(advertised_address(own))
-    finish_installation(own, start, f"{own.name} is the first node of a new cluster", token=token, address=at)
+    token_options = [FIRST_TOKEN] if with_token else []
+    # This returns one token or none.
+    token = "".join(
+        bootstrap_cluster(
+            node_config.data_dir,
+            node_config.cluster,
+            node_config.name,
+            token_options,
+            settings=extract_values(node_config),
+        )
+    )
+    join_address = str(advertised_address(node_config))
+    finish_installation(
+        node_config, start, f"{node_config.name} is the first node of a new cluster", token=token, address=join_address
+    )
     if token and not is_machine_readable():
         hours = FIRST_TOKEN.ttl_s // 3_600
         print(f"\nRun this on the next {FIRST_TOKEN.uses} hosts within {hours:g} hours, and keep it secret:")
-        print(f"\n  swarmlet join {token} {shlex.quote(at)}\n")
+        print(f"\n  swarmlet join {token} {shlex.quote(join_address)}\n")
         print("`swarmlet cluster join-token create` prints a line for further hosts.")
-        if is_private_address(advertised_address(own).host):
+        if is_private_address(advertised_address(node_config).host):
             print(
-                f"{at} is a private address. Hosts in other networks can join through a public address from which "
-                f"{describe_peer_ports(own.address.port)} lead to this host: put that address in the command."
+                f"{join_address} is a private address. "
+                "Hosts in other networks can join through a public address from which "
+                f"{describe_peer_ports(node_config.address.port)} lead to this host: put that address in the command."
             )

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 STALL_TIMEOUT_S = 60.0
 POLL_S = 0.03
 STARTUP_CPU_S_MAX = 60
-"""An agent that uses more CPU time than this without responding is not starting, but spinning."""
+"""An agent that uses more CPU time than this without responding is considered stuck in a loop."""
 NameOption = Annotated[str, typer.Option(help="The node's name.", show_default="the hostname")]
 AddressOption = Annotated[
     str,
@@ -44,36 +44,36 @@ StartOption = Annotated[
 ]
 
 
-def merge_settings(settings: list[str] | None, **given: str) -> list[str]:
-    """Return `KEY=VALUE` config overrides for the non-empty options in `given`, followed by those of `--set`."""
-    overrides = [f"{key}={json.dumps(value)}" for key, value in given.items() if value]
+def merge_settings(settings: list[str] | None, **options: str) -> list[str]:
+    """Return `KEY=VALUE` config overrides for the non-empty options in `options`, followed by those of `--set`."""
+    overrides = [f"{key}={json.dumps(value)}" for key, value in options.items() if value]
     return overrides + (settings or [])
 
 
-def finish_installation(config: "Config", start: bool, done: str, **fields: str) -> None:
+def finish_installation(config: "Config", start: bool, success_message: str, **fields: str) -> None:
     """Warn of host problems, start the agent if `start` is set, and print the result.
 
-    `done` is the success message; `fields` are added to JSON and YAML output.
+    `success_message` is the success message; `fields` are added to JSON and YAML output.
     """
     from swarmlet.api.relay import SYSTEM_SOCKET, USER_SOCKETS
     from swarmlet.features.machines.install.service import start_agent
 
     _warn_of_host_problems(config)
     command = f"swarmlet agent --config {config.file}"
-    runs = f"Start its agent: {command}"
+    agent_message = f"Start its agent: {command}"
     pid = None
     if start:
         agent = start_agent(config)
         with heartbeat("the agent is starting"):
             _wait_until_ready(config, agent)
-        runs = f"Its agent runs as a service (log: {agent.log})."
+        agent_message = f"Its agent runs as a service (log: {agent.log})."
         pid = agent.pid
         if pid is not None:
-            runs = f"Its agent runs as process {pid} (log: {agent.log}). After a reboot: {command}"
+            agent_message = f"Its agent runs as process {pid} (log: {agent.log}). After a reboot: {command}"
     if is_machine_readable():
         print_record({"name": config.name, "config": str(config.file), "pid": pid, **fields})
     else:
-        print(f"{done}. Its configuration is {config.file}.\n{runs}")
+        print(f"{success_message}. Its configuration is {config.file}.\n{agent_message}")
         if (socket := config.api.unix) is not None and str(socket) != SYSTEM_SOCKET and not socket.match(USER_SOCKETS):
             print(f"To connect to it, set SWARMLET_ADDR=unix://{socket}")
 
@@ -103,7 +103,8 @@ def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
             problem = f"has found no leader{location}: allow {ports} between the hosts"
         except SwarmletError:
             problem = "does not respond"
-            if progress.stalled_s > STALL_TIMEOUT_S / 2:  # on a busy host, CPU time is the only sign of progress
+            # On a busy host the agent starts slowly. Count its growing CPU time as progress, to keep waiting.
+            if progress.stalled_s > STALL_TIMEOUT_S / 2:
                 progress.measure("cpu", min(round(agent.read_cpu_time_s()), STARTUP_CPU_S_MAX))
         progress.measure(problem)
         if agent.has_exited() or progress.stalled_s > STALL_TIMEOUT_S:

@@ -47,25 +47,30 @@ def join(
     from swarmlet.node.config import check_host, is_agent_running
     from swarmlet.node.config.values import parse_address
 
-    parsed = ParsedJoinToken.parse(sys.stdin.readline() if token == "-" else token)
+    parsed_token = ParsedJoinToken.parse(sys.stdin.readline() if token == "-" else token)
     try:
         peers = [parse_address(peer, PEER_PORT) for peer in addresses]
     except ValueError as error:
         raise ActionFailed("BadAddress", f"ADDRESS {error}") from error
     try:
-        cluster = asyncio.run(fetch_cluster_name(parsed, peers))
+        cluster = asyncio.run(fetch_cluster_name(parsed_token, peers))
     except JoinUnanswered as error:
         remedy = f"use a voter's address that this host can reach, and allow {describe_peer_ports(peers[0].port)} there"
         raise JoinUnanswered(f"{error}: {remedy}") from error
     planned = PlannedConfig(
         config or default_config_path(), merge_settings(settings, name=name, address=address), cluster, peers
     )
-    own = planned.config
-    if is_agent_running(own):
+    node_config = planned.config
+    if is_agent_running(node_config):
         raise ActionFailed(
             "AgentRuns", "this host's agent is already running (`swarmlet status`): to join again, stop it first"
         )
-    check_host(own, is_joining=True)
-    role = asyncio.run(join_cluster(own, parsed, peers)).role
+    check_host(node_config, is_joining=True)
+    role = asyncio.run(join_cluster(node_config, parsed_token, peers)).role
     planned.write()
-    finish_installation(own, start, f"{own.name} has joined cluster {own.cluster} with the role {role}", role=role)
+    finish_installation(
+        node_config,
+        start,
+        f"{node_config.name} has joined cluster {node_config.cluster} with the role {role}",
+        role=role,
+    )

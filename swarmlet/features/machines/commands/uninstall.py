@@ -36,21 +36,27 @@ def uninstall(
     if not is_installed(data):
         print("There is nothing to uninstall on this host.")
         return
-    deleted = data.purgeable() if purge else []
+    directories_to_delete = data.purgeable() if purge else []
     print(f"This removes the agent, its tasks and its networks from {os.uname().nodename}.")
     for directory in data.existing():
-        why = ", because it is not named after swarmlet" if purge else ""
-        print(f"It deletes {directory}." if directory in deleted else f"It keeps {directory}{why}.")
+        keep_reason = ", because it is not named after swarmlet" if purge else ""
+        print(
+            f"It deletes {directory}." if directory in directories_to_delete else f"It keeps {directory}{keep_reason}."
+        )
     sys.stdout.flush()
     if dry_run:
         return
     if not (yes or is_interactive()):
         raise ActionFailed("NotConfirmed", "nothing was changed: pass --yes, because there is no terminal to ask on")
-    confirm("Uninstall swarmlet and delete its data?" if deleted else "Uninstall swarmlet?", yes, in_cluster=False)
+    confirm(
+        "Uninstall swarmlet and delete its data?" if directories_to_delete else "Uninstall swarmlet?",
+        yes,
+        in_cluster=False,
+    )
     uninstall_host(data, purge, _report)
     _report("uninstalled")
 
 
 def _report(step: str) -> None:
-    with suppress(OSError):  # a closed connection is no reason to stop halfway
+    with suppress(OSError):  # keep uninstalling even if the SSH session or terminal has closed
         print(step, flush=True)

@@ -68,7 +68,8 @@ def upgrade(
     else:
         with translate_validation_errors():
             limits = {"settle_s": parse_duration_s(settle), "health_timeout_s": parse_duration_s(health_timeout)}
-            request = UpgradeRequest(digest="0" * 64, **limits)  # validated before the slow build
+            # Validate the options before the slow build. The real digest replaces this placeholder afterwards.
+            request = UpgradeRequest(digest="0" * 64, **limits)
         archive = _plan(client, release, dry_run)
         if dry_run:
             return
@@ -112,6 +113,7 @@ def _plan(client: ApiClient, file: Path | None, dry_run: bool) -> "Release":
 
 
 def _follow(client: ApiClient, started: "UpgradeView") -> "UpgradeView":
+    """Print an upgrade's progress until it ends, and return its final state."""
     progress = ProgressPrinter()
     for view in poll_until_timeout(partial(client.call, GET_UPGRADE), None, progress):
         if view.id != started.id:
@@ -124,6 +126,7 @@ def _follow(client: ApiClient, started: "UpgradeView") -> "UpgradeView":
 
 
 def _describe(view: "UpgradeView") -> str:
+    """Summarize an upgrade's state in one line."""
     if view.release is None:
         return "there is no upgrade"
     summary = view.problem or f"upgrade to {view.release.id}: {view.state}"

@@ -29,6 +29,6 @@ class CheckProblem(NamedTuple):
     fix: str
 
 
-def build_check_results(check: str, problems: Iterable[CheckProblem], otherwise: str) -> list[CheckResult]:
-    """Return one result per problem, or a single "ok" result with the message `otherwise`."""
-    return [CheckResult(check, *problem) for problem in problems] or [CheckResult(check, "ok", otherwise)]
+def build_check_results(check: str, problems: Iterable[CheckProblem], ok_message: str) -> list[CheckResult]:
+    """Return one result per problem, or a single "ok" result with the message `ok_message`."""
+    return [CheckResult(check, *problem) for problem in problems] or [CheckResult(check, "ok", ok_message)]

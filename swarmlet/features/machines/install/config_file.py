@@ -31,20 +31,22 @@ class PlannedConfig:
     def __init__(self, path: Path, settings: Sequence[str], cluster: str = "", join: Sequence[Address] = ()) -> None:
         """Build the configuration from `KEY=VALUE` settings without writing it. Raises `ConfigError`."""
         settings = _advertise_foreign_address(settings)
-        self._text = "" if strict_paths.exists(path) else _render_config(settings, cluster, join)
-        self.config = Config.parse(ConfigFile(path, self._text)) if self._text else Config.load(path)
-        if not self._text and dict(Config.load(path, settings)) != dict(self.config):
+        self._new_file_text = "" if strict_paths.exists(path) else _render_config(settings, cluster, join)
+        """The content of the file to write. Empty if the file exists already."""
+        self.config = Config.parse(ConfigFile(path, self._new_file_text)) if self._new_file_text else Config.load(path)
+        if not self._new_file_text and dict(Config.load(path, settings)) != dict(self.config):
             raise ConfigError(path, "", "", "already exists and differs from the options: edit it, or delete it")
 
     def write(self) -> None:
         """Write the config file unless it already existed."""
-        if self._text:
+        if self._new_file_text:
             self.config.file.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(self.config.file, self._text.encode())
+            write_atomically(self.config.file, self._new_file_text.encode())
 
 
 def _render_config(settings: Sequence[str], cluster: str, join: Sequence[Address]) -> str:
-    document: dict[str, Any] = {"name": _host_name(), "address": _wildcard()}
+    """Return the TOML text of a new config file: defaults for this host, overridden by `KEY=VALUE` settings."""
+    document: dict[str, Any] = {"name": _host_name(), "address": _wildcard_address()}
     document |= {"cluster": cluster or None, "join": join or None}
     apply_overrides(document, settings)
 
@@ -64,6 +66,7 @@ def _render_config(settings: Sequence[str], cluster: str, join: Sequence[Address
 
 
 def _render_keys(keys: dict[str, Any]) -> str:
+    """Return a `key = value` line of TOML for each value that is not None."""
     lines = []
     for key, value in keys.items():
         is_bare_key = re.fullmatch(r"[\w-]+", key, re.ASCII)
@@ -74,19 +77,23 @@ def _render_keys(keys: dict[str, Any]) -> str:
 
 
 def _host_name() -> str:
+    """Return this host's short hostname, converted to a valid node name."""
     return re.sub(r"[^a-z0-9_-]", "-", socket.gethostname().partition(".")[0].lower())[:NAME_LENGTH_MAX].strip("-_")
 
 
-def _wildcard() -> str:
+def _wildcard_address() -> str:
     return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
 
 
 def _advertise_foreign_address(settings: Sequence[str]) -> Sequence[str]:
-    """Turn an `address` that is on no interface, as behind 1:1 NAT, into `advertise`."""
-    given: dict[str, Any] = {}
-    apply_overrides(given, settings)
+    """Return the settings, adjusted if their `address` is on no local interface, as behind 1:1 NAT.
+
+    The node cannot bind such an address, so it listens on all addresses and advertises the given one to its peers.
+    """
+    parsed_settings: dict[str, Any] = {}
+    apply_overrides(parsed_settings, settings)
     with suppress(ValueError):  # a malformed address is reported with the other keys
-        address = parse_address(given.get("address"), PEER_PORT)
+        address = parse_address(parsed_settings.get("address"), PEER_PORT)
         if not is_local_ip(address.host):
-            return [f'advertise="{address}"', *settings, f'address="{Address(_wildcard(), address.port)}"']
+            return [f'advertise="{address}"', *settings, f'address="{Address(_wildcard_address(), address.port)}"']
     return settings

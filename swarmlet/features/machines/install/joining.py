@@ -36,7 +36,8 @@ async def join_cluster(config: Config, token: ParsedJoinToken, addresses: Sequen
         try:
             bundle = await client.join(config.cluster, request, key)
         except JoinRefused:
-            if is_new and not has_log:  # allow a retry under another name
+            # Delete the identity that this attempt created, so that the user can retry under another name.
+            if is_new and not has_log:
                 (data.path / IDENTITY_FILE).unlink()
                 (data.path / NODE_KEY_FILE).unlink()
             raise

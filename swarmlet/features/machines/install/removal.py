@@ -42,12 +42,16 @@ COMMAND_TIMEOUT_S = 3_600.0
 """Long enough for a database's grace period, and for deleting large volumes."""
 EXIT_TIMEOUT_S = 10.0
 POLL_S = 0.1
-AGENT = re.compile(rb"[^\0]*python[^\0]*\0(-\w+\0)*[^\0]*swarmlet\0agent\0")
-HELPERS = re.compile(rf"[^\0]*\0-P\0-m\0({re.escape(launch.MODULE)}|{re.escape(helper.__name__)})\0".encode())
-"""The command lines of the agent, and of the processes that outlive it."""
-LINK_NAME = re.compile(r"sw-\d+-\d+-\d+")
+AGENT_COMMAND_LINE = re.compile(rb"[^\0]*python[^\0]*\0(-\w+\0)*[^\0]*swarmlet\0agent\0")
+"""Matches the /proc/PID/cmdline of an agent."""
+HELPER_COMMAND_LINE = re.compile(
+    rf"[^\0]*\0-P\0-m\0({re.escape(launch.MODULE)}|{re.escape(helper.__name__)})\0".encode()
+)
+"""Matches the /proc/PID/cmdline of the data plane and the volume helper, which outlive the agent."""
+TASK_BRIDGE_NAME = re.compile(r"sw-\d+-\d+-\d+")
 LOADED_PROFILES = Path("/sys/kernel/security/apparmor/profiles")
 SUBVOLUME_INODE = "256"
+"""The inode number that the root directory of every btrfs subvolume has."""
 SUDO_RULES = Path("/etc/sudoers.d")
 
 
@@ -64,7 +68,10 @@ class HostData(NamedTuple):
         return [path for path in self if path.exists()]
 
     def purgeable(self) -> list[Path]:
-        """Return the directories that are named after swarmlet. Any other, such as /srv, may hold foreign files."""
+        """Return the directories that `--purge` may delete: their own or their parent's name starts with "swarmlet".
+
+        Any other directory, such as /srv, may hold files that are not swarmlet's.
+        """
         directories = []
         for path in self.existing():
             parent_and_name = path.parts[-2:]
@@ -95,11 +102,11 @@ def uninstall_host(data: HostData, purge: bool, report: Callable[[str], None]) -
     """
     report("stopping the agent")
     _remove_units()
-    _end_processes(AGENT)
+    _end_processes(AGENT_COMMAND_LINE)
     report("removing containers")
     _remove_containers(purge)
     report("removing the data plane, rules and routes")
-    _end_processes(HELPERS)
+    _end_processes(HELPER_COMMAND_LINE)
     _remove_network_state()
     _remove_host_files()
     remove_sudo_rules(SUDO_RULES)
@@ -119,6 +126,7 @@ def remove_sudo_rules(directory: Path) -> None:
 
 
 def _remove_units() -> None:
+    """Stop swarmlet's systemd units, and delete their files."""
     has_systemd = BOOTED_WITH_SYSTEMD.is_dir()
     units = []
     for path in layout.SYSTEM_UNITS.glob("swarmlet*"):
@@ -130,20 +138,21 @@ def _remove_units() -> None:
 
     drop_in = layout.SYSTEM_UNITS / SCOPE_DROP_IN
     _delete([*layout.SYSTEM_UNITS.glob("*.wants/swarmlet*"), *layout.SYSTEM_UNITS.glob("swarmlet*"), drop_in])
-    with suppress(OSError):  # it has other drop-ins
+    with suppress(OSError):  # the directory stays if it contains other drop-ins
         drop_in.parent.rmdir()
     if has_systemd:
         _run("systemctl", "daemon-reload")
 
 
 def _end_processes(command_line: re.Pattern[bytes]) -> None:
-    for number in (signal.SIGTERM, signal.SIGKILL):
+    """End the processes whose command line matches: with SIGTERM, and after a timeout with SIGKILL."""
+    for signal_number in (signal.SIGTERM, signal.SIGKILL):
         deadline = time.monotonic() + EXIT_TIMEOUT_S
         signalled = set[int]()
         while (pids := _find_processes(command_line)) and time.monotonic() < deadline:
             for pid in pids - signalled:
                 with suppress(ProcessLookupError):
-                    os.kill(pid, number)
+                    os.kill(pid, signal_number)
             signalled |= pids
             time.sleep(POLL_S)
     if pids:
@@ -151,21 +160,22 @@ def _end_processes(command_line: re.Pattern[bytes]) -> None:
 
 
 def _find_processes(command_line: re.Pattern[bytes]) -> set[int]:
-    """Return the matching processes of this host, without those of users and those in containers."""
-    found = set()
-    network = Path("/proc/self/ns/net").readlink()
+    """Return the IDs of matching processes, except those of ordinary users and those inside containers."""
+    pids = set()
+    own_network_namespace = Path("/proc/self/ns/net").readlink()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(FileNotFoundError, ProcessLookupError):
             if (
                 command_line.match((process / "cmdline").read_bytes())
                 and re.search(rf"(?m)^Uid:\s+(0|{DATA_PLANE_UID})\s", (process / "status").read_text())
-                and (process / "ns/net").readlink() == network
+                and (process / "ns/net").readlink() == own_network_namespace
             ):
-                found.add(int(process.name))
-    return found
+                pids.add(int(process.name))
+    return pids
 
 
 def _remove_containers(purge: bool) -> None:
+    """Remove swarmlet's containers, pods and networks from Podman, and with `purge` its disposable volumes."""
     if not _has_program("podman"):
         return
 
@@ -192,16 +202,18 @@ def _remove_containers(purge: bool) -> None:
 
 
 def _remove_network_state() -> None:
+    """Delete swarmlet's nftables tables, bridges, policy routing rules and routes."""
     if _has_program("nft"):
         for family, name in re.findall(r"(?m)^table (\w+) (swarmlet_\w+)$", _run("nft", "list", "tables")):
             _run("nft", "delete", "table", family, name)
     if not _has_program("ip"):
         return
     for _, name in socket.if_nameindex():
-        if LINK_NAME.fullmatch(name):
+        if TASK_BRIDGE_NAME.fullmatch(name):
             _run("ip", "link", "delete", name)
     table = str(ROUTING_TABLE_ID)
     for family in ("-4", "-6") if IPV6_SETTINGS.exists() else ("-4",):
+        # `ip rule delete` removes one rule per call.
         for _ in re.findall(rf"\blookup {table}\b", _run("ip", family, "-Numeric", "rule", "show")):
             _run("ip", family, "rule", "delete", "table", table)
         if re.search(rf"\btable {table}\b", _run("ip", family, "-Numeric", "route", "show", "table", "all")):
@@ -209,6 +221,7 @@ def _remove_network_state() -> None:
 
 
 def _remove_host_files() -> None:
+    """Unload the tasks' AppArmor profile, and delete it and swarmlet's files in /run and shared memory."""
     if TASK_PROFILE.exists() and LOADED_PROFILES.exists() and f"{TASK_PROFILE.name} (" in LOADED_PROFILES.read_text():
         _run("apparmor_parser", "--remove", str(TASK_PROFILE))
     in_memory = (path for path in SHARED_MEMORY.glob("swarmlet-*") if path.lstat().st_uid in (0, DATA_PLANE_UID))
@@ -232,7 +245,7 @@ def _delete_data(directory: Path) -> None:
         raise ActionFailed("UninstallFailed", f"{mounts[0]} is mounted: unmount it, and uninstall again")
 
     pool = directory / POOL_NAME
-    if pool.is_dir() and is_btrfs(pool):  # read-only snapshots cannot be deleted file by file
+    if pool.is_dir() and is_btrfs(pool):  # read-only btrfs snapshots cannot be deleted file by file
         subvolumes = ("-mindepth", "1", "-depth", "-type", "d", "-inum", SUBVOLUME_INODE)
         _run("find", str(pool), *subvolumes, "-exec", "btrfs", "subvolume", "delete", "{}", "+")
 
@@ -242,14 +255,17 @@ def _delete_data(directory: Path) -> None:
 
 
 def _remove_program() -> None:
+    """Delete the `swarmlet` command, the installed releases and the Debian package."""
     if layout.COMMAND.is_symlink() and layout.COMMAND.readlink().is_relative_to(layout.ROOT):
         layout.COMMAND.unlink()
-    if layout.RELEASES.exists():  # the installer would take a half-deleted release for a complete one
+    # Rename before deleting: after an interruption, the installer would mistake a half-deleted release for a whole one.
+    if layout.RELEASES.exists():
         _delete([layout.ROOT / ".discarded"])
         layout.RELEASES.rename(layout.ROOT / ".discarded")
     _delete([layout.ROOT])
+    # The variable is set if dpkg itself is running this uninstallation.
     if layout.PACKAGED_ARCHIVE.exists() and "DPKG_MAINTSCRIPT_PACKAGE" not in os.environ:
-        _run("dpkg", "--purge", "swarmlet", then="run 'apt-get purge swarmlet'")
+        _run("dpkg", "--purge", "swarmlet", remedy="run 'apt-get purge swarmlet'")
 
 
 def _delete(paths: Iterable[Path]) -> None:
@@ -260,7 +276,8 @@ def _has_program(name: str) -> bool:
     return shutil.which(name, path=program_search_path()) is not None
 
 
-def _run(*argv: str, then: str = "correct this, and uninstall again") -> str:
+def _run(*argv: str, remedy: str = "correct this, and uninstall again") -> str:
+    """Run a command and return its output. If it fails, raise `ActionFailed` with `remedy` as the next step."""
     environment = os.environ | {"PATH": program_search_path()}
     try:
         return subprocess.run(
@@ -268,4 +285,4 @@ def _run(*argv: str, then: str = "correct this, and uninstall again") -> str:
         ).stdout
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
         cause = " ".join(error.stderr.split()) if isinstance(error.stderr, str) else "it does not end"
-        raise ActionFailed("UninstallFailed", f"'{' '.join(argv[:3])}' failed ({cause}): {then}") from error
+        raise ActionFailed("UninstallFailed", f"'{' '.join(argv[:3])}' failed ({cause}): {remedy}") from error

@@ -21,6 +21,7 @@ from swarmlet.node.runtime.podman.host_config import TASK_PROFILE, TASK_PROFILE_
 
 SYSTEMCTL_TIMEOUT_S = 30.0
 SCOPE_DROP_IN = "libpod-.scope.d/swarmlet.conf"
+"""A systemd drop-in that applies to the scope units of all Podman containers."""
 LOG_FILE = "agent.log"
 
 
@@ -36,17 +37,20 @@ class StartedAgent(NamedTuple):
     pid: int | None = None
     """Set only for a detached process."""
     scope: tuple[str, ...] = ()
-    """The options of systemctl that select the service's manager."""
+    """`("--user",)` for a user's systemd service, otherwise empty."""
 
     def read_cpu_time_s(self) -> float:
         """Return the CPU time that the agent's current process has used, or 0 if there is none."""
-        show = ["systemctl", *self.scope, "show", "--property=MainPID", "--value", "swarmlet"]
+        show_main_pid = ["systemctl", *self.scope, "show", "--property=MainPID", "--value", "swarmlet"]
         try:
-            pid = self.pid or int(subprocess.check_output(show, timeout=SYSTEMCTL_TIMEOUT_S))
+            pid = self.pid or int(subprocess.check_output(show_main_pid, timeout=SYSTEMCTL_TIMEOUT_S))
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         except (OSError, ValueError, subprocess.SubprocessError):
             return 0.0
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        # These are `utime` and `stime` of proc(5), counted from the field after the command name.
+        user_ticks = int(fields[11])
+        system_ticks = int(fields[12])
+        return (user_ticks + system_ticks) / os.sysconf("SC_CLK_TCK")
 
     def has_exited(self) -> bool:
         """Return whether the detached agent process has exited."""
@@ -58,12 +62,13 @@ def start_agent(config: Config) -> StartedAgent:
     program = layout.COMMAND if layout.running_release_id() else Path(sys.argv[0]).absolute()
     argv = [str(program), "agent", "--config", str(config.file.absolute())]
     is_root = os.geteuid() == 0
-    sign_of_systemd = Path("/run/systemd/system" if is_root else f"/run/user/{os.geteuid()}/systemd")
-    if config.file.absolute() != default_config_path() or not sign_of_systemd.is_dir():
+    systemd_runtime_dir = Path("/run/systemd/system" if is_root else f"/run/user/{os.geteuid()}/systemd")
+    if config.file.absolute() != default_config_path() or not systemd_runtime_dir.is_dir():
         return _start_detached(argv, config.data_dir / LOG_FILE)
     if is_root:
         install_volume_helper(config.volumes.dir, layout.SYSTEM_UNITS)
-        if needs_task_profile():  # even without crun, which Podman prefers as soon as it is installed
+        # Install the AppArmor profile even if crun is absent, because Podman switches to crun once it is installed.
+        if needs_task_profile():
             TASK_PROFILE.write_text(TASK_PROFILE_SOURCE.read_text())
             _run_setup_command(["apparmor_parser", "--replace", str(TASK_PROFILE)])
         if layout.running_release_id():
@@ -91,6 +96,7 @@ def write_release_units(volumes: Path, units: Path) -> None:
 
 
 def _write_unit(unit: Path, template: str, key: str = "", value: str = "") -> None:
+    """Write a unit file from a packaged template, unless it exists. The line of `key` gets `value`, if given."""
     if not unit.exists():
         text = (files("swarmlet.node.config") / "systemd" / template).read_text()
         if key:
@@ -100,6 +106,7 @@ def _write_unit(unit: Path, template: str, key: str = "", value: str = "") -> No
 
 
 def _quote_command(argv: list[str]) -> str:
+    """Format a command for an `ExecStart=` line, quoting the arguments that contain spaces."""
     return " ".join(json.dumps(argument, ensure_ascii=False) if " " in argument else argument for argument in argv)
 
 
@@ -118,6 +125,7 @@ def _run_setup_command(argv: list[str]) -> None:
 
 
 def _start_detached(argv: list[str], log: Path) -> StartedAgent:
+    """Start the agent in its own session, with no input, and with stdout and stderr appended to `log`."""
     streams = [
         (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
         (os.POSIX_SPAWN_OPEN, 1, str(log), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),

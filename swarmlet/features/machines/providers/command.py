@@ -17,7 +17,7 @@ from swarmlet.features.machines.providers.common import (
     Deadline,
     check_tags,
     is_same_server,
-    without_effect,
+    report_failures_as_refusals,
 )
 from swarmlet.features.machines.providers.interface import (
     CREATE_TIMEOUT_MAX_S,
@@ -48,6 +48,8 @@ class Settings(FrozenModel):
 
 
 class _Error(Struct):
+    """The `error` object in the command's response."""
+
     kind: Literal["sold_out", "refused", "failed"]
     message: str
 
@@ -65,8 +67,8 @@ class CommandProvider:
         try:
             return [MachineOffer.model_validate(offer) for offer in offers]
         except ValidationError as error:
-            first = error.errors()[0]
-            raise ProviderFailed(f"invalid {first['loc'][0]!r} in an offer: {first['msg']}") from None
+            first_error = error.errors()[0]
+            raise ProviderFailed(f"invalid {first_error['loc'][0]!r} in an offer: {first_error['msg']}") from None
 
     def list_servers(self, cluster_id: str) -> list[Server]:
         """Return the cluster's servers."""
@@ -83,7 +85,7 @@ class CommandProvider:
     def delete_server(self, server: Server) -> None:
         """Delete a server if the command lists it with both tags."""
         deadline = self._start_deadline()
-        with without_effect():
+        with report_failures_as_refusals():
             listed = self._list_servers(server.cluster_id, deadline)
         listed_server = next((candidate for candidate in listed if candidate.id == server.id), None)
         if listed_server is None:
@@ -100,17 +102,21 @@ class CommandProvider:
     def _list_servers(self, cluster_id: str, deadline: Deadline) -> list[Server]:
         return self._call("list_servers", {"cluster_id": cluster_id}, "servers", list[Server], deadline)
 
-    def _call(self, action: str, arguments: Mapping[str, object], key: str, shape: type[T], deadline: Deadline) -> T:
+    def _call(
+        self, action: str, arguments: Mapping[str, object], result_key: str, result_type: type[T], deadline: Deadline
+    ) -> T:
+        """Run the command for one action, and return the response's `result_key` field, or raise its error."""
         request = {"version": PROTOCOL_VERSION, "action": action, "options": self._settings.options, **arguments}
         output = run_program(self._settings.command, deadline, json.dumps(request) + "\n", self._credentials)
         try:
             response = msgspec.json.decode(output, type=dict[str, object])
             if "error" not in response:
-                return msgspec.convert(response.get(key), shape)
+                return msgspec.convert(response.get(result_key), result_type)
             error = msgspec.convert(response["error"], _Error)
         except msgspec.DecodeError as invalid:
-            raise ProviderFailed(f"expected {key!r} or 'error' in the response to {action}: {invalid}") from None
+            raise ProviderFailed(f"expected {result_key!r} or 'error' in the response to {action}: {invalid}") from None
         raise ERROR_TYPES[error.kind](error.message)
 
 
 build_provider = CommandProvider
+"""The name under which `factory.create_provider` finds this module's provider class."""

@@ -26,6 +26,7 @@ def _parse_size(value: object) -> object:
 
 
 def _check_endpoint(endpoint: str) -> str:
+    """Validate a provider's API URL, and return it without a trailing slash."""
     url = URL(endpoint)
     if not url.host or not (url.scheme == "https" or (url.scheme, url.host) == ("http", "127.0.0.1")):
         raise ValueError("must be an https:// URL, because requests carry credentials")
@@ -65,15 +66,15 @@ def build_server(server_id: str, tags: Mapping[str, str], address: str = "") -> 
     return Server(server_id, tags.get(CLUSTER_TAG, ""), tags.get(MACHINE_TAG, ""), address)
 
 
-def is_same_server(found: Server, expected: Server) -> bool:
+def is_same_server(actual: Server, expected: Server) -> bool:
     """Return whether a server has the expected ID and both expected tags."""
-    identity = (found.id, found.cluster_id, found.machine_id)
+    identity = (actual.id, actual.cluster_id, actual.machine_id)
     return all(identity) and identity == (expected.id, expected.cluster_id, expected.machine_id)
 
 
-def check_tags(found: Server, expected: Server) -> None:
+def check_tags(actual: Server, expected: Server) -> None:
     """Raise `ProviderRefused` unless a server that is about to be deleted has both expected tags."""
-    if not is_same_server(found, expected):
+    if not is_same_server(actual, expected):
         raise ProviderRefused(
             f"server {expected.id} is not tagged as machine {expected.machine_id} of this cluster, so it was not "
             "deleted: restore its tags or delete it yourself"
@@ -81,8 +82,8 @@ def check_tags(found: Server, expected: Server) -> None:
 
 
 @contextmanager
-def without_effect() -> Iterator[None]:
-    """Report any failure of the enclosed steps as a refusal, because they change nothing at the provider."""
+def report_failures_as_refusals() -> Iterator[None]:
+    """Turn `ProviderFailed` into `ProviderRefused` for read-only steps, whose failure cannot have had an effect."""
     try:
         yield
     except ProviderRefused:

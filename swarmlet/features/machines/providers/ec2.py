@@ -27,7 +27,7 @@ from swarmlet.features.machines.providers.common import (
     build_server,
     build_tags,
     check_tags,
-    without_effect,
+    report_failures_as_refusals,
 )
 from swarmlet.features.machines.providers.interface import (
     ProviderFailed,
@@ -44,7 +44,7 @@ ARCHITECTURES = {"x86_64": "amd64", "arm64": "arm64"}
 LIVE_STATES = ("pending", "running", "shutting-down", "stopping", "stopped")
 SOLD_OUT_CODES = ("InsufficientInstanceCapacity", "InsufficientFreeAddressesInSubnet", "Unsupported")
 UNCERTAIN_CODES = ("IdempotentParameterMismatch", "IdempotentInstanceTerminated", "RequestTimeout")
-"""Client errors that do not rule out an instance for this request."""
+"""Error codes with a 4xx status after which an instance may exist nevertheless, so they are no refusals."""
 
 
 class Settings(FrozenModel):
@@ -77,6 +77,8 @@ class Ec2Provider:
     def __init__(self, settings: Settings, credentials: Mapping[str, str]) -> None:
         self._settings = settings
         logging.getLogger("botocore").setLevel(logging.WARNING)  # its debug log contains requests
+        # Ignore this host's AWS profile and files. Each tuple is (config key, environment variable, default,
+        # converter).
         session = botocore.session.Session(
             session_vars={
                 "profile": (None, None, None, None),
@@ -129,7 +131,7 @@ class Ec2Provider:
         """Launch an instance. Its client token keeps a repeated request from launching another."""
         settings = self._settings
         offer = request.offer
-        with without_effect():
+        with report_failures_as_refusals():
             root_device = self._describe_image()["RootDeviceName"]
             subnets = self._describe_subnets()
         if offer.location not in subnets:
@@ -150,7 +152,7 @@ class Ec2Provider:
                 MinCount=1,
                 MaxCount=1,
                 UserData=request.user_data,
-                # One hop keeps containers on a bridge from reading the user data.
+                # The user data contains the join token. A hop limit of 1 keeps containers from reading it.
                 MetadataOptions={"HttpTokens": "required", "HttpPutResponseHopLimit": 1, "HttpEndpoint": "enabled"},
                 NetworkInterfaces=[{**interface, "AssociatePublicIpAddress": settings.public_ipv4}],
                 BlockDeviceMappings=[{"DeviceName": root_device, "Ebs": {**volume, "DeleteOnTermination": True}}],
@@ -162,14 +164,15 @@ class Ec2Provider:
 
     def delete_server(self, server: Server) -> None:
         """Terminate an instance by ID after checking its tags."""
-        with without_effect():
-            found = self._find_servers("instance-id", server.id)
-        if found:
-            check_tags(found[0], server)
+        with report_failures_as_refusals():
+            matching_servers = self._find_servers("instance-id", server.id)
+        if matching_servers:
+            check_tags(matching_servers[0], server)
             with _classify_errors():
                 self._client.terminate_instances(InstanceIds=[server.id])
 
     def _find_servers(self, name: str, value: str) -> list[Server]:
+        """Return the instances that are not terminated and match the EC2 filter `name` with `value`."""
         filters = [{"Name": name, "Values": [value]}, {"Name": "instance-state-name", "Values": LIVE_STATES}]
         servers = []
         for reservation in self._list("describe_instances", "Reservations", Filters=filters, MaxResults=PAGE_SIZE):
@@ -179,7 +182,8 @@ class Ec2Provider:
         return servers
 
     def _select_address(self, instance: Mapping[str, Any]) -> str:
-        # The private address comes first, but would be unreachable for a caller that waits for a public one.
+        """Return the instance's address for SSH, or an empty string if it has none yet."""
+        # EC2 assigns the private address earlier, but a caller that expects a public one could not reach it.
         return str(instance.get("PublicIpAddress" if self._settings.public_ipv4 else "PrivateIpAddress", ""))
 
     def _describe_image(self) -> dict[str, Any]:
@@ -188,6 +192,7 @@ class Ec2Provider:
         return images[0]
 
     def _describe_subnets(self) -> dict[str, str]:
+        """Return the configured subnets' IDs by availability zone."""
         subnets = self._list("describe_subnets", "Subnets", SubnetIds=self._settings.subnets)
         by_zone = {subnet["AvailabilityZone"]: subnet["SubnetId"] for subnet in subnets}
         if len(by_zone) < len(subnets):
@@ -195,6 +200,7 @@ class Ec2Provider:
         return by_zone
 
     def _list(self, operation: str, key: str, **parameters: Any) -> list[dict[str, Any]]:
+        """Call a paginated EC2 operation, and return the items under `key` from all pages."""
         deadline = Deadline()
         items = []
         with _classify_errors():
@@ -206,6 +212,7 @@ class Ec2Provider:
 
 @contextmanager
 def _classify_errors() -> Iterator[None]:
+    """Translate SDK errors to `SoldOut`, `ProviderRefused` (no effect) or `ProviderFailed` (effect unknown)."""
     try:
         yield
     except ClientError as error:

@@ -52,16 +52,17 @@ def create_provider(kind: ProviderKind, settings: Mapping[str, object], credenti
     try:
         validated = module.Settings.model_validate(settings)
     except ValidationError as error:
-        first = error.errors()[0]
-        place = escape_unprintable(".".join(map(str, first["loc"])))
-        problem = first["msg"].removeprefix("Value error, ")
-        if first["type"] == "extra_forbidden" and len(first["loc"]) == 1:
+        first_error = error.errors()[0]
+        setting_path = escape_unprintable(".".join(map(str, first_error["loc"])))
+        problem = first_error["msg"].removeprefix("Value error, ")
+        if first_error["type"] == "extra_forbidden" and len(first_error["loc"]) == 1:
             problem = f"unknown setting: use {', '.join(module.Settings.model_fields)}"
-        raise ProviderMisconfigured(f"{kind} setting '{place}': {problem[0].lower()}{problem[1:]}") from None
+        raise ProviderMisconfigured(f"{kind} setting '{setting_path}': {problem[0].lower()}{problem[1:]}") from None
     return GuardedProvider(kind, module.build_provider(validated, credentials), tuple(credentials.values()))
 
 
 def _check_credentials(kind: ProviderKind, credentials: Mapping[str, str]) -> None:
+    """Raise `ProviderMisconfigured` if a credential is missing, malformed or unknown to the provider."""
     names = CREDENTIAL_NAMES[kind]
     for name in names.required:
         if not credentials.get(name, "").strip():

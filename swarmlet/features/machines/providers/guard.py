@@ -15,6 +15,7 @@ from swarmlet.model.redaction import Redactor
 T = TypeVar("T")
 MESSAGE_CHARS_MAX = 500
 READ_CHARS_MAX = 4000
+"""How much of an error's original message is redacted and considered. The rest is dropped."""
 
 
 class GuardedProvider:
@@ -32,7 +33,7 @@ class GuardedProvider:
     def list_servers(self, cluster_id: str) -> list[Server]:
         """Return the cluster's servers."""
         servers = self._call(lambda: self._provider.list_servers(cluster_id))
-        # The caller deletes servers that it does not know, so the provider's own filter is not trusted.
+        # The autoscaler deletes servers based on this list, so the provider's own filtering is not trusted.
         return [server for server in servers if server.cluster_id == cluster_id and server.machine_id]
 
     def create_server(self, request: ServerRequest) -> Server:
@@ -43,7 +44,8 @@ class GuardedProvider:
         """Delete a server."""
         self._call(lambda: self._provider.delete_server(server))
 
-    def _call(self, function: Callable[[], T], *documents: str) -> T:
+    def _call(self, function: Callable[[], T], *secret_documents: str) -> T:
+        """Call `function`. If it fails, raise a new error whose message quotes no credential or secret document."""
         try:
             return function()
         except ProviderFailed as error:
@@ -52,6 +54,7 @@ class GuardedProvider:
         except Exception as error:  # noqa: BLE001 - whatever an SDK raises, the outcome is unknown
             error_type = ProviderFailed
             message = f"{type(error).__name__}: {error}"
-        redactor = Redactor(self._secrets, quoted_in_part=[*self._secrets, *documents])
+        # The new error is raised outside the `except` blocks, so that it has no reference to the original.
+        redactor = Redactor(self._secrets, quoted_in_part=[*self._secrets, *secret_documents])
         cause = " ".join(redactor.redact_start(message, READ_CHARS_MAX).split())
         raise error_type(f"{self._name}: {escape_unprintable(cause[:MESSAGE_CHARS_MAX])}")

@@ -21,7 +21,7 @@ from swarmlet.features.machines.providers.common import (
     build_server,
     build_tags,
     check_tags,
-    without_effect,
+    report_failures_as_refusals,
 )
 from swarmlet.features.machines.providers.interface import (
     ProviderFailed,
@@ -40,7 +40,7 @@ REFUSAL_CODES = (
     *("unauthorized", "forbidden", "token_readonly", "rate_limit_exceeded", "resource_limit_exceeded"),
     *("invalid_input", "json_error", "invalid_server_type", "no_subnet_available", "locked", "protected"),
 )
-"""Error codes of requests that were not carried out. Any other code leaves the outcome open."""
+"""Error codes of requests that had no effect. After any other code, the effect is unknown."""
 
 
 class Settings(FrozenModel):
@@ -65,11 +65,11 @@ class Settings(FrozenModel):
 
 
 class _NotFound(ProviderRefused):
-    pass
+    """The requested resource does not exist."""
 
 
 class _NameTaken(ProviderRefused):
-    pass
+    """The project already has a server with that name."""
 
 
 ERROR_TYPES = {
@@ -86,7 +86,8 @@ class HetznerProvider:
     def __init__(self, settings: Settings, credentials: Mapping[str, str]) -> None:
         self._settings = settings
         self._client = hcloud.Client(credentials["HCLOUD_TOKEN"].strip(), settings.endpoint)
-        # After a 504 or a timeout, the SDK would repeat a create that may have succeeded. It has no public switch.
+        # After a 504 or a timeout, the SDK would repeat a create that may have succeeded. It has no public option to
+        # disable retries.
         self._client._client._retry_max_retries = 0
 
     def list_offers(self) -> list[MachineOffer]:
@@ -106,11 +107,11 @@ class HetznerProvider:
                 )
                 offers.append(offer)
 
-        unknown = {*self._settings.sizes, *self._settings.locations}
+        unmatched_names = {*self._settings.sizes, *self._settings.locations}
         for offer in offers:
-            unknown -= {offer.size, offer.location}
-        if unknown:
-            raise ProviderRefused(f"no offer for {', '.join(sorted(unknown))}: see 'hcloud server-type list'")
+            unmatched_names -= {offer.size, offer.location}
+        if unmatched_names:
+            raise ProviderRefused(f"no offer for {', '.join(sorted(unmatched_names))}: see 'hcloud server-type list'")
         return offers
 
     def list_servers(self, cluster_id: str) -> list[Server]:
@@ -138,6 +139,7 @@ class HetznerProvider:
         except _NameTaken:
             pass
 
+        # The name is taken. If an earlier request for this machine created that server, return it.
         try:
             servers = self.list_servers(request.cluster_id)
         except ProviderFailed:
@@ -145,7 +147,7 @@ class HetznerProvider:
         for server in servers:
             if server.machine_id == request.machine_id:
                 return server
-        # Not a refusal: an earlier request may have created it, and the listing may lag.
+        # This is not reported as a refusal: the server may be ours, and merely missing from a lagging listing.
         raise ProviderFailed(f"a server named {request.name} already exists")
 
     def delete_server(self, server: Server) -> None:
@@ -153,33 +155,35 @@ class HetznerProvider:
         if not server.id.isdecimal():
             raise ProviderRefused(f"{server.id!r} is not a server ID")
         try:
-            with without_effect():
-                found = _parse_server(self._request("GET", f"/servers/{server.id}")["server"])
-            check_tags(found, server)
+            with report_failures_as_refusals():
+                actual_server = _parse_server(self._request("GET", f"/servers/{server.id}")["server"])
+            check_tags(actual_server, server)
             self._request("DELETE", f"/servers/{server.id}")
         except _NotFound:
             return
 
     def _list(self, resource: str, **parameters: str) -> list[dict[str, Any]]:
+        """Return a resource's items from all pages. Raises `ProviderFailed` if their number changes meanwhile."""
         deadline = Deadline()
         page = 1
         items: list[dict[str, Any]] = []
-        totals = set()
+        reported_totals = set()
         while page:
             deadline.check()
             response = self._request("GET", f"/{resource}", params={**parameters, "page": page, "per_page": PAGE_SIZE})
             items += response[resource]
-            totals.add(response["meta"]["pagination"]["total_entries"])
+            reported_totals.add(response["meta"]["pagination"]["total_entries"])
             next_page = response["meta"]["pagination"]["next_page"]
-            page = page + 1 if next_page else 0
+            page = page + 1 if next_page else 0  # 0 ends the loop
         # A deletion between two pages shifts the later entries, so one that still exists would be skipped.
-        if len(totals) > 1:
+        if len(reported_totals) > 1:
             raise ProviderFailed(f"the list of {resource} changed while it was read: try again")
         return items
 
     def _request(self, method: str, path: str, **arguments: Any) -> dict[str, Any]:
+        """Send one API request, and translate its errors to the provider's exception types."""
         try:
-            # Without `auth`, an entry in ~/.netrc would replace the token.
+            # The no-op `auth` stops `requests` from replacing the API token with an entry from ~/.netrc.
             return self._client.request(
                 method, path, timeout=REQUEST_TIMEOUT_S, allow_redirects=False, auth=lambda sent: sent, **arguments
             )
@@ -190,9 +194,11 @@ class HetznerProvider:
 
 
 def _parse_server(server: Mapping[str, Any]) -> Server:
+    """Convert the API's server. Its address is the first of: public IPv4, private IP, public IPv6."""
     public = server["public_net"]
     addresses = [entry["ip"] for entry in (public["ipv4"], *server["private_net"]) if entry]
     if public["ipv6"]:
+        # The API reports the server's IPv6 network, in which the server has the address ::1.
         addresses.append(str(IPv6Network(public["ipv6"]["ip"])[1]))
     return build_server(str(server["id"]), server["labels"], addresses[0] if addresses else "")
 

@@ -56,6 +56,7 @@ def run_program(
 
 
 def _communicate(process: subprocess.Popen[bytes], stdin: bytes, deadline: Deadline) -> tuple[str, str]:
+    """Feed a process its input and collect its output until it exits, within the deadline and the size limit."""
     assert process.stdin
     assert process.stdout
     assert process.stderr
@@ -68,14 +69,14 @@ def _communicate(process: subprocess.Popen[bytes], stdin: bytes, deadline: Deadl
         selector.register(process.stdout, selectors.EVENT_READ, stdout)
         selector.register(process.stderr, selectors.EVENT_READ, stderr)
         while True:
-            # The end of output is no signal: a daemon that the program started may keep the pipes open.
+            # Wait for the exit, not for end of file: a daemon that the program started may keep the pipes open.
             has_exited = process.poll() is not None
             events = selector.select(0 if has_exited else min(POLL_S, deadline.check()))
             if has_exited and not events:
                 return stdout.decode(errors="replace"), stderr.decode(errors="replace")
 
             for key, _ in events:
-                if key.data is None:  # the program's input
+                if key.data is None:  # stdin, which was registered without an output buffer
                     try:
                         written_bytes = os.write(key.fd, stdin[:CHUNK_BYTES])
                         stdin = stdin[written_bytes:]

@@ -66,8 +66,8 @@ def build_release(targets: Iterable[Target], package: Path = PACKAGE) -> Release
     file_hashes = {name: hashlib.sha256(content).hexdigest() for name, content in code.items()}
     code_hash = hashlib.sha256(json.dumps(file_hashes, sort_keys=True).encode()).hexdigest()
     release_id = f"{version}-{code_hash[:12]}"
-    level = int(_read_constant(code["swarmlet/model/releases/versions.py"], "SUPPORTED_LEVEL"))
-    manifest = {"id": release_id, "version": version, "feature_level": level, "targets": sorted_targets}
+    feature_level = int(_read_constant(code["swarmlet/model/releases/versions.py"], "SUPPORTED_LEVEL"))
+    manifest = {"id": release_id, "version": version, "feature_level": feature_level, "targets": sorted_targets}
 
     def write(path: Path) -> None:
         contents = {"packages": "".join(f"{name}\n" for name in PACKAGES).encode(), **code}
@@ -98,14 +98,15 @@ def read_release(path: Path) -> Release:
                 raise ValueError("its ID is invalid")
             targets = tuple(Target(str(python), str(architecture)) for python, architecture in manifest["targets"])
             version = str(manifest["version"])
-            level = int(manifest["feature_level"])
+            feature_level = int(manifest["feature_level"])
         except (tarfile.TarError, KeyError, TypeError, ValueError) as error:
             message = f"{path} is not a complete release archive ({error}): build one with scripts/release"
             raise ActionFailed("InvalidRelease", message) from error
-    return Release(path, digest, version, targets, manifest["id"], level)
+    return Release(path, digest, version, targets, manifest["id"], feature_level)
 
 
 def _read_manifest(archive: tarfile.TarFile) -> bytes:
+    """Return the archive's manifest. Raises `ValueError` if an entry is no plain file or could escape the directory."""
     for member in archive:
         if not member.isfile() or member.name.startswith("/") or ".." in member.name.split("/"):
             raise ValueError(f"unexpected entry {member.name!r}")
@@ -127,12 +128,13 @@ def _read_code(package: Path) -> dict[str, bytes]:
 
 def _read_constant(source: bytes, name: str) -> str:
     """Read a constant from a module's source, since importing the module could need dependencies."""
-    found = re.search(rf'(?m)^{name}\b.* = "?([\w.+]+)', source.decode())
-    assert found is not None, name
-    return found[1]
+    match = re.search(rf'(?m)^{name}\b.* = "?([\w.+]+)', source.decode())
+    assert match is not None, name
+    return match[1]
 
 
 def _collect_dependencies(targets: Iterable[Target], lock: bytes) -> dict[str, bytes | Path]:
+    """Return the archive's entries for the dependencies: the wheels, and for each target a list of its wheels."""
     contents: dict[str, bytes | Path] = {}
     for target in targets:
         wheels = download_wheels(target, lock)

@@ -18,9 +18,9 @@ from pathlib import Path
 from swarmlet.errors import ActionFailed
 from swarmlet.features.machines.release.systems import ARCHITECTURES, Target
 
-ENTRIES_KEPT = {"archives": 3, "wheels": 16}
-IN_USE_S = 3_600.0
-"""How long an entry is kept after its last use in any case, since a command may still be reading it."""
+ENTRIES_MAX = {"archives": 3, "wheels": 16}
+RETENTION_MIN_S = 3_600.0
+"""An entry is never pruned within this time after its last use, since a command may still be reading it."""
 PIP_TIMEOUT_S = 1_800.0
 MANYLINUX_TAGS = (*(f"manylinux_2_{minor}" for minor in range(36, 16, -1)), "manylinux2014")
 """The wheels that run on glibc 2.36, the oldest of the supported systems, in order of preference (PEP 600)."""
@@ -42,8 +42,8 @@ def cached(kind: str, name: str, create: Callable[[Path], object]) -> Path:
             if not entry.exists():
                 Path(temporary, name).replace(entry)
         with suppress(OSError):  # another build is pruning too
-            _prune(directory, ENTRIES_KEPT[kind])
-    os.utime(entry)
+            _prune(directory, ENTRIES_MAX[kind])
+    os.utime(entry)  # mark the entry as recently used
     return entry
 
 
@@ -58,6 +58,7 @@ def download_wheels(target: Target, lock: bytes) -> list[Path]:
 
 
 def _run_pip(target: Target, lock: bytes, directory: Path) -> None:
+    """Download the lock file's wheels for a target platform into `directory`. Raises `ActionFailed`."""
     requirements = directory.with_name("requirements.lock")
     requirements.write_bytes(lock)
     argv = [
@@ -78,15 +79,16 @@ def _run_pip(target: Target, lock: bytes, directory: Path) -> None:
 
 
 def _find_python_with_pip() -> str:
-    """Return an interpreter that has pip. A release's environment has none, nor does one that uv created."""
+    """Return a Python interpreter that has pip. Installed releases and environments created by uv lack it."""
     for python in filter(None, (sys.executable, shutil.which("python3"))):
         if subprocess.run([python, "-c", "import pip"], capture_output=True, timeout=60, check=False).returncode == 0:
             return python
     raise ActionFailed("NoPip", "building a release needs pip: install python3-pip, or use a prebuilt release archive")
 
 
-def _prune(directory: Path, kept: int) -> None:
-    for entry in sorted(directory.iterdir(), key=lambda path: path.stat().st_mtime)[:-kept]:
+def _prune(directory: Path, keep_count: int) -> None:
+    """Delete all but the `keep_count` most recently used entries, except those that may still be in use."""
+    for entry in sorted(directory.iterdir(), key=lambda path: path.stat().st_mtime)[:-keep_count]:
         # Host clock: it is compared with a file's modification time.
-        if entry.stat().st_mtime < time.time() - IN_USE_S:
+        if entry.stat().st_mtime < time.time() - RETENTION_MIN_S:
             shutil.rmtree(entry) if entry.is_dir() else entry.unlink()

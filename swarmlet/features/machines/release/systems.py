@@ -63,6 +63,7 @@ def detect_target(os_release: str, machine: str, python: str | None = None) -> T
 
 
 def _select_python(os_release: str, python: str | None) -> str:
+    """Return the Python version of a supported system, or else `python` if releases are built for it."""
     fields = {}
     for key, quoted_value in re.findall(r"(?m)^(\w+)=(.*)$", os_release):
         fields[key] = quoted_value.strip().strip("\"'")

@@ -25,28 +25,34 @@ def create_environment(archive: Path, listing: str, staging: Path, final: Path) 
         archive: The unpacked archive.
         listing: The names of the host's wheels: its file in the archive's `targets` directory.
         staging: A directory that does not exist yet.
-        final: The release's directory, beside the other releases.
+        final: The release's directory, next to the other releases.
     """
     packages = staging / SITE_PACKAGES
 
-    # An installed release with the same wheels donates its dependencies as hard links.
+    # If an installed release has the same wheels, hard-link its dependencies instead of unzipping them again.
     listings = sorted(final.parent.glob(f"*/{LISTING}"), key=lambda path: path.stat().st_mtime, reverse=True)
-    donor = next((path.parent / SITE_PACKAGES for path in listings if path.read_text() == listing), None)
-    if donor is None:
+    reusable_packages = next((path.parent / SITE_PACKAGES for path in listings if path.read_text() == listing), None)
+    if reusable_packages is None:
         for wheel in listing.split():
             if wheel.startswith(PACKED_WHEELS):
-                _add_file(archive / "wheels" / wheel, packages / ".packed" / wheel, None)
+                _add_file(archive / "wheels" / wheel, packages / ".packed" / wheel, installed=None)
                 continue
             with zipfile.ZipFile(archive / "wheels" / wheel) as contents:
                 contents.extractall(packages)
     else:
-        own_code = {str(donor): ["swarmlet"]}
-        shutil.copytree(donor, packages, copy_function=os.link, ignore=lambda parent, _: own_code.get(parent, []))
+        excluded_by_directory = {str(reusable_packages): ["swarmlet"]}
+        shutil.copytree(
+            reusable_packages,
+            packages,
+            copy_function=os.link,
+            ignore=lambda parent, _: excluded_by_directory.get(parent, []),
+        )
 
+    # Add swarmlet's own code.
     for source in (archive / "swarmlet").rglob("*"):
         if source.is_file():
             name = source.relative_to(archive)
-            _add_file(source, packages / name, donor / name if donor else None)
+            _add_file(source, packages / name, reusable_packages / name if reusable_packages else None)
 
     # A dependency may ship files that are not meant to compile, so the result is ignored.
     compileall.compile_dir(packages, ddir=final / SITE_PACKAGES, quiet=2)
@@ -57,6 +63,7 @@ def create_environment(archive: Path, listing: str, staging: Path, final: Path) 
 
 
 def _add_file(source: Path, target: Path, installed: Path | None) -> None:
+    """Copy `source` to `target`. If the `installed` file is identical, hard-link it and its bytecode instead."""
     target.parent.mkdir(parents=True, exist_ok=True)
     if installed is None or not installed.is_file() or installed.read_bytes() != source.read_bytes():
         shutil.copyfile(source, target)
@@ -72,6 +79,7 @@ def _add_file(source: Path, target: Path, installed: Path | None) -> None:
 
 
 def _write_programs(staging: Path, final: Path) -> None:
+    """Write the virtual environment's pyvenv.cfg and launchers, with paths that point into `final`."""
     python = Path(sys.executable).resolve()
     (staging / "pyvenv.cfg").write_text(f"home = {python.parent}\ninclude-system-site-packages = false\n")
     (staging / "bin").mkdir()

@@ -1,4 +1,4 @@
-"""The routes that test the cluster and new hosts. They work without a leader, when they are needed most."""
+"""Routes that test the cluster and new hosts. They work without a leader, since that is when they are needed most."""
 
 import asyncio
 
@@ -27,7 +27,10 @@ routes = Routes()
 async def examine_cluster(call: Call) -> list[CheckResultView]:
     """Check quorum, nodes, replication lag, versions, clocks and certificates, and probe the links between nodes."""
     agent = call.agent
-    return [CheckResultView.from_sources(result, scope="cluster") for result in check_cluster(await _facts(agent))]
+    return [
+        CheckResultView.from_sources(result, scope="cluster")
+        for result in check_cluster(await _collect_cluster_facts(agent))
+    ]
 
 
 @routes.handle(endpoints.SEND_PROBES, by_voter=True)
@@ -40,7 +43,8 @@ async def send_probes(call: Call[ProbeRequest]) -> ProbeReply:
     return ProbeReply(connected=connected)
 
 
-async def _facts(agent: AgentContext) -> ExaminedCluster:
+async def _collect_cluster_facts(agent: AgentContext) -> ExaminedCluster:
+    """Gather the input of the cluster checks, which includes probing the clocks and links of all live nodes."""
     snapshot = agent.take_snapshot()
     raft = agent.consensus.raft
     members = sorted({agent.node_id, *snapshot.state.nodes, *snapshot.voters}, key=snapshot.node_name)
@@ -48,18 +52,19 @@ async def _facts(agent: AgentContext) -> ExaminedCluster:
     positions, surveys = await asyncio.gather(agent.log_positions.fetch(), agent.get(ClusterProber).probe_nodes(alive))
 
     voters = voters_view(snapshot, raft.membership, raft.term, positions)
-    logs = {voter.id: voter for voter in voters.items}
+    raft_members = {voter.id: voter for voter in voters.items}
     return ExaminedCluster(
-        nodes=tuple(_node(snapshot, node, logs.get(node), surveys.get(node)) for node in members),
+        nodes=tuple(_collect_node_facts(snapshot, node, raft_members.get(node), surveys.get(node)) for node in members),
         leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,
         certificate_alarm_s=CERTIFICATE_LIFETIME_S - ALARM_AFTER_S,
         certificate_problems=tuple(list_certificate_problems(snapshot.state, snapshot.now)),
     )
 
 
-def _node(
-    snapshot: ClusterSnapshot, node: NodeId, log: VoterView | None, survey: NodeProbeResult | None
+def _collect_node_facts(
+    snapshot: ClusterSnapshot, node: NodeId, raft_member: VoterView | None, survey: NodeProbeResult | None
 ) -> ExaminedNode:
+    """Combine the facts about one node. `survey` holds its probe results, and is None if the node is down."""
     observed = snapshot.observed.nodes.get(node)
     certificate = snapshot.state.tables[NODE_CERTIFICATES].objects.get(node)
     return ExaminedNode(
@@ -69,11 +74,11 @@ def _node(
         port=observed.address.port if observed else 0,
         is_outbound_only=observed is not None and observed.connectivity.is_outbound_only,
         is_alive=survey is not None,
-        votes=log is not None and log.votes,
+        votes=raft_member is not None and raft_member.votes,
         version=observed.facts.version if observed and observed.facts else "",
         level=observed.level if observed else 0,
-        health=log.health if log else "unknown",
-        lag=log.lag if log else None,
+        health=raft_member.health if raft_member else "unknown",
+        lag=raft_member.lag if raft_member else None,
         certificate_left_s=certificate.value.expires_at - snapshot.now if certificate else None,
         problems=observed.node_problems.messages if observed else (),
         survey=survey or NodeProbeResult(),

@@ -49,5 +49,5 @@ async def record_release(call: Call[ReleaseRequest]) -> ReleasesView:
 
     await call.commit(partial(build_manifest_record, manifest=manifest))
     await call.commit(build)
-    # A concurrent upload must not appear as this one.
+    # Report this request's release, even if a concurrent upload has replaced it in the state since the commit.
     return ReleasesView.from_sources(get_releases(agent.consensus.replica.state).model_copy(update=fields))

@@ -52,6 +52,7 @@ async def start_upgrade(call: Call[UpgradeRequest]) -> UpgradeView:
         if release is None or release.digest != request.digest:
             raise web.HTTPConflict(text=f"{request.digest[:12]} is not the latest upload: upload it first")
         current = get_releases(state).current
+        # Node pools may later create servers for any platform that the current release supports.
         pool_targets = current.targets if current and state.node_pools else ()
         if refusals := find_refusals(release, state.active_feature_level, survey, pool_targets):
             raise web.HTTPConflict(text=f"nothing was changed: {'; '.join(refusals)}")
@@ -61,7 +62,7 @@ async def start_upgrade(call: Call[UpgradeRequest]) -> UpgradeView:
         upgrade = Upgrade(id=secrets.token_hex(8), release=release, step_started_at=survey.now, **limits)
         upgrade_write = build_write(upgrade, state.upgrade, reason)
         release_change = build_release_change(state, reason, survey.now, target=release)
-        # The release was checked against the current feature level.
+        # The release was checked against the current feature level, so the commit must fail if that level changes.
         preconditions = [state.feature_level.unchanged_precondition] if state.feature_level else []
         return upgrade_write.merge(release_change).with_preconditions(*preconditions)
 

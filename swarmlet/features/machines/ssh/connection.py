@@ -24,6 +24,7 @@ OUTPUT_BYTES_MAX = 1024 * 1024
 ERROR_LINES_MAX = 3
 ERROR_CHARS_MAX = 600
 SSH_FAILED = 255
+"""The exit status with which ssh reports its own errors."""
 GREETING = "swarmlet-login"
 LOGIN = f"""
 if [ "$(id -u)" = 0 ]; then privilege=root
@@ -33,6 +34,7 @@ else privilege=password; fi
 echo; echo "{GREETING} $(id -u) $privilege"
 while read -r _; do :; done
 """
+"""Prints the greeting, the user ID and how to become root, and then idles to keep the SSH connection open."""
 SUDO_WITH_PASSWORD = r"""
 IFS= read -r password
 directory=$(mktemp -d) && mkfifo "$directory/input" || exit
@@ -43,6 +45,7 @@ status=$?
 kill $! 2>/dev/null; rm -r "$directory"
 exit $status
 """
+"""Runs its arguments with sudo. The first input line is the password, and the rest is the command's input."""
 PREAMBLE = "export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin; umask 022; cd /\n"
 WRONG_PASSWORD = "sudo rejected the password: try again with the password of that user"
 KNOWN_FAILURES = {
@@ -54,6 +57,7 @@ KNOWN_FAILURES = {
     "incorrect password attempt": WRONG_PASSWORD,
     "Authentication failed, try again": WRONG_PASSWORD,  # sudo-rs
 }
+"""Maps a phrase in the error output of ssh or sudo to the explanation that the user gets instead."""
 
 
 class HostFailed(ActionFailed):
@@ -84,6 +88,7 @@ class HostConnection:
         for process in self._processes:
             process.kill()
             process.wait()
+        # The first process is the idle login session, whose input was left open to keep it running.
         if self._processes and (idle_input := self._processes[0].stdin):
             idle_input.close()
 
@@ -129,18 +134,18 @@ class HostConnection:
         elif self.user_id != 0:
             argv = ["sudo", "-n", "--", *argv]
 
-        with self._start(argv, timeout_s) as (process, errors, advanced):
+        with self._start(argv, timeout_s) as (process, errors, made_progress):
             assert process.stdin is not None
-            with suppress(BrokenPipeError), process.stdin:  # the exit status tells why it stopped reading
+            with suppress(BrokenPipeError), process.stdin:  # if the script exits early, its status is reported
                 if self.needs_password:
                     process.stdin.write(f"{self.password}\n".encode())
                 while stdin is not None and (chunk := stdin.read(INPUT_CHUNK_BYTES)):
                     process.stdin.write(chunk)
-                    advanced.set()
+                    made_progress.set()
 
             lines = []
             for line in _read_lines(process):
-                advanced.set()
+                made_progress.set()
                 lines.append(line)
                 on_line(line)
             status = process.wait()
@@ -157,7 +162,10 @@ class HostConnection:
     def _start(
         self, argv: list[str], timeout_s: float
     ) -> Iterator[tuple["subprocess.Popen[bytes]", IO[bytes], threading.Event]]:
-        """Yield a running ssh, its standard error, and an event to set on progress. Without that, it is killed."""
+        """Start ssh with a remote command, and yield the process, its stderr file, and a progress event.
+
+        A watchdog thread kills the process if the caller does not set the event for `timeout_s`.
+        """
         with tempfile.TemporaryFile() as errors:
             try:
                 command = self._build_command(shlex.join(argv))
@@ -165,24 +173,25 @@ class HostConnection:
             except OSError as error:
                 raise HostFailed(self.destination, f"ssh cannot be run ({error}): install OpenSSH") from error
             self._processes.append(process)
-            advanced = threading.Event()
-            ended = threading.Event()
+            made_progress = threading.Event()
+            is_finished = threading.Event()
 
             def kill_when_stalled() -> None:
-                while not ended.is_set() and not self._is_closed and advanced.wait(timeout_s):
-                    advanced.clear()
-                if not ended.is_set():
+                while not is_finished.is_set() and not self._is_closed and made_progress.wait(timeout_s):
+                    made_progress.clear()
+                if not is_finished.is_set():
                     process.kill()
 
             threading.Thread(target=kill_when_stalled, daemon=True).start()
             try:
-                yield process, errors, advanced
+                yield process, errors, made_progress
             finally:
-                ended.set()
-                advanced.set()
+                is_finished.set()
+                made_progress.set()
 
 
 def _read_lines(process: "subprocess.Popen[bytes]") -> Iterator[str]:
+    """Yield the lines of a process's output, up to `OUTPUT_BYTES_MAX` in total."""
     assert process.stdout is not None
     remaining_bytes = OUTPUT_BYTES_MAX
     with process.stdout:
@@ -198,8 +207,8 @@ def _read_text(file: IO[bytes]) -> str:
 
 def _summarize(errors: str) -> str:
     """Reduce the error output of ssh, sudo or a script to one line."""
-    for sign, problem in KNOWN_FAILURES.items():
-        if sign in errors:
+    for phrase, problem in KNOWN_FAILURES.items():
+        if phrase in errors:
             return problem
 
     messages = []

@@ -18,6 +18,7 @@ EXPLANATIONS = {
     "model_type": "expected keys and values",
     "string_pattern_mismatch": "expected lower-case letters, digits and '-'",
 }
+"""Plainer messages for some of pydantic's error types."""
 
 
 class DeclaredHost(FrozenModel):
@@ -31,7 +32,7 @@ class DeclaredHost(FrozenModel):
 
 
 def _expand_short_form(host: object) -> object:
-    """Expand `[NAME=]DESTINATION`."""
+    """Convert a `[NAME=]DESTINATION` string to the fields of a `DeclaredHost`."""
     if not isinstance(host, str):
         return host
     name, _, destination = host.rpartition("=")
@@ -50,7 +51,8 @@ class Declaration(FrozenModel):
 
 def parse_document(kind: type[ModelT], text: str, filename: str) -> ModelT:
     """Parse a pool file. Raises `SwarmletError`."""
-    parse_yaml_tree(text, filename)  # unlike the loader, it rejects a repeated key, which would hide a setting
+    # Parse once only to reject repeated keys. `yaml.safe_load` would silently keep the last value.
+    parse_yaml_tree(text, filename)
     try:
         return validate_document(kind, yaml.safe_load(text), f"{filename}: ")
     except yaml.YAMLError as error:
@@ -62,11 +64,11 @@ def validate_document(kind: type[ModelT], document: object, origin: str = "") ->
     try:
         return kind.model_validate(document)
     except ValidationError as error:
-        fault = error.errors()[0]
-        place = ""
-        for part in fault["loc"]:
-            place += f"[{part}]" if isinstance(part, int) else f".{part}"
-        place = place.lstrip(".")
-        default_cause = fault["msg"].removeprefix("Value error, ").replace("Input should be", "expected")
-        cause = EXPLANATIONS.get(fault["type"], default_cause)
-        raise ActionFailed("BadMachines", f"{origin}{place or 'top level'}: {cause}") from None
+        first_error = error.errors()[0]
+        key_path = ""
+        for part in first_error["loc"]:
+            key_path += f"[{part}]" if isinstance(part, int) else f".{part}"
+        key_path = key_path.lstrip(".")
+        default_cause = first_error["msg"].removeprefix("Value error, ").replace("Input should be", "expected")
+        cause = EXPLANATIONS.get(first_error["type"], default_cause)
+        raise ActionFailed("BadMachines", f"{origin}{key_path or 'top level'}: {cause}") from None

@@ -11,7 +11,7 @@ from swarmlet.model.ids import PEER_PORT
 IpAddress = IPv4Address | IPv6Address
 
 LISTENERS = "swarmlet-reach"
-"""The transient unit of `probing`. An interrupted run may have left it."""
+"""The name of the transient systemd unit that listens for connectivity probes. An interrupted run may leave it."""
 INSPECT = (
     f"set +e; systemctl stop {LISTENERS} 2>/dev/null"
     + r"""
@@ -52,11 +52,11 @@ listing routes </proc/net/route
 exit 0
 """
 )
-"""Takes the IP address of a voter, if the cluster exists."""
+"""The shell script that prints a `fact:KEY=VALUE` line per fact. Its optional argument is a voter's IP address."""
 
 
 class Collision(NamedTuple):
-    """Something on a host that is in a node's way, with its remedy."""
+    """A conflict on a host, such as a port in use, that hinders a new node. The message includes the remedy."""
 
     message: str
     is_fatal: bool = True
@@ -67,6 +67,7 @@ class HostFacts(NamedTuple):
 
     os_release: str
     machine: str
+    """The CPU architecture, as `uname -m` prints it."""
     hostname: str
     instance: str
     """Identifies the running system. Unlike /etc/machine-id, it differs between clones of one disk."""
@@ -88,15 +89,18 @@ class HostFacts(NamedTuple):
     """The name that an earlier setup chose."""
     has_certificate: bool = False
     has_run: bool = False
+    """Whether an agent has ever run with this data directory."""
     is_running: bool = False
     needs_sudo_rule: bool = False
     """True if the user could not reach the API without typing a password."""
     sockets: str = ""
+    """The output of `ss`."""
     routes: str = ""
+    """The content of /proc/net/route."""
     ruleset: str = ""
-    """The output of `ss` and of `nft list ruleset`, and /proc/net/route."""
+    """The output of `nft list ruleset`."""
     nat_address: IpAddress | None = None
-    """The address of its SSH destination, if that is public and on none of its interfaces."""
+    """The public address by which SSH reaches the host, if no interface has it, as behind 1:1 NAT."""
     collisions: tuple[Collision, ...] = ()
 
 
@@ -114,7 +118,7 @@ def parse_facts(output: str, *, needs_password: bool) -> HostFacts:
         instance=reported["instance"],
         addresses=tuple(filter(None, map(parse_ip, reported["addresses"].split()))),
         routed_address=parse_ip(reported["routed"]),
-        python=".".join(reported["python"].removeprefix("Python ").split(".")[:2]),
+        python=".".join(reported["python"].removeprefix("Python ").split(".")[:2]),  # major and minor version
         has_systemd=bool(reported["systemd"]),
         has_podman=bool(reported["podman"]),
         release_id=reported["release"],

@@ -1,8 +1,8 @@
 """Deciding which steps turn hosts into nodes.
 
-A plan follows from what is on the hosts and in the cluster, and no progress is recorded anywhere else. An interrupted
-setup therefore resumes with its missing steps, and a finished one has none. If any host is unsuitable, there is no plan
-for the others either.
+A plan is derived only from the current state of the hosts and the cluster; progress is not recorded anywhere. An
+interrupted setup therefore resumes with its missing steps. If any host is unsuitable, no host gets a plan.
+The "founder" is the first host of a new cluster.
 """
 
 import re
@@ -44,7 +44,7 @@ class Member(NamedTuple):
     role: NodeRole
     ssh: str
     peer: Peer | None = None
-    """None unless it is alive."""
+    """The addresses at which its connectivity is tested. None unless the node is alive."""
     is_outbound_only: bool = False
 
 
@@ -58,10 +58,11 @@ class SetupInputs(NamedTuple):
     restores_cluster: bool = False
     """Whether it founds the cluster from a backup."""
     is_founder_known: bool = False
-    """Whether the context names the first host already. A cluster on that host is then ours, and not a foreign one."""
+    """Whether the user's CLI context already names the first host, so that a cluster found there is our own."""
     has_ssh_context: bool = True
-    """Whether the voters become addresses of the user's context."""
+    """Whether the user's CLI context reaches the API over SSH, so that new voters are added to it."""
     reach: Reach = Reach({})
+    """The results of the connectivity tests between the hosts. Empty before those tests."""
 
 
 class HostPlan(FrozenModel):
@@ -85,8 +86,9 @@ class Unsuitable(SwarmletError):
 def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInputs) -> list[HostPlan]:
     """Return a plan for each host. Raises `ActionFailed` with a line for each unsuitable host."""
     members = {member.id: member for member in inputs.members}
-    owners = {member.name: member.id for member in inputs.members}
+    owner_by_name = {member.name: member.id for member in inputs.members}
     peers = [member.peer for member in inputs.members if member.peer]
+    # Count the existing voters, and the new hosts that the user has declared as voters.
     voter_count = sum(member.role is NodeRole.VOTER and not member.is_outbound_only for member in inputs.members)
     voter_count += sum(host.role is NodeRole.VOTER and facts.node_id not in members for host, facts in hosts)
 
@@ -97,17 +99,20 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
         member = members.get(facts.node_id)
         is_founder = inputs.creates_cluster and index == 0
         try:
+            # Reject a host that is listed twice: it has the boot identity or the node ID of an earlier one.
             for identity in filter(None, (facts.instance, facts.node_id)):
                 if identity in destination_by_identity:
-                    twin = destination_by_identity[identity]
-                    raise Unsuitable(f"it is the same host as {twin}, or a copy of its disk: list it once")
+                    earlier_destination = destination_by_identity[identity]
+                    raise Unsuitable(
+                        f"it is the same host as {earlier_destination}, or a copy of its disk: list it once"
+                    )
                 destination_by_identity[identity] = host.ssh
-            _check_membership(facts, member, is_ours=is_founder and inputs.is_founder_known and not members)
+            _check_membership(facts, member, is_own_new_cluster=is_founder and inputs.is_founder_known and not members)
             _check_role(host, member, is_founder)
 
             name = _choose_name(host, facts)
             is_outbound_only = inputs.reach.is_outbound_only(name) or bool(member and member.is_outbound_only)
-            # Members and declared voters are in `voter_count` already.
+            # Choose the role. Only an automatically chosen voter is not included in `voter_count` yet.
             if member:
                 role = member.role
             elif host.role:
@@ -130,11 +135,12 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
                 steps=(),
             )
 
-            _claim(plan, owners, member.id if member else host.ssh, inputs.members)
+            _reserve_name(plan, owner_by_name, member.id if member else host.ssh, inputs.members)
             _check_collisions(facts)
+            # Connectivity is checked only for a host whose agent has never run.
             if not facts.has_run:
                 peer = _describe_peer(plan, facts)
-                _check_families(peer, peers)
+                _check_ip_versions(peer, peers)
                 peers.append(peer)
                 _check_reach(plan, inputs.reach, is_founder)
             steps = tuple(_list_steps(plan, facts, member, inputs, is_founder))
@@ -148,7 +154,10 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
 
 
 def list_peers(hosts: Sequence[tuple[HostPlan, HostFacts]], members: Sequence[Member]) -> list[Peer]:
-    """Return the members that accept connections and the hosts whose agents have never run, voters first."""
+    """Return the peers whose connectivity is tested, voters first.
+
+    These are the live members that accept connections, and the hosts whose agents have never run.
+    """
     voters: list[Peer] = []
     workers: list[Peer] = []
     for member in members:
@@ -163,7 +172,10 @@ def list_peers(hosts: Sequence[tuple[HostPlan, HostFacts]], members: Sequence[Me
 
 
 def fit_release(plan: HostPlan, facts: HostFacts, release_id: str, targets: Sequence[Target]) -> HostPlan:
-    """Return the plan without its installation if the host has that release. Raises `ActionFailed` if it cannot."""
+    """Return the plan, without its install step if the host already has the release.
+
+    Raises `ActionFailed` if the release is not built for the host's Python version and architecture.
+    """
     if Step.INSTALL not in plan.steps or facts.release_id == release_id:
         return plan.model_copy(update={"steps": tuple(step for step in plan.steps if step is not Step.INSTALL)})
     if plan.target not in targets:
@@ -174,8 +186,9 @@ def fit_release(plan: HostPlan, facts: HostFacts, release_id: str, targets: Sequ
 
 
 def _check_system(host: DeclaredHost, facts: HostFacts) -> Target:
-    is_allowed = host.allow_unsupported_os and facts.has_podman
-    target = detect_target(facts.os_release, facts.machine, facts.python if is_allowed else None)
+    """Return the host's Python version and architecture. Raises `SwarmletError` if its system is unsupported."""
+    may_be_unsupported = host.allow_unsupported_os and facts.has_podman
+    target = detect_target(facts.os_release, facts.machine, facts.python if may_be_unsupported else None)
     if not facts.has_systemd:
         raise Unsuitable("it does not run systemd, which must start the agent: use a host that does")
     if facts.python not in ("", target.python):
@@ -183,8 +196,10 @@ def _check_system(host: DeclaredHost, facts: HostFacts) -> Target:
     return target
 
 
-def _check_membership(facts: HostFacts, member: Member | None, *, is_ours: bool) -> None:
-    if (facts.has_certificate or facts.has_run or facts.is_running) and member is None and not is_ours:
+def _check_membership(facts: HostFacts, member: Member | None, *, is_own_new_cluster: bool) -> None:
+    """Raise `Unsuitable` if the host has been a node, but is not a member of this cluster."""
+    has_been_node = facts.has_certificate or facts.has_run or facts.is_running
+    if has_been_node and member is None and not is_own_new_cluster:
         raise Unsuitable(
             "it belongs to another cluster, or was removed from this one: 'swarmlet context create' connects to that "
             "cluster, and 'swarmlet uninstall --purge' on the host deletes its membership and its data"
@@ -192,6 +207,7 @@ def _check_membership(facts: HostFacts, member: Member | None, *, is_ours: bool)
 
 
 def _check_role(host: DeclaredHost, member: Member | None, is_founder: bool) -> None:
+    """Raise `Unsuitable` if the requested role differs from a member's role, or the first host would not vote."""
     if member and host.role not in (None, member.role):
         command = "promote" if host.role is NodeRole.VOTER else "demote"
         raise Unsuitable(f"it has the role {member.role}: change that with 'swarmlet node {command} {member.name}'")
@@ -205,33 +221,41 @@ def _check_collisions(facts: HostFacts) -> None:
 
 
 def _describe_peer(plan: HostPlan, facts: HostFacts) -> Peer:
+    """Return the addresses and port at which other nodes may reach a planned host, main address first."""
     address = ip_address(plan.address)
-    others = () if plan.is_address_fixed and address in facts.addresses else facts.addresses
-    return Peer(plan.name, tuple(dict.fromkeys((address, *others))), facts.port)
+    # A node that is configured with one of its local addresses uses only that address.
+    other_addresses = () if plan.is_address_fixed and address in facts.addresses else facts.addresses
+    return Peer(plan.name, tuple(dict.fromkeys((address, *other_addresses))), facts.port)
 
 
-def _check_families(peer: Peer, others: Sequence[Peer]) -> None:
+def _check_ip_versions(peer: Peer, others: Sequence[Peer]) -> None:
+    """Raise `Unsuitable` if the peer shares no IP version (IPv4 or IPv6) with one of the other peers."""
     versions = {address.version for address in peer.addresses}
     for other in others:
         if versions.isdisjoint(address.version for address in other.addresses):
             address = peer.addresses[0]
-            foreign = other.addresses[0]
+            other_address = other.addresses[0]
             problem = (
-                f"it has only IPv{address.version} ({address}), and {other.name} only IPv{foreign.version} ({foreign})"
+                f"it has only IPv{address.version} ({address}), "
+                f"and {other.name} only IPv{other_address.version} ({other_address})"
             )
             raise Unsuitable(f"{problem}: give one of them an address of the other kind")
 
 
 def _check_reach(plan: HostPlan, reach: Reach, is_founder: bool) -> None:
+    """Raise `Unsuitable` if a required connection failed its test, or if a voter would accept no connections."""
     if problem := reach.find_problem(plan.name):
         raise Unsuitable(problem)
     if reach.is_outbound_only(plan.name) and plan.role is NodeRole.VOTER:
-        first = reach.find_reachable_host() or "a host that accepts connections"
-        role, remedy = ("the first host", f"list {first} first") if is_founder else ("a voter", "make it a worker")
+        reachable_host = reach.find_reachable_host() or "a host that accepts connections"
+        role, remedy = (
+            ("the first host", f"list {reachable_host} first") if is_founder else ("a voter", "make it a worker")
+        )
         raise Unsuitable(f"{reach.describe_silence(plan.name)}, which {role} must: open or forward them, or {remedy}")
 
 
 def _choose_name(host: DeclaredHost, facts: HostFacts) -> str:
+    """Return the node's name: from an earlier setup, else from the user, else derived from the hostname."""
     if facts.node_name and host.name not in (None, facts.node_name):
         raise Unsuitable(f"it is set up as {facts.node_name}, and a node cannot be renamed: use that name")
     from_hostname = re.sub(r"[^a-z0-9_-]", "-", facts.hostname.partition(".")[0].lower()).strip("-_")
@@ -242,33 +266,38 @@ def _choose_name(host: DeclaredHost, facts: HostFacts) -> str:
 
 
 def _find_fixed_address(facts: HostFacts, member: Member | None, inputs: SetupInputs, name: str) -> IpAddress | None:
-    """Return the address that is configured, selected by the user or needed behind NAT. None means the routed one."""
-    current = (member and member.address) or facts.configured_address
-    if current:
-        if inputs.network is not None and current not in inputs.network:
-            raise Unsuitable(f"it is set up with the address {current}: change that in /etc/swarmlet/node.toml")
-        return current
+    """Return the address to write to the node's configuration, or None to let the node use its routed address.
 
-    if facts.nat_address and not inputs.network and not inputs.reach.contradicts(name, facts.nat_address):
+    In order of precedence: its existing address, its public address behind NAT, or a local address within `--network`.
+    """
+    existing_address = (member and member.address) or facts.configured_address
+    if existing_address:
+        if inputs.network is not None and existing_address not in inputs.network:
+            raise Unsuitable(
+                f"it is set up with the address {existing_address}: change that in /etc/swarmlet/node.toml"
+            )
+        return existing_address
+
+    if facts.nat_address and not inputs.network and not inputs.reach.is_unreachable_at(name, facts.nat_address):
         return facts.nat_address
 
-    allowed = [address for address in facts.addresses if inputs.network is None or address in inputs.network]
-    if facts.routed_address in allowed:
+    allowed_addresses = [address for address in facts.addresses if inputs.network is None or address in inputs.network]
+    if facts.routed_address in allowed_addresses:
         return facts.routed_address if inputs.network else None
 
     # Without a usable route, the choice must be unambiguous. IPv4 is preferred.
     address_list = ", ".join(map(str, facts.addresses)) or "none"
-    if not allowed and inputs.network:
+    if not allowed_addresses and inputs.network:
         raise Unsuitable(f"none of its addresses ({address_list}) is in {inputs.network}: attach it to that network")
-    preferred = [address for address in allowed if address.version == 4] or allowed
+    preferred = [address for address in allowed_addresses if address.version == 4] or allowed_addresses
     if len(preferred) != 1:
         raise Unsuitable(f"the address for the other nodes is unclear ({address_list}): select it with --network")
     return preferred[0]
 
 
-def _claim(plan: HostPlan, owners: dict[str, str], owner: str, members: Sequence[Member]) -> None:
-    """Reserve a plan's name in `owners`."""
-    if owners.setdefault(plan.name, owner) != owner:
+def _reserve_name(plan: HostPlan, owner_by_name: dict[str, str], owner: str, members: Sequence[Member]) -> None:
+    """Reserve the plan's node name for `owner`, a node ID or SSH destination. Raises `Unsuitable` if it is taken."""
+    if owner_by_name.setdefault(plan.name, owner) != owner:
         remedy = f"choose another, as in NAME={plan.ssh}"
         if any(member.name == plan.name for member in members):
             remedy += ", or remove a node that is gone with 'swarmlet node rm'"
@@ -278,7 +307,8 @@ def _claim(plan: HostPlan, owners: dict[str, str], owner: str, members: Sequence
 def _list_steps(
     plan: HostPlan, facts: HostFacts, member: Member | None, inputs: SetupInputs, is_founder: bool
 ) -> Iterator[Step]:
-    # A member keeps its release: changing that is an upgrade.
+    """Yield the setup steps that a host still needs, in order."""
+    # A host that has joined keeps its installed release. Only an upgrade changes that.
     if not (facts.is_running or (facts.has_certificate and facts.release_id)):
         yield Step.INSTALL
     if facts.needs_sudo_rule and plan.role is NodeRole.VOTER and inputs.has_ssh_context:
@@ -291,4 +321,4 @@ def _list_steps(
             yield Step.JOIN
         yield Step.START
     if member is None or member.ssh != plan.ssh:
-        yield Step.RECORD
+        yield Step.RECORD  # store the SSH destination in the node's record

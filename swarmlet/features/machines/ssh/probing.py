@@ -1,6 +1,6 @@
-"""Receiving and sending probes on hosts that have only systemd and bash.
+"""Testing connectivity between hosts that have only systemd and bash, by sending secret tokens to listeners.
 
-The listeners are a transient unit, so systemd removes them and their files also if the command is killed.
+The listeners are a transient systemd unit, so systemd removes them and their files even if this command is killed.
 """
 
 import io
@@ -14,7 +14,8 @@ from swarmlet.features.machines.ssh.reach import Probe
 
 LIFETIME_S = 600
 TIMEOUT_S = 240.0
-# Waits until a token from the host itself has been recorded, and so those that arrived before it.
+# Defines `flush PROTOCOL PORT TOKEN`, which sends a token to the host's own listener until it is recorded. That proves
+# that the listener works, and that all tokens which arrived earlier are recorded too.
 FLUSH = f"""
 flush() {{
   timeout 30 bash -c 'until grep -qs "$2" /run/{LISTENERS}/$0; do echo "$2" >/dev/$0/127.0.0.1/$1; sleep .1; done' \\
@@ -22,6 +23,7 @@ flush() {{
   echo "it cannot listen on $1 port $2 for a test: see 'journalctl -u {LISTENERS}'" >&2; exit 1
 }}
 """
+# Starts listeners that append tokens to the files `tcp` and `udp`. $1 is the agent's port and $2 the relay port.
 LISTEN = f"""{FLUSH}
 systemd-run --quiet --collect --unit={LISTENERS} --uid=nobody -p RuntimeDirectory={LISTENERS} -p LimitFSIZE=1M \\
   -p RuntimeMaxSec={LIFETIME_S} -p TasksMax=500 -p LogLevelMax=warning sh -c "cd /run/{LISTENERS}
@@ -29,11 +31,14 @@ systemd-run --quiet --collect --unit={LISTENERS} --uid=nobody -p RuntimeDirector
   exec systemd-socket-activate --listen=$1 --datagram --inetd sh -c 'exec cat >>udp'"
 flush tcp "$2" listening; flush udp "$1" listening
 """
+# Prints the recorded tokens. $1 is the agent's port and $2 the prefix of this test's tokens.
 COLLECT = f"""{FLUSH}
 flush udp "$1" collecting
 cat /run/{LISTENERS}/* | grep -ao "$2[0-9]*" | sort -u
 """
-# A listener closes the connection once it has recorded the token. Datagrams may be lost, so they are repeated.
+# Sends one probe per input line `KIND ADDRESS PORT TOKEN`. A TCP listener closes the connection once it has recorded
+# the token. UDP datagrams may be lost, so they are repeated. A cluster member runs no listener, so a `member` probe
+# only connects, and prints the outcome.
 SEND = r"""
 LC_ALL=C xargs -r -L1 -P64 timeout 6 bash -c '
   case $0 in
@@ -46,17 +51,20 @@ LC_ALL=C xargs -r -L1 -P64 timeout 6 bash -c '
 
 
 def create_token_prefix() -> str:
-    """Return the secret beginning of the tokens of one test. A number follows it."""
+    """Return a random prefix for the tokens of one test. Each token is the prefix followed by a number."""
     return f"{secrets.token_hex(8)}-"
 
 
 def start_listening(host: HostConnection, port: int) -> None:
-    """Record the tokens that arrive at the peer ports of a host. Raises `HostFailed`."""
+    """Start listeners on a host's peer ports that record the arriving tokens. Raises `HostFailed`."""
     host.run(LISTEN, str(port), str(port + 1), timeout_s=TIMEOUT_S)
 
 
 def send_probes(host: HostConnection, tokens: Mapping[Probe, str]) -> list[str]:
-    """Send probes. Return the tokens of those that a member accepted, and `TOKEN refused` for those that it refused."""
+    """Send probes from a host, and return the outcomes of the probes that went to existing cluster members.
+
+    Each line is `TOKEN` if the member accepted the connection, or `TOKEN refused` if it refused.
+    """
     script_input = ""
     for probe, token in tokens.items():
         kind = probe.port.protocol if probe.target.is_new else "member"

@@ -1,7 +1,7 @@
-"""Which connections between hosts to test before a setup, and what their results mean.
+"""Choosing the connectivity probes to run before hosts join a cluster, and interpreting their results.
 
 A new host listens on its future ports and records the tokens that arrive, which also proves that an address leads to
-that host. A member's ports belong to its agent, so only TCP connections to them are tested.
+that host. An existing member's ports belong to its agent, so only TCP connections to them are tested.
 """
 
 from collections import defaultdict
@@ -13,15 +13,15 @@ from typing import NamedTuple
 from swarmlet.features.machines.ssh.facts import IpAddress
 from swarmlet.model.ids import PEER_PORT, describe_peer_ports, is_private_address
 
-# A pair is tested if one of the two is a hub, so the number of probes grows linearly.
+# The first peers are "hubs". Only pairs that include a hub are tested, so the number of probes grows linearly.
 HUBS_MAX = 8
 ADDRESSES_MAX = 6
 CLUSTER = "the cluster"
-"""The source of the probes that a voter sends."""
+"""The `Probe.source` of the probes that a voter sends on behalf of the existing cluster."""
 
 
 class Port(Enum):
-    """A port that other nodes connect to."""
+    """A port that other nodes connect to, as its protocol and its offset from the node's peer port."""
 
     AGENT = ("tcp", 0)
     RELAY = ("tcp", 1)
@@ -42,7 +42,7 @@ class Peer(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """One connection or datagram."""
+    """One test connection or datagram, from the peer named `source` to one address and port of `target`."""
 
     source: str
     target: Peer
@@ -51,28 +51,33 @@ class Probe(NamedTuple):
 
 
 class _Path(NamedTuple):
+    """The ports that were found open and closed from one source to one address of a target."""
+
     address: IpAddress
     open: set[Port]
     closed: set[Port]
 
 
 def list_probes(peers: Sequence[Peer]) -> Iterator[Probe]:
-    """Yield the probes for hosts and members. The first ones are the hubs, so list the voters first."""
+    """Yield the probes to run between new hosts and members. List the voters first, so that they become hubs."""
     hubs = peers[:HUBS_MAX]
+    # Probes that new hosts send: to every hub, and, if the sender is a hub itself, to every new host.
     for source, target in permutations(peers, 2):
         if source.is_new and (target in hubs or (source in hubs and target.is_new)):
             ports = list(Port) if target.is_new else [Port.AGENT, Port.RELAY]
-            # At an address that both have, as hosts in two homes may, the source would find itself.
+            # Skip an address that both hosts have, as hosts in two private networks may: the source would reach itself.
             addresses = [address for address in target.addresses if address not in source.addresses]
             for address, port in product(addresses[:ADDRESSES_MAX] or target.addresses[:1], ports):
                 yield Probe(source.name, target, address, port)
 
+    # Probes that the existing cluster sends, if there is one.
     if not all(peer.is_new for peer in peers):
         for target in peers:
             if target.is_new:
                 ports = list(Port)
             elif target in hubs:
-                # A member's data plane may not be running, which a new host could not tell from a firewall's refusal.
+                # Find out whether the member's data plane is running. If it is not, its port refuses connections, which
+                # a new host could not distinguish from a firewall's rejection.
                 ports = [Port.RELAY]
             else:
                 continue
@@ -81,15 +86,16 @@ def list_probes(peers: Sequence[Peer]) -> Iterator[Probe]:
 
 
 class Reach:
-    """The results of the probes. What was not tested is left to the check after the setup."""
+    """The results of the connectivity probes. Untested connections are left to the check after the setup."""
 
     def __init__(self, results: Mapping[Probe, bool], founder: str = "") -> None:
         """Summarize the results. `founder` is the first host of a cluster that does not exist yet."""
         self._founder = founder
         self._paths: dict[str, dict[str, dict[IpAddress, _Path]]] = defaultdict(lambda: defaultdict(dict))
-        """By target, source and address."""
+        """The tested paths, by target name, then source name, then target address."""
         self._targets = {probe.target.name: probe.target for probe in results}
         for (source, target, address, port), has_arrived in results.items():
+            # Probes from the cluster to its own members say nothing about the new hosts.
             if target.is_new or source != CLUSTER:
                 path = self._paths[target.name][source].setdefault(address, _Path(address, set(), set()))
                 if has_arrived:
@@ -98,13 +104,16 @@ class Reach:
                     path.closed.add(port)
 
     def is_outbound_only(self, name: str) -> bool:
-        """Return whether the cluster cannot connect to a host at all, or, if it is the founder, no other host can."""
+        """Return whether a host accepts no connections, as behind a home router.
+
+        An ordinary host is judged by the probes from the cluster or its first host, and the first host by all probes.
+        """
         sources = list(self._paths[name])
         if name != self._founder:
             sources = [source for source in sources if source in (CLUSTER, self._founder)]
         return bool(sources) and not any(self._select_path(source, name).open for source in sources)
 
-    def contradicts(self, name: str, address: IpAddress) -> bool:
+    def is_unreachable_at(self, name: str, address: IpAddress) -> bool:
         """Return whether an address of a host was tested, and nothing arrived there."""
         paths = []
         for paths_by_address in self._paths[name].values():
@@ -113,13 +122,13 @@ class Reach:
         return bool(paths) and not any(path.open for path in paths)
 
     def describe_silence(self, name: str) -> str:
-        """Say where an outbound-only host was tried."""
+        """Return a message that names the addresses and ports at which an outbound-only host did not respond."""
         target = self._targets[name]
         addresses = " or ".join(map(str, target.addresses[:ADDRESSES_MAX]))
         return f"it accepts no connection at {addresses} on {describe_peer_ports(target.port)}"
 
     def find_reachable_host(self) -> str:
-        """Return the name of a host that the founder reaches on all ports, or ""."""
+        """Return the name of a host that the cluster's first host reaches on all ports, or ""."""
         for name in self._targets:
             is_tested = self._founder in self._paths[name]
             if is_tested and not self._select_path(self._founder, name).closed:
@@ -127,7 +136,7 @@ class Reach:
         return ""
 
     def find_problem(self, name: str) -> str:
-        """Describe a connection from or to a new host that is needed and does not work, or return ""."""
+        """Describe a required connection from or to the named new host that does not work, or return ""."""
         pairs = [(source, name) for source in self._paths[name]]
         for target_name in self._targets:
             if name in self._paths[target_name]:
@@ -136,21 +145,30 @@ class Reach:
         for source, target_name in pairs:
             target = self._targets[target_name]
             path = self._select_path(source, target_name)
-            closed = path.closed - ({Port.GOSSIP} if self.is_outbound_only(source) else set())
-            at_fault = target_name if target.is_new and path.open else source
-            if not closed or at_fault != name or self.is_outbound_only(target_name):
+            # A host that accepts no connections works over TCP connections that it opens, so it needs no UDP.
+            closed_ports = path.closed - ({Port.GOSSIP} if self.is_outbound_only(source) else set())
+            # Report each problem for one host only: the target if it is new and partly reachable, else the source.
+            responsible_host = target_name if target.is_new and path.open else source
+            if not closed_ports or responsible_host != name or self.is_outbound_only(target_name):
                 continue
 
-            where = str(path.address) if path.open else " or ".join(map(str, self._paths[target_name][source]))
-            ports = ", ".join(f"{port.protocol.upper()} {target.port + port.offset}" for port in Port if port in closed)
+            tried_addresses = (
+                str(path.address) if path.open else " or ".join(map(str, self._paths[target_name][source]))
+            )
+            ports = ", ".join(
+                f"{port.protocol.upper()} {target.port + port.offset}" for port in Port if port in closed_ports
+            )
             remedy = f"allow {describe_peer_ports(target.port)} in the firewalls of both hosts and their providers"
             if not path.open:
                 remedy += f"; if {target_name} is behind a router, forward these ports to it"
-            return f"{source} cannot reach {target_name} at {where} on {ports}: {remedy}"
+            return f"{source} cannot reach {target_name} at {tried_addresses} on {ports}: {remedy}"
         return ""
 
     def _select_path(self, source: str, target: str) -> _Path:
-        """Return the path that an agent would use: one to the other agent, private first. Else the most open one."""
+        """Return the results for the address of `target` that the agent on `source` would use.
+
+        Addresses with an open agent port are preferred, then those with any open port, then private ones.
+        """
         return min(
             self._paths[target][source].values(),
             key=lambda path: (Port.AGENT in path.closed, not path.open, not is_private_address(str(path.address))),

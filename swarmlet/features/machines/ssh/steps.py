@@ -1,7 +1,7 @@
 """The commands that set up a host, or clean it up.
 
-Each can be repeated, also after an interruption. They hold a lock on the host, because the command of an interrupted
-setup may still be running there when the next one starts.
+Each command is safe to repeat, also after an interruption. Commands that change the host hold a lock there, because a
+command of an interrupted setup may still be running when the next setup starts.
 """
 
 import io
@@ -24,6 +24,7 @@ WITH_LOCK = """
 flock --nonblock /run/swarmlet-setup.lock true || echo "waiting for a step of an earlier run"
 exec flock --close /run/swarmlet-setup.lock sh -ec "$@"
 """
+# Reads a release archive from standard input, verifies it against the digest $1, and runs its installer.
 INSTALL = """
 upload=/var/lib/swarmlet-upload
 trap 'rm -rf $upload' EXIT; trap 'exit 1' HUP PIPE TERM
@@ -33,19 +34,22 @@ echo "$1  release.tar" | sha256sum --check --status || { echo "the upload was da
 tar -xmf release.tar; rm release.tar
 sh install.sh --allow-unsupported-os # the plan has refused such a host unless the user allows it
 """
-# sudo ignores file names with a dot, so a rule takes effect only when it is complete and valid.
+# Installs the sudoers rule $2 for user ID $1. sudo ignores file names with a dot, so the rule takes effect only once it
+# is validated and renamed.
 ALLOW_API = """
 rule=/etc/sudoers.d/swarmlet-$1
 (umask 337; printf %s "$2" >"$rule.new")
 visudo --check --quiet --file "$rule.new"
 mv "$rule.new" "$rule"
 """
+# Runs its arguments, `swarmlet init …`, and also succeeds if an earlier run has created the cluster.
 CREATE = """
 errors=$("$@" 2>&1 >/dev/null) && exit
 case $errors in *"belongs to a cluster already"*) exit 0 ;; esac
 echo "$errors" >&2; exit 1
 """
-# The input assigns the credentials to variables. /run is in memory, and printf is built into the shell.
+# Restores a backup. Standard input holds shell assignments of the repository's credentials. They reach neither the disk
+# nor a process list, because /run is in memory and printf is a shell builtin.
 RESTORE = """
 keys=/run/swarmlet-restore
 trap 'rm -rf $keys' EXIT; trap 'exit 1' HUP PIPE TERM
@@ -82,14 +86,15 @@ def inspect_host(host: HostConnection, voter: str = "") -> HostFacts:
 
 def install_release(host: HostConnection, release: Release, report: Callable[[str], None]) -> None:
     """Upload a release and run its installer, reporting each line that it prints."""
-    _change(host, ":", report=report, timeout_s=INSTALL_TIMEOUT_S)  # during the upload, a wait would go unreported
+    # Take the lock with a no-op first. Output is not read during the upload, so a wait for the lock would be silent.
+    _run_locked(host, ":", report=report, timeout_s=INSTALL_TIMEOUT_S)
     with release.path.open("rb") as archive:
-        _change(host, INSTALL, release.digest, stdin=archive, report=report, timeout_s=INSTALL_TIMEOUT_S)
+        _run_locked(host, INSTALL, release.digest, stdin=archive, report=report, timeout_s=INSTALL_TIMEOUT_S)
 
 
 def add_sudo_rule(host: HostConnection, rule: str) -> None:
     """Install a sudoers rule for the user who is logged in."""
-    _change(host, ALLOW_API, str(host.user_id), rule)
+    _run_locked(host, ALLOW_API, str(host.user_id), rule)
 
 
 def list_node_options(plan: HostPlan, facts: HostFacts, settings: Sequence[str]) -> list[str]:
@@ -104,7 +109,7 @@ def list_node_options(plan: HostPlan, facts: HostFacts, settings: Sequence[str])
 
 def create_cluster(host: HostConnection, options: Sequence[str]) -> None:
     """Make a host the only member of a new cluster, unless an earlier run did. The agent is not started."""
-    _change(host, CREATE, "swarmlet", "init", "--no-start", "--no-token", *options)
+    _run_locked(host, CREATE, "swarmlet", "init", "--no-start", "--no-token", *options)
 
 
 def restore_cluster(
@@ -112,25 +117,27 @@ def restore_cluster(
 ) -> None:
     """Restore a cluster's state and images onto a host, unless an earlier run did. The agent is not started."""
     variables = "".join(f"{name}={shlex.quote(value)}\n" for name, value in access)
-    _change(host, RESTORE, *options, stdin=io.BytesIO(variables.encode()), report=report, timeout_s=RESTORE_TIMEOUT_S)
+    _run_locked(
+        host, RESTORE, *options, stdin=io.BytesIO(variables.encode()), report=report, timeout_s=RESTORE_TIMEOUT_S
+    )
 
 
 def join_cluster(host: HostConnection, options: Sequence[str], token: str, voters: Sequence[str]) -> None:
     """Make a host a member of the token's cluster. The agent is not started."""
-    _change(host, JOIN, *options, "--", "-", *voters, stdin=io.BytesIO(f"{token}\n".encode()))
+    _run_locked(host, JOIN, *options, "--", "-", *voters, stdin=io.BytesIO(f"{token}\n".encode()))
 
 
 def start_agent(host: HostConnection, report: Callable[[str], None]) -> None:
     """Start a member's agent, wait until it knows the leader, and report warnings about the host."""
-    _change(host, START, report=report)
+    _run_locked(host, START, report=report)
 
 
 def uninstall(host: HostConnection) -> None:
     """Remove swarmlet and the node's identity from a host. Its volumes and images directories stay."""
-    _change(host, UNINSTALL)
+    _run_locked(host, UNINSTALL)
 
 
-def _change(
+def _run_locked(
     host: HostConnection,
     script: str,
     *arguments: str,
@@ -138,4 +145,5 @@ def _change(
     report: Callable[[str], None] = lambda _: None,
     timeout_s: float = STEP_TIMEOUT_S,
 ) -> None:
+    """Run a script as root while holding the host's setup lock, and pass each output line to `report`."""
     host.run(WITH_LOCK, script, "swarmlet", *arguments, timeout_s=timeout_s, stdin=stdin, on_line=report)

@@ -1,8 +1,11 @@
-"""The leader's decisions in an upgrade. Pure, and without memory beyond the record, so any leader can resume.
+"""The leader's decisions in a rolling upgrade: which node is ordered to stage, switch, keep or revert next.
 
-- One node is restarted at a time: workers, then voters, then the leader, which first hands over.
-- A voter is restarted only if the others keep a majority. One or two voters cannot, and need only be in sync.
-- Nodes stay on trial until all are healthy, and the upgrade succeeds only once no node can revert by itself.
+The functions are pure, and all progress is in the stored `Upgrade` record, so any leader can resume.
+
+- One node is restarted at a time: workers, then voters, then the leader, which first transfers its leadership.
+- A voter is restarted only if the other voters keep a majority. With one or two voters, they need only be in sync.
+- A restarted node is on trial: it reverts by itself if its new agent fails. The trials end once all nodes are healthy,
+  and the upgrade succeeds once every node has confirmed that.
 - Membership is read in every round, so nodes that join are included, and removed nodes are not waited for.
 """
 
@@ -18,19 +21,20 @@ from swarmlet.model.releases.upgrades import Upgrade, UpgradeOrder, UpgradeState
 from swarmlet.model.voting import majority
 
 STEP_TIMEOUT_S = 900.0
-"""The limit for one step, beyond the health gate's own time. Staging may install distribution packages."""
+"""The time limit of one step, in addition to the health timeout. Staging may install distribution packages."""
 TEXT_CHARS_MAX = 1_000
-SETTLED = (Phase.HEALTHY, Phase.KEPT)
+HEALTHY_PHASES = (Phase.HEALTHY, Phase.KEPT)
 NO_REPORT = NodeReport(obstacle="it does not respond: start it, or see 'swarmlet node rm'")
+"""Stands in for the report of a node that did not respond to the leader's poll."""
 
 
 class Member(Struct, frozen=True):
-    """A node, as one poll found it."""
+    """A node, with its response to the leader's latest poll."""
 
     name: str
     report: NodeReport = NO_REPORT
     is_lost: bool = False
-    """It has been away for longer than its guard needs to revert it."""
+    """Whether it has been down for longer than its guard process needs to revert a failed upgrade."""
 
     def find_obstacle(self, targets: Collection[tuple[str, str]]) -> str:
         """Return why the node cannot be upgraded to a release with these targets, or an empty string."""
@@ -42,7 +46,7 @@ class Member(Struct, frozen=True):
 
 
 class Survey(Struct, frozen=True):
-    """The cluster, as one poll found it."""
+    """The result of polling all nodes once."""
 
     members: Mapping[NodeId, Member]
     voters: frozenset[NodeId]
@@ -50,12 +54,12 @@ class Survey(Struct, frozen=True):
     now: float
 
     def rank(self, node: NodeId) -> tuple[bool, bool, str]:
-        """Return a node's sort key for the order of restarts."""
+        """Return a node's sort key for the order of restarts: workers first, then voters, and the leader last."""
         return node == self.leader, node in self.voters, self.members[node].name
 
 
 class Decision(Struct, frozen=True):
-    """The record to commit if it differs, and the voter that should take over leadership."""
+    """The new upgrade record, to commit if it has changed, and the voter that should take over leadership, if any."""
 
     upgrade: Upgrade
     successor: NodeId | None = None
@@ -70,7 +74,8 @@ def decide(upgrade: Upgrade, survey: Survey) -> Decision:
         if failure := _find_failure(upgrade, upgrade.orders.get(node), member):
             return Decision(begin_rollback(upgrade, f"{member.name}: {failure}", survey.now))
     decision = _advance(upgrade, survey)
-    if is_overdue and decision.upgrade.step_started_at == upgrade.step_started_at:
+    is_same_step = decision.upgrade.step_started_at == upgrade.step_started_at
+    if is_overdue and is_same_step:
         return Decision(begin_rollback(upgrade, f"timed out at: {decision.upgrade.activity}", survey.now))
     return decision
 
@@ -96,12 +101,14 @@ def find_refusals(
 
 def begin_rollback(upgrade: Upgrade, failure: str, now: float) -> Upgrade:
     """Return the record of an upgrade that has failed or was aborted."""
+    # A node that has only staged the release still runs the old one, so it needs no rollback.
     orders = {node: order for node, order in upgrade.orders.items() if order is not UpgradeOrder.STAGE}
     fields = {"state": UpgradeState.ROLLING_BACK, "failure": failure[:TEXT_CHARS_MAX], "orders": orders, "node": None}
     return _update(upgrade, "rolling back", step_started_at=now, **fields).upgrade
 
 
 def _find_failure(upgrade: Upgrade, order: UpgradeOrder | None, member: Member) -> str:
+    """Return why a node makes the whole upgrade fail, or an empty string if it does not."""
     report = member.report
     if report is NO_REPORT:
         return "it is down" if member.is_lost else ""
@@ -113,20 +120,24 @@ def _find_failure(upgrade: Upgrade, order: UpgradeOrder | None, member: Member) 
 
 
 def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
+    """Return the next step of an upgrade in which no node has failed."""
     members = survey.members
     orders = upgrade.orders
     now = survey.now
+    # Do nothing while any node is unreachable or behind in the Raft log.
     absent_names = [member.name for member in members.values() if not member.report.is_in_sync]
     if absent_names:
         return _update(upgrade, f"{min(absent_names)}: waiting for its agent")
 
+    # A node is pending until it runs the new release and, if this upgrade restarted it, has become healthy.
     pending = []
     for node, member in members.items():
-        is_settling = node in orders and member.report.phase not in SETTLED
+        is_settling = node in orders and member.report.phase not in HEALTHY_PHASES
         if member.report.release != upgrade.release.id or is_settling:
             pending.append(node)
 
-    # Once every node runs the release, those with an order are told to keep it.
+    # All nodes are healthy on the new release. Order the restarted ones to keep it, which ends their trials, and
+    # succeed once they have all confirmed.
     if not pending:
         ordered_nodes = members.keys() & orders.keys()
         if all(members[node].report.phase is Phase.KEPT for node in ordered_nodes):
@@ -135,7 +146,8 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
         changes = {} if keep_orders == orders else {"orders": keep_orders, "step_started_at": now}
         return _update(upgrade, "confirming the release on all nodes", **changes)
 
-    # A node that has an order is finished before the next one begins. It installs, restarts and settles.
+    # Finish the node that already has an order before starting another. Each node is ordered to stage (install) the
+    # release and then to switch to it (restart), after which it must stay healthy for the settle time.
     node = min(pending, key=lambda node: (node not in orders, survey.rank(node)))
     name = members[node].name
     report = members[node].report
@@ -152,12 +164,14 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
 
 
 def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
+    """Return the next step of a rollback, which reverts one node at a time."""
     members = survey.members
+    # Wait for the node that is currently reverting, unless it is down or takes too long.
     member = members.get(upgrade.node) if upgrade.node else None
     if member is not None and not (member.report.is_in_sync and member.report.phase is Phase.REVERTED):
         if not (member.is_lost or is_overdue):
             return Decision(upgrade)
-        # Its order stays in the record, so it reverts when it returns.
+        # Continue without this node. Its revert order stays in the record, so it reverts when it returns.
         failure = f"{upgrade.failure}; {member.name} has not confirmed its rollback"[:TEXT_CHARS_MAX]
         return _update(upgrade, upgrade.activity, node=None, failure=failure)
 
@@ -168,23 +182,24 @@ def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
     if not pending:
         return _update(upgrade, "", state=UpgradeState.ROLLED_BACK, node=None)
 
-    # A node that is failing or restarting goes first.
-    node = min(pending, key=lambda node: (members[node].report.phase in SETTLED, survey.rank(node)))
+    # Revert a node that is failing or restarting before the healthy nodes.
+    node = min(pending, key=lambda node: (members[node].report.phase in HEALTHY_PHASES, survey.rank(node)))
     needs_restart = members[node].report.phase is not Phase.REVERTED
-    wait = _prepare_restart(upgrade, survey, node, pending) if needs_restart else None
-    if wait is not None and not (wait.successor and is_overdue):
-        return wait
+    preparation = _prepare_restart(upgrade, survey, node, pending) if needs_restart else None
+    # An overdue leadership transfer is skipped, but a wait that protects the quorum never is.
+    if preparation is not None and not (preparation.successor and is_overdue):
+        return preparation
     return _give_order(upgrade, survey, node, UpgradeOrder.REVERT, "rolling back")
 
 
 def _prepare_restart(upgrade: Upgrade, survey: Survey, node: NodeId, pending: Collection[NodeId]) -> Decision | None:
-    """Return the decision that must precede a node's restart, or None if it may restart now."""
+    """Return what must happen before a node restarts (a wait for quorum or a leadership transfer), or None."""
     name = survey.members[node].name
     voters = survey.voters
     other_voters = survey.members.keys() & (voters - {node})
     ready_voters = [voter for voter in other_voters if survey.members[voter].report.is_in_sync]
 
-    # With one or two voters, the others never form a majority, so all of them are enough.
+    # With one or two voters, the other voters can never form a majority, so it suffices that all of them are ready.
     required_count = min(majority(len(voters)), len(voters) - 1)
     if node in voters and len(ready_voters) < required_count:
         return _update(upgrade, f"{name}: waiting for other voters, since its restart would lose the quorum")
@@ -197,10 +212,12 @@ def _prepare_restart(upgrade: Upgrade, survey: Survey, node: NodeId, pending: Co
 
 
 def _give_order(upgrade: Upgrade, survey: Survey, node: NodeId, order: UpgradeOrder, activity: str) -> Decision:
+    """Return the decision that gives one node a new order, and restarts the step's timeout."""
     orders = upgrade.orders | {node: order}
     name = survey.members[node].name
     return _update(upgrade, f"{name}: {activity}", orders=orders, node=node, step_started_at=survey.now)
 
 
 def _update(upgrade: Upgrade, activity: str, /, **fields: FieldOf[Upgrade]) -> Decision:
+    """Return the decision that changes the record's progress text (`activity`) and the given fields."""
     return Decision(upgrade.model_copy(update={"activity": activity[:TEXT_CHARS_MAX], **fields}))

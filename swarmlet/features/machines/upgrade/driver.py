@@ -1,4 +1,4 @@
-"""The leader's shell around `core`: it polls the nodes, and commits the decisions."""
+"""The leader's loop in a rolling upgrade: poll the nodes, let `core` decide, and commit the decision."""
 
 import asyncio
 from collections.abc import Callable
@@ -30,6 +30,7 @@ class UpgradeDriver:
         self._network = network
         self._now = now
         self.grace_s = grace_s
+        """How long a node may be down before it counts as lost (`scheduling.agent_grace`)."""
 
     async def survey(self, upgrade_id: str = "") -> Survey:
         """Poll all nodes for their releases and their progress in an upgrade."""
@@ -59,19 +60,21 @@ class UpgradeDriver:
         )
 
     async def _step(self, term: Term) -> StepResult:
+        """Run one round: poll the nodes, commit the next step, and transfer leadership if the decision asks for it."""
         consensus = self._consensus
         stored = term.state.upgrade
         assert stored is not None
         survey = await self.survey(stored.value.id)
         term.require_current()
         if consensus.raft.membership.is_joint:
-            return StepResult()
+            return StepResult()  # the set of voters is changing, so the quorum checks would be unreliable
 
         decision = decide(stored.value, survey)
         upgrade = decision.upgrade
         if upgrade != stored.value:
             reason = f"upgrade to {upgrade.release.id}: {upgrade.activity or upgrade.state}"
             transaction = build_write(upgrade, stored, reason)
+            # The upgrade has ended. Clear the target release, and on success make it the cluster's current one.
             if not upgrade.is_active:
                 state = consensus.replica.state
                 has_succeeded = upgrade.state is UpgradeState.SUCCEEDED

@@ -1,8 +1,9 @@
-"""The guard, which installs a release, restarts the agent, and reverts both if the new agent fails.
+"""The upgrade guard: a process that installs a release, restarts the agent, and reverts if the new agent fails.
 
-systemd runs it outside the agent's sandbox while `REQUEST` or `FALLBACK` exists. `FALLBACK` links to the old release
-during a trial, and the guard runs from there. A guard that finds the link at its start was interrupted, as by a reboot,
-and reverts. An unexpected error has the same effect, since systemd starts the guard again.
+systemd runs the guard outside the agent's sandbox while `REQUEST` or `FALLBACK` exists. A trial is the time from the
+restart until the leader confirms the new release. During it, `FALLBACK` links to the old release, from which the guard
+runs. If that link exists when the guard starts, an earlier guard was interrupted, as by a reboot, so the guard reverts.
+An unexpected error has the same effect, since systemd starts the guard again.
 """
 
 import os
@@ -24,6 +25,7 @@ from swarmlet.model.frozen import FieldOf
 from swarmlet.model.releases.upgrades import UpgradeOrder
 
 REQUEST = Path("/run/swarmlet/upgrade-request")
+"""The file through which the agent passes the leader's order to the guard."""
 FALLBACK = layout.ROOT / "fallback"
 DIRECTORY = layout.ROOT / "upgrade"
 STATUS = DIRECTORY / "status.json"
@@ -33,6 +35,7 @@ POLL_S = 0.25
 STOP_TIMEOUT_S = 5.0
 SYSTEMCTL_TIMEOUT_S = 30.0
 STAGE_TIMEOUT_S = 840.0
+ERROR_CHARS_MAX = 500
 
 
 def read_status() -> GuardStatus:
@@ -44,25 +47,29 @@ def main() -> None:
     """Finish an interrupted trial, or carry out the agent's request."""
     status = read_status()
     if FALLBACK.exists():
+        # A trial was interrupted. Unless the new release was already confirmed, return to the old one.
         if status.phase is not Phase.KEPT:
             _revert(status, status.failure or "the host rebooted, or its guard was interrupted")
     elif (request := _take_request()) is None:
         return
     elif request.upgrade != status.upgrade:
+        # The request belongs to a new upgrade, whose first order must be to stage the release.
         if request.order is UpgradeOrder.STAGE:
             _stage(request)
     elif (request.order, status.phase) == (UpgradeOrder.SWITCH, Phase.STAGED):
         _run_trial(status, request)
     elif request.order is UpgradeOrder.REVERT:
+        # Outside a trial, a restart is needed only if the new release was confirmed and is running.
         if (status.phase, request.running) == (Phase.KEPT, status.new):
             _revert(status, "")
         else:
-            _save(status, phase=Phase.REVERTED)
+            _save_status(status, phase=Phase.REVERTED)
     FALLBACK.unlink(missing_ok=True)
     sync_directory(layout.ROOT)
 
 
 def _stage(request: GuardRequest) -> None:
+    """Install the new release and render its systemd units, without activating either, and record the outcome."""
     status = GuardStatus(request.upgrade, old=request.running)
     unpacked = DIRECTORY / "archive"
     try:
@@ -79,23 +86,26 @@ def _stage(request: GuardRequest) -> None:
     except (OSError, SwarmletError, subprocess.TimeoutExpired) as error:
         status = replace(status, phase=Phase.REVERTED, failure=f"the release cannot be installed: {error}")
     shutil.rmtree(unpacked, ignore_errors=True)
-    _save(status)
+    _save_status(status)
 
 
 def _run_trial(status: GuardStatus, switch: GuardRequest) -> None:
+    """Restart the agent on the new release, and watch it until the leader confirms the release or it must revert."""
+    # Save everything that a revert needs before changing anything.
     units = _list_units()
     _copy_units(units, layout.SYSTEM_UNITS, OLD_UNITS)
     _run(STAGE_TIMEOUT_S, "sync", "--file-system", DIRECTORY)  # the new directories must survive a power cut
-    _link(layout.PREVIOUS, status.old)  # which the installer does not prune
-    _link(FALLBACK, status.old)
-    status = _save(status, phase=Phase.SWITCHED, ready_tasks=switch.ready_tasks)
+    _link_to_release(layout.PREVIOUS, status.old)  # the installer never prunes the release with this link
+    _link_to_release(FALLBACK, status.old)
+    status = _save_status(status, phase=Phase.SWITCHED, ready_tasks=switch.ready_tasks)
     trial = Trial(switch, status.new, time.monotonic())
-    # The guard's own units stay as they are until the release has proved itself.
+    # The guard's own units are not replaced until the new release is confirmed.
     old_pid = _activate(status.new, [unit for unit in units if not unit.name.startswith("swarmlet-upgrade")], NEW_UNITS)
     pid = 0
     while True:
+        # Ask systemd until the new agent's process exists (0 means none), and then watch that one process.
         if pid in (0, old_pid):
-            pid = _find_agent()
+            pid = _find_agent_pid()
         has_exited = pid not in (0, old_pid) and not Path(f"/proc/{pid}").exists()
         phase, failure = trial.judge(_take_request(), has_exited, time.monotonic())
         if phase is Phase.REVERTING:
@@ -104,30 +114,31 @@ def _run_trial(status: GuardStatus, switch: GuardRequest) -> None:
             _copy_units(units, NEW_UNITS, layout.SYSTEM_UNITS)
             _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "daemon-reload")
         if phase is not status.phase:
-            status = _save(status, phase=phase)
+            status = _save_status(status, phase=phase)
         if phase is Phase.KEPT:
             return None
         time.sleep(POLL_S)
 
 
 def _revert(status: GuardStatus, failure: str) -> None:
-    _link(FALLBACK, status.old)
+    """Restart the agent on the old release with its old systemd units, and record `failure` as the cause."""
+    _link_to_release(FALLBACK, status.old)
     with suppress(OSError):  # a full disk must not prevent the rest
-        _save(status, phase=Phase.REVERTING, failure=failure)
+        _save_status(status, phase=Phase.REVERTING, failure=failure)
     _activate(status.old, _list_units(), OLD_UNITS)
-    _save(status, phase=Phase.REVERTED, failure=failure)
+    _save_status(status, phase=Phase.REVERTED, failure=failure)
 
 
 def _activate(release: str, units: list[Path], source: Path) -> int:
     """Make a release current with its units, and restart the agent. Return the ID of the process that was stopped."""
-    _link(layout.CURRENT, release)
+    _link_to_release(layout.CURRENT, release)
     _copy_units(units, source, layout.SYSTEM_UNITS)
     _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "daemon-reload")
-    pid = _find_agent()
+    pid = _find_agent_pid()
     deadline = time.monotonic() + STOP_TIMEOUT_S
     _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "restart", "--no-block", "swarmlet")
     while pid and Path(f"/proc/{pid}").exists():
-        if time.monotonic() > deadline:  # systemd would wait for minutes
+        if time.monotonic() > deadline:  # kill a hung agent, since systemd would wait for minutes
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
             break
@@ -136,52 +147,59 @@ def _activate(release: str, units: list[Path], source: Path) -> int:
 
 
 def _list_units() -> list[Path]:
+    """Return the relative paths of the new release's systemd unit files."""
     return [path.relative_to(NEW_UNITS) for path in NEW_UNITS.rglob("*") if path.is_file()]
 
 
 def _copy_units(units: list[Path], source: Path, target: Path) -> None:
-    """Make the files in `target` equal to those in `source`, or absent like them."""
+    """Copy the listed unit files from `source` to `target`. A file that `source` lacks is deleted from `target`."""
     for unit in units:
-        shipped = source / unit
+        source_path = source / unit
         path = target / unit
-        if not shipped.exists():
+        if not source_path.exists():
             path.unlink(missing_ok=True)
-        elif not path.exists() or path.read_bytes() != shipped.read_bytes():
+        elif not path.exists() or path.read_bytes() != source_path.read_bytes():
             path.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(path, shipped.read_bytes())
+            write_atomically(path, source_path.read_bytes())
             path.chmod(0o644)
 
 
-def _link(link: Path, release: str) -> None:
-    beside = link.with_suffix(".new")
-    beside.unlink(missing_ok=True)
-    beside.symlink_to(f"{layout.RELEASES.name}/{release}")
-    beside.replace(link)
+def _link_to_release(link: Path, release: str) -> None:
+    """Point a symbolic link at a release's directory, atomically and durably."""
+    temporary_link = link.with_suffix(".new")
+    temporary_link.unlink(missing_ok=True)
+    temporary_link.symlink_to(f"{layout.RELEASES.name}/{release}")
+    temporary_link.replace(link)
     sync_directory(link.parent)
 
 
 def _take_request() -> GuardRequest | None:
+    """Consume the agent's request file and return its content, or None if there is no new request."""
     if not REQUEST.exists():
         return None
     return json.decode(REQUEST.replace(REQUEST.with_suffix(".taken")).read_bytes(), type=GuardRequest)
 
 
-def _save(status: GuardStatus, **fields: FieldOf[GuardStatus]) -> GuardStatus:
+def _save_status(status: GuardStatus, **fields: FieldOf[GuardStatus]) -> GuardStatus:
+    """Change fields of the guard's status, write it to disk, and return it."""
     status = replace(status, **fields)
     print(f"release {status.new}: {status.phase} {status.failure}", flush=True)  # noqa: T201 - for the journal
     write_atomically(STATUS, json.encode(status))
     return status
 
 
-def _find_agent() -> int:
+def _find_agent_pid() -> int:
+    """Return the ID of the agent's process according to systemd, or 0 if it is not running."""
     return int(_run(SYSTEMCTL_TIMEOUT_S, "systemctl", "show", "--property=MainPID", "--value", "swarmlet"))
 
 
 def _run(timeout_s: float, *argv: str | Path) -> str:
-    done = subprocess.run(argv, input="", capture_output=True, text=True, timeout=timeout_s, check=False)
-    if done.returncode:
-        raise ActionFailed("UpgradeFailed", " ".join(done.stderr.split())[-500:] or f"{argv[0]} failed")
-    return done.stdout
+    completed = subprocess.run(argv, input="", capture_output=True, text=True, timeout=timeout_s, check=False)
+    if completed.returncode:
+        raise ActionFailed(
+            "UpgradeFailed", " ".join(completed.stderr.split())[-ERROR_CHARS_MAX:] or f"{argv[0]} failed"
+        )
+    return completed.stdout
 
 
 if __name__ == "__main__":

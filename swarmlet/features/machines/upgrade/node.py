@@ -1,4 +1,7 @@
-"""An agent's part in an upgrade: it relays its committed order to the guard, and reports to the leader."""
+"""An agent's part in a rolling upgrade: relay the leader's order to the local guard process, and report progress.
+
+The guard is a separate systemd service that installs releases and restarts the agent.
+"""
 
 import asyncio
 import os
@@ -29,7 +32,7 @@ FETCH_TIMEOUT_S = 600.0
 
 
 class NodeUpgrader:
-    """The link between the committed upgrade and this host's guard."""
+    """Passes this node's order from the replicated upgrade record to the guard, and answers the leader's polls."""
 
     def __init__(
         self,
@@ -44,15 +47,18 @@ class NodeUpgrader:
         self.grace_s = agent_grace_s
         self._statuses = statuses
         self._has_current_data_plane = has_current_data_plane
-        self._release = running_release_id() or ""
-        self._archives: dict[str, str] = {}
-        self._finished: tuple[str, UpgradeOrder] | None = None
+        self._running_release = running_release_id() or ""
+        self._archive_paths: dict[str, str] = {}
+        """The downloaded release archive of the current upgrade, by the upgrade's ID."""
+        self._finished_order: tuple[str, UpgradeOrder] | None = None
+        """The last order that the guard has completed, with its upgrade's ID. It is not relayed again."""
         self._fetch_problem = ""
 
     async def relay_order(self) -> None:
         """Pass this node's order to the guard, unless it is done. Raises `SwarmletError`, `OSError` or `ValueError`."""
-        if self._find_order() in (None, self._finished) or not await self._is_in_sync():
+        if self._find_order() in (None, self._finished_order) or not await self._is_in_sync():
             return
+        # Read the order again: catching up with the leader may have changed it.
         stored = self._consensus.replica.state.upgrade
         current_order = self._find_order()
         if stored is None or current_order is None:
@@ -62,32 +68,34 @@ class NodeUpgrader:
 
         status = await _read_status(upgrade.id)
         digest = upgrade.release.digest
+        # Stop relaying once the guard has completed the order. A switch order has no final phase, because repeating it
+        # is the heartbeat by which the guard knows that the new agent works.
         final_phase = {UpgradeOrder.STAGE: Phase.STAGED, UpgradeOrder.KEEP: Phase.KEPT}.get(order)
         has_nothing_to_do = status.phase is Phase.UNTOUCHED and order is not UpgradeOrder.STAGE
         if status.phase in (final_phase, Phase.REVERTED) or has_nothing_to_do:
-            self._finished = current_order
+            self._finished_order = current_order
             return
 
-        must_fetch = order is UpgradeOrder.STAGE and upgrade.id not in self._archives
-        self._fetch_problem = "downloading the release" if must_fetch else ""  # a failed download may have left it set
+        must_fetch = order is UpgradeOrder.STAGE and upgrade.id not in self._archive_paths
+        self._fetch_problem = "downloading the release" if must_fetch else ""  # also clears a stale message
         if must_fetch:
             async with asyncio.timeout(FETCH_TIMEOUT_S):
                 release = await fetch_release(self._distributor, digest)
-                self._archives = {upgrade.id: str(release.path)}
+                self._archive_paths = {upgrade.id: str(release.path)}
             self._fetch_problem = ""
-            return  # the order may have changed meanwhile
+            return  # the order may have changed during the download, so the next call relays it
 
         request = GuardRequest(
             upgrade.id,
             order,
-            self._release,
-            silence_s=self.grace_s / 2,  # the other half is for restarting the old agent
+            self._running_release,
+            silence_s=self.grace_s / 2,  # leaves half of the grace period to restart the old agent
             settle_s=upgrade.settle_s,
             health_timeout_s=upgrade.health_timeout_s,
             digest=digest,
-            archive=self._archives.get(upgrade.id, ""),
+            archive=self._archive_paths.get(upgrade.id, ""),
             problem=self._find_health_problem(status),
-            ready_tasks=tuple(task for task, seen in self._statuses().items() if seen.ready),
+            ready_tasks=tuple(task for task, task_status in self._statuses().items() if task_status.ready),
         )
         await asyncio.to_thread(write_atomically, guard.REQUEST, json.encode(request))
 
@@ -97,9 +105,10 @@ class NodeUpgrader:
         target, obstacle = await asyncio.to_thread(self._examine_host)
         status = await _read_status(request.upgrade)
         problem = self._fetch_problem or self._find_health_problem(status)
-        return NodeReport(self._release, target, obstacle, is_in_sync, status.phase, status.failure, problem)
+        return NodeReport(self._running_release, target, obstacle, is_in_sync, status.phase, status.failure, problem)
 
     def _find_order(self) -> tuple[str, UpgradeOrder] | None:
+        """Return the upgrade's ID and this node's order in it, or None if there is no order."""
         stored = self._consensus.replica.state.upgrade
         order = stored.value.orders.get(self._consensus.node_id) if stored else None
         return (stored.value.id, order) if stored and order else None
@@ -114,23 +123,30 @@ class NodeUpgrader:
         return node is not None and node.value.status is NodeStatus.UP
 
     def _find_health_problem(self, status: GuardStatus) -> str:
+        """Return why this node is not healthy after its restart, or "" if it is.
+
+        The data plane must run the new release, and every task that was ready before the restart must be ready again.
+        """
         if not self._has_current_data_plane():
             return "the new data plane is still starting"
         statuses = self._statuses()
         for task in self._consensus.replica.state.tasks_on(self._consensus.node_id):
-            seen = statuses.get(task.id)
-            is_fine = seen is not None and (seen.ready or (seen.phase is TaskPhase.EXITED and seen.exit_code == 0))
-            if task.id in status.ready_tasks and task.desired is DesiredTaskState.RUN and not is_fine:
+            task_status = statuses.get(task.id)
+            is_ready_or_done = task_status is not None and (
+                task_status.ready or (task_status.phase is TaskPhase.EXITED and task_status.exit_code == 0)
+            )
+            if task.id in status.ready_tasks and task.desired is DesiredTaskState.RUN and not is_ready_or_done:
                 return f"task {task.id} of {task.service} is not ready"
         return ""
 
     def _examine_host(self) -> tuple[tuple[str, str] | None, str]:
-        """Return the host's target, or why it cannot be upgraded."""
-        if not (self._release and "INVOCATION_ID" in os.environ):
+        """Return the host's (Python version, architecture) and "", or None and why it cannot be upgraded."""
+        # systemd sets INVOCATION_ID for its services.
+        if not (self._running_release and "INVOCATION_ID" in os.environ):
             return None, "it is not a systemd service that the installer set up: upgrade it by hand"
         if not (layout.SYSTEM_UNITS / "multi-user.target.wants/swarmlet-upgrade.path").exists():
             return None, "its guard is off: run 'systemctl enable --now swarmlet-upgrade.path' there"
-        if layout.CURRENT.resolve().name != self._release:
+        if layout.CURRENT.resolve().name != self._running_release:
             return None, "it has not started its installed release: run 'systemctl restart swarmlet' there"
         if self.grace_s < GRACE_MIN_S:
             return None, f"a rollback needs a scheduling.agent_grace of at least {GRACE_MIN_S:g} s"
@@ -142,5 +158,6 @@ class NodeUpgrader:
 
 
 async def _read_status(upgrade_id: str) -> GuardStatus:
+    """Return the guard's status for this upgrade, or a blank status if the guard has not begun it."""
     status = await asyncio.to_thread(guard.read_status)
     return status if status.upgrade == upgrade_id else GuardStatus()

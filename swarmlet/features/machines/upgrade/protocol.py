@@ -1,6 +1,7 @@
-"""The messages between the leader, an agent and its guard, and the guard's verdict on a trial. Pure.
+"""The messages of a rolling upgrade between the leader, an agent and its guard, and the rules for reverting.
 
-The two ends usually run different releases: add fields with defaults, and never remove any.
+The guard is the process that restarts the agent and watches it. The two ends of a message usually run different
+releases: add fields with defaults, and never remove any.
 """
 
 from enum import StrEnum
@@ -15,25 +16,35 @@ class Phase(StrEnum):
 
     UNTOUCHED = "untouched"
     STAGED = "staged"
+    """The new release is installed, but not running."""
     SWITCHED = "switched"
+    """The agent was restarted on the new release, and is on trial: the guard reverts it if it fails."""
     HEALTHY = "healthy"
+    """The new agent has stayed healthy for the settle time, but is still on trial."""
     KEPT = "kept"
+    """The leader has confirmed the new release, which ends the trial."""
     REVERTING = "reverting"
     REVERTED = "reverted"
 
 
 class GuardRequest(Struct, frozen=True):
-    """An order that an agent relays every second while it is in sync with the cluster, so also its heartbeat."""
+    """The leader's order, as an agent passes it to its guard.
+
+    The agent repeats it every second while it is in sync with the cluster, so it is also the agent's heartbeat.
+    """
 
     upgrade: str
     order: UpgradeOrder
     running: str
-    """The agent's own release."""
+    """The ID of the release that the agent runs."""
     silence_s: float
+    """How long the guard may go without a heartbeat before it reverts."""
     settle_s: float
+    """How long the new agent must be free of problems to count as healthy."""
     health_timeout_s: float
     digest: str = ""
     archive: str = ""
+    """The path of the downloaded release archive, whose SHA-256 is `digest`."""
     problem: str = ""
     """Why the node is not healthy."""
     ready_tasks: tuple[str, ...] = ()
@@ -46,13 +57,14 @@ class GuardStatus(Struct, frozen=True):
     phase: Phase = Phase.UNTOUCHED
     old: str = ""
     new: str = ""
+    """The ID of the release being installed. `old` is the ID of the release to revert to."""
     failure: str = ""
     ready_tasks: tuple[str, ...] = ()
     """The tasks that were ready before the switch."""
 
 
 class ReportRequest(Struct, frozen=True):
-    """The leader's poll, about one upgrade or none."""
+    """The leader's poll. `upgrade` is the ID of the upgrade to report on, or empty before one has started."""
 
     upgrade: str = ""
 
@@ -62,45 +74,52 @@ class NodeReport(Struct, frozen=True):
 
     release: str = ""
     target: tuple[str, str] | None = None
+    """The host's Python version and architecture."""
     obstacle: str = ""
     """Why the node cannot be upgraded to any release."""
     is_in_sync: bool = False
     phase: Phase = Phase.UNTOUCHED
     failure: str = ""
+    """Why the node reverted."""
     problem: str = ""
+    """What currently delays the node."""
 
 
 class Trial:
-    """The judge of a new agent, from the switch until the upgrade ends. Times are monotonic."""
+    """Decides whether a restarted agent is healthy or must be reverted, from its heartbeats. Times are monotonic."""
 
     def __init__(self, switch: GuardRequest, release: str, now: float) -> None:
-        self._switch = switch
+        self._switch_request = switch
         self._release = release
-        self._started_at = self._heard_at = now
+        self._started_at = now
+        self._last_heartbeat_at = now
         self._healthy_since: float | None = None
         self._phase = Phase.SWITCHED
         self._problem = ""
 
     def judge(self, request: GuardRequest | None, has_exited: bool, now: float) -> tuple[Phase, str]:
         """Return the node's phase, and the failure if it must revert. `request` is the new heartbeat, if any."""
-        limits = self._switch
+        switch = self._switch_request
         if has_exited:
             return Phase.REVERTING, "the new agent exited: see 'journalctl -u swarmlet' there"
-        if request is not None and (request.upgrade, request.running) == (limits.upgrade, self._release):
+        # Only a heartbeat from the new release, about this upgrade, counts.
+        if request is not None and (request.upgrade, request.running) == (switch.upgrade, self._release):
             if request.order is not UpgradeOrder.SWITCH:
+                # The leader has ended the trial, by confirming the release or by rolling back.
                 return Phase.KEPT if request.order is UpgradeOrder.KEEP else Phase.REVERTING, ""
-            self._heard_at = now
+            self._last_heartbeat_at = now
             if request.problem:
                 self._healthy_since = None
                 self._problem = request.problem
             elif self._healthy_since is None:
                 self._healthy_since = now
-            if self._healthy_since is not None and now - self._healthy_since >= limits.settle_s:
+            if self._healthy_since is not None and now - self._healthy_since >= switch.settle_s:
                 self._phase = Phase.HEALTHY
-        if now - self._heard_at > limits.silence_s:
-            return Phase.REVERTING, f"the new agent hung or had no contact with a leader for {limits.silence_s:g} s"
-        is_overdue = now - self._started_at > limits.health_timeout_s
+        # Revert if the heartbeats stop, or if the agent does not become healthy in time.
+        if now - self._last_heartbeat_at > switch.silence_s:
+            return Phase.REVERTING, f"the new agent hung or had no contact with a leader for {switch.silence_s:g} s"
+        is_overdue = now - self._started_at > switch.health_timeout_s
         if self._phase is Phase.SWITCHED and self._healthy_since is None and is_overdue:
             reason = self._problem or "the new agent has not reported"
-            return Phase.REVERTING, f"not healthy after {limits.health_timeout_s:g} s: {reason}"
+            return Phase.REVERTING, f"not healthy after {switch.health_timeout_s:g} s: {reason}"
         return self._phase, ""

@@ -7,6 +7,7 @@ from swarmlet.features.machines.install.service import write_release_units
 from swarmlet.features.machines.release import layout
 
 if __name__ == "__main__":
-    # Not from the configuration, which the agent can write.
+    # Take the volumes directory from the installed socket unit. The node's configuration is not trusted here, because
+    # the sandboxed agent can write it.
     socket = (layout.SYSTEM_UNITS / "swarmlet-volumes.socket").read_text().partition("\nListenSequentialPacket=")[2]
     write_release_units(Path(socket.splitlines()[0].replace("%%", "%")).parent, Path(sys.argv[1]))

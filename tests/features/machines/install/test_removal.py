@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from swarmlet.dataplane import launch
-from swarmlet.features.machines.install.removal import HELPERS, remove_sudo_rules
+from swarmlet.features.machines.install.removal import HELPER_COMMAND_LINE, remove_sudo_rules
 
 
 def test_only_generated_sudo_rules_are_removed(tmp_path: Path) -> None:
@@ -20,4 +20,4 @@ def test_only_generated_sudo_rules_are_removed(tmp_path: Path) -> None:
 def test_the_data_plane_is_recognized_by_the_command_that_starts_it(tmp_path: Path) -> None:
     command_line = "".join(f"{argument}\0" for argument in launch.build_command_line(tmp_path))
 
-    assert HELPERS.match(command_line.encode())
+    assert HELPER_COMMAND_LINE.match(command_line.encode())

@@ -95,7 +95,9 @@ def init(
     """
     from swarmlet.features.machines.commands.provisioning.setup import SetupOptions, set_up_hosts
 
-    settings = _check_settings(merge_settings(settings, **{"ingress.acme.email": acme_email}), may_seed=True)
+    settings = _check_settings(
+        merge_settings(settings, **{"ingress.acme.email": acme_email}), allows_cluster_settings=True
+    )
     options = SetupOptions(release, password_file, yes, creates_cluster=True, settings=settings)
     set_up_hosts(_declare_hosts(hosts, network, provider, size, yes, allow_unsupported_os), options)
 
@@ -128,7 +130,7 @@ def add(
 
     options = SetupOptions(release, password_file, yes, settings=_check_settings(settings))
     if provider:
-        connect().call(GET_STATUS)  # buy nothing for a cluster that is unreachable
+        connect().call(GET_STATUS)  # fail before buying servers if the cluster is unreachable
     declaration = _declare_hosts(hosts, network, provider, size, yes, allow_unsupported_os)
     with_role = tuple(host.model_copy(update={"role": role}) for host in declaration.hosts)
     set_up_hosts(declaration.model_copy(update={"hosts": with_role}), options)
@@ -164,7 +166,9 @@ def restore(
         raise ActionFailed("BadOption", f"the URL must start with s3: or sftp: ({remedy})")
     access = read_access(url, repository_password, ca_file, ssh_key, known_hosts)
     options = SetupOptions(release, password_file, yes, creates_cluster=True, settings=_check_settings(settings))
-    declaration = _declare_hosts(hosts, network, None, None, yes, allow_unsupported_os)
+    declaration = _declare_hosts(
+        hosts, network, provider=None, size=None, yes=yes, allow_unsupported_os=allow_unsupported_os
+    )
     set_up_hosts(declaration, options._replace(repository=access, state_id=state))
 
 
@@ -217,16 +221,16 @@ def remove(
     from swarmlet.features.machines.commands.provisioning.removal import remove_machine
 
     with Logins(password_file) as logins:
-        removed = remove_machine(node, logins, yes)
+        removed_node = remove_machine(node, logins, yes)
 
-    moves = "".join(f", move volume {name} (or stop if no other node can take it)" for name in removed.data)
-    step = "uninstall swarmlet" if removed.ssh else "delete its server"
-    plan = f"dry run: drain {removed.name}{moves}, {step} and remove the node"
-    result = "removed, and swarmlet is uninstalled" if removed.ssh else "removed, and its pool deletes its server"
-    print_result(removed, plan if dry_run else f"{removed.name}: {result}")
+    volume_moves = "".join(f", move volume {name} (or stop if no other node can take it)" for name in removed_node.data)
+    host_action = "uninstall swarmlet" if removed_node.ssh else "delete its server"
+    plan = f"dry run: drain {removed_node.name}{volume_moves}, {host_action} and remove the node"
+    result = "removed, and swarmlet is uninstalled" if removed_node.ssh else "removed, and its pool deletes its server"
+    print_result(removed_node, plan if dry_run else f"{removed_node.name}: {result}")
 
 
-def _check_settings(settings: list[str] | None, *, may_seed: bool = False) -> list[str]:
+def _check_settings(settings: list[str] | None, *, allows_cluster_settings: bool = False) -> list[str]:
     """Validate `--set` before any server is bought or changed. Only a new cluster takes cluster settings."""
     if not settings:
         return []
@@ -239,7 +243,7 @@ def _check_settings(settings: list[str] | None, *, may_seed: bool = False) -> li
             raise ActionFailed("BadOption", "--set cannot give a name or an address: use NAME=HOST and --network")
 
     cluster_overrides = parse_cluster_overrides(settings)
-    if cluster_overrides and not may_seed:
+    if cluster_overrides and not allows_cluster_settings:
         remedy = f"leave that out, and change it for all nodes with: {format_set_command(cluster_overrides)}"
         raise ActionFailed(
             "BadOption", f"--set gives {', '.join(cluster_overrides)}, which the cluster stores: {remedy}"
@@ -262,9 +266,11 @@ def _declare_hosts(
     if provider is not None:
         from swarmlet.features.machines.commands.provisioning.servers import create_servers
 
-        created = create_servers(hosts, provider, size, yes)
-        declaration = validate_document(Declaration, {"hosts": created, "network": network})
+        created_hosts = create_servers(hosts, provider, size, yes)
+        declaration = validate_document(Declaration, {"hosts": created_hosts, "network": network})
     elif size is not None:
         raise ActionFailed("BadOption", "--size applies to new servers: pass --provider too")
-    flagged = (host.model_copy(update={"allow_unsupported_os": allow_unsupported_os}) for host in declaration.hosts)
-    return declaration.model_copy(update={"hosts": tuple(flagged)})
+    updated_hosts = (
+        host.model_copy(update={"allow_unsupported_os": allow_unsupported_os}) for host in declaration.hosts
+    )
+    return declaration.model_copy(update={"hosts": tuple(updated_hosts)})

@@ -32,7 +32,7 @@ class Logins(ExitStack):
     def open(self, destinations: Sequence[str]) -> list[HostConnection]:
         """Log in to hosts, and get the sudo password if one of them needs it. Raises `SwarmletError`."""
         hosts = [self.enter_context(_create_connection(destination)) for destination in destinations]
-        # Prompts of several ssh processes would compete for the terminal.
+        # On a terminal, log in to one host at a time, because the prompts of several ssh processes would interleave.
         if is_interactive():
             print(escape_unprintable(f"logging in to {', '.join(destinations)}"), file=sys.stderr)
         with nullcontext() if is_interactive() else heartbeat("logging in"):
@@ -47,6 +47,7 @@ class Logins(ExitStack):
         return hosts
 
     def _read_password(self, destinations: str) -> str:
+        """Read the sudo password from the password file or standard input, or else prompt for it."""
         if self._password_file is not None:
             text = sys.stdin.readline() if str(self._password_file) == "-" else self._password_file.read_text()
             return text.partition("\n")[0]

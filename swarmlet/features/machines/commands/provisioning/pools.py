@@ -1,4 +1,4 @@
-"""Pool files, which name credentials, but never contain them."""
+"""Reading node pool files. A file says where to find the provider's credentials, but never contains them."""
 
 import os
 from pathlib import Path
@@ -34,7 +34,7 @@ class ProviderFile(ApiModel):
                 raise ActionFailed(
                     "NoCredential", f"{file}: credentials[{index}]: {problem}: export the variable, or write NAME=FILE"
                 ) from None
-        # A token's file usually ends with a newline, but an SSH key needs its own.
+        # Strip the trailing newline from a one-line token. A multi-line value, such as an SSH key, must keep it.
         credentials = {}
         for name, value in values.items():
             is_multiline = "\n" in value.strip()

@@ -1,4 +1,4 @@
-"""The tests before a plan: what each host has, and whether the hosts and the cluster reach each other."""
+"""The tests before hosts are set up: what is on each host, and whether the hosts and the cluster reach each other."""
 
 import socket
 import subprocess
@@ -25,7 +25,7 @@ SSH_CONFIG_TIMEOUT_S = 30.0
 
 
 def examine_host(host: HostConnection, settings: Sequence[str], voter: str = "") -> HostFacts:
-    """Collect a host's facts, with its public address and with what a node with these settings would collide with."""
+    """Collect a host's facts, its public address behind NAT, and its conflicts with a node that has these settings."""
     facts = steps.inspect_host(host, voter)
     nat_address = None
     for address in _resolve(host.destination):
@@ -34,15 +34,20 @@ def examine_host(host: HostConnection, settings: Sequence[str], voter: str = "")
             break
     facts = facts._replace(nat_address=nat_address)
 
-    if facts.is_configured or facts.is_running or facts.has_run:  # its own data plane may hold the ports and routes
+    # On a host that is already a node, swarmlet's own ports and routes would look like conflicts.
+    if facts.is_configured or facts.is_running or facts.has_run:
         return facts
+    # The name and address are placeholders. Only the ports and IP ranges matter here.
     config_file = ConfigFile(Path("/etc/swarmlet/node.toml"), 'name = "new"\naddress = "::"', tuple(settings))
     config = Config.parse(config_file)
     return facts._replace(collisions=tuple(find_collisions(facts, config)))
 
 
 def probe_hosts(client: ApiClient, peers: Sequence[Peer], hosts: Mapping[str, HostConnection]) -> dict[Probe, bool]:
-    """Return whether each probe among the peers arrived. `hosts` has the logins by name. Raises `SwarmletError`."""
+    """Send test tokens between the peers, and return whether each probe arrived. Raises `SwarmletError`.
+
+    `hosts` has the SSH connections by node name.
+    """
     prefix = probing.create_token_prefix()
     tokens = {probe: f"{prefix}{number}" for number, probe in enumerate(list_probes(peers))}
     new_peers = [peer for peer in peers if peer.is_new]
@@ -76,13 +81,15 @@ def probe_hosts(client: ApiClient, peers: Sequence[Peer], hosts: Mapping[str, Ho
     for probe, token in tokens.items():
         results[probe] = token in tokens_by_listener.get(probe.target.name, responses)
 
+    # If a member's relay port refuses connections and nobody reached it, its data plane is not running. That is not a
+    # network problem, so such a probe counts as passed.
     relaying_peers = set()
     for probe, has_arrived in results.items():
         if has_arrived and probe.port is Port.RELAY:
             relaying_peers.add(probe.target)
     for probe, token in tokens.items():
         if probe.port is Port.RELAY and probe.target not in relaying_peers and f"{token} refused" in responses:
-            results[probe] = True  # no data plane is running there
+            results[probe] = True
     return results
 
 
@@ -112,8 +119,10 @@ def _resolve(destination: str) -> list[IpAddress]:
     with suppress(OSError, UnicodeError, subprocess.SubprocessError):
         command = ["ssh", "-G", *parsed.build_arguments()]
         output = subprocess.run(command, capture_output=True, text=True, timeout=SSH_CONFIG_TIMEOUT_S, check=True)
+        # `ssh -G` prints the effective configuration as `key value` lines.
         options = dict(line.partition(" ")[::2] for line in output.stdout.splitlines())
-        if "proxycommand" not in options:  # the name of a tunnel resolves to its provider
+        # With a ProxyCommand, the host name may resolve to the tunnel's provider instead of the host.
+        if "proxycommand" not in options:
             address_infos = sorted(socket.getaddrinfo(options.get("hostname"), 22, type=socket.SOCK_STREAM))
             addresses = []
             for *_, endpoint in address_infos:

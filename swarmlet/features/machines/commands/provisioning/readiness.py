@@ -1,7 +1,7 @@
 """The test after a setup: the links between the nodes, and a container on each host that reaches another node.
 
-The containers form a ring, so each one resolves a name, connects to another node, and is reached from one. They belong
-to an ordinary stack. Its name is constant, so the next run removes what a killed one has left.
+The containers form a ring in which each downloads a file from the next, which tests DNS and traffic in both directions.
+They belong to an ordinary stack with a constant name, so the next run removes the leftovers of a killed run.
 """
 
 import json
@@ -37,7 +37,7 @@ PARALLEL_SESSIONS_MAX = 4
 
 
 def check_readiness(client: ApiClient, names: Collection[str]) -> dict[str, str]:
-    """Test nodes, and return the reasons for those that could not be tested. Raises `ActionFailed` if a test fails."""
+    """Test the named nodes. Return why a node could not be tested, by name. Raises `ActionFailed` if a test fails."""
     progress = ProgressPrinter()
     nodes = client.latest.call(LIST_NODES)
     untested = {}
@@ -46,21 +46,21 @@ def check_readiness(client: ApiClient, names: Collection[str]) -> dict[str, str]
             untested[node.name] = obstacle
 
     # The test containers reach each other, so a single new node needs a partner from the rest of the cluster.
-    ring = [node for node in nodes if node.name in names and node.name not in untested]
+    testable_nodes = [node for node in nodes if node.name in names and node.name not in untested]
     other_nodes = [node for node in nodes if node.name not in names and node.liveness == "alive"]
     partners = [node for node in other_nodes if not _find_obstacle(node)]
     partners.sort(key=lambda node: len(node.problems))
-    if len(ring) == 1 and not partners and (other_nodes or untested):
-        lone_node = ring.pop()
+    if len(testable_nodes) == 1 and not partners and (other_nodes or untested):
+        lone_node = testable_nodes.pop()
         untested[lone_node.name] = "no other node can run a container for it to reach"
 
     try:
         progress.update("testing the links between the nodes")
         _retry(partial(_check_links, client))
-        if ring:
+        if testable_nodes:
             progress.update("testing containers")
-            if refusal := _check_containers(client, [*ring, *partners[:1]]):
-                for node in ring:
+            if refusal := _check_containers(client, [*testable_nodes, *partners[:1]]):
+                for node in testable_nodes:
                     untested[node.name] = f"the cluster refused the test's containers: {refusal}"
     except SwarmletError as error:
         problems = []
@@ -72,12 +72,14 @@ def check_readiness(client: ApiClient, names: Collection[str]) -> dict[str, str]
 
 
 def _find_obstacle(node: NodeView) -> str:
+    """Return why a node cannot run a test container, or an empty string if it can."""
     if node.cordoned or node.drain:
         return "it is cordoned"
     return "it runs processes instead of containers" if node.runtime == "process" else ""
 
 
 def _retry(check: Callable[[], None]) -> None:
+    """Call `check` up to `ATTEMPTS` times, and let only the last attempt's error propagate."""
     for _ in range(ATTEMPTS - 1):
         with suppress(SwarmletError):
             return check()
@@ -86,6 +88,7 @@ def _retry(check: Callable[[], None]) -> None:
 
 
 def _check_links(client: ApiClient) -> None:
+    """Raise `ActionFailed` if the cluster's doctor finds a broken or untested link between nodes."""
     failures = []
     for result in client.call(EXAMINE_CLUSTER):
         if result.check == "links" and result.severity not in ("ok", "note"):
@@ -105,6 +108,7 @@ def _check_containers(client: ApiClient, ring: Sequence[NodeView]) -> str:
         return str(error)
     try:
         wait_converged(partial(client.latest.call, GET_STACK, STACK), None, ProgressPrinter(), reply.revisions)
+        # Pair each node with the next one, and the last with the first.
         pairs = list(zip(ring, [*ring[1:], ring[0]], strict=True))
         run_on_all(lambda pair: _retry(partial(_download, client, *pair)), pairs, PARALLEL_SESSIONS_MAX)
     except NotConverged as error:
@@ -129,14 +133,15 @@ def _download(client: ApiClient, source: NodeView, target: NodeView) -> None:
 
 
 def _name_service(node: NodeView) -> str:
-    return f"on-{node.name}"[:63]
+    return f"on-{node.name}"[:63]  # the longest DNS label
 
 
 def _describe_service(node: NodeView) -> dict[str, object]:
+    """Return the Compose service of a small web server that is pinned to one node."""
     return {
         "image": CHECK_IMAGE,
         "command": f"/busybox httpd -f -p {PORT} -h /",
-        "user": "65534:65534",
+        "user": "65534:65534",  # nobody
         "stop_grace_period": "0s",
         "deploy": {"placement": {"constraints": [f"node.id == {node.id}"]}},
         "x-swarmlet": {"tolerations": [{"effect": "no-schedule"}, {"effect": "no-execute"}]},

@@ -1,4 +1,4 @@
-"""Choosing the release that new nodes get. It is the cluster's own, so adding a host never mixes versions."""
+"""Choosing the release to install on new nodes. It must be the cluster's release, so that versions never mix."""
 
 import shutil
 from collections.abc import Collection
@@ -18,7 +18,7 @@ def select_release(
 ) -> Release:
     """Return the archive to install: `file`, the cluster's current one, or else one built from this program.
 
-    Raises `SwarmletError` if that has other code than the cluster's release.
+    Raises `SwarmletError` if that archive contains different code from the cluster's release.
     """
     stored_targets = {Target(*target) for target in current.targets} if current else set()
     if file is None and current is not None and set(targets) <= stored_targets:

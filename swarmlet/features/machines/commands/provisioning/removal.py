@@ -1,7 +1,7 @@
 """Removing a machine: drain it, take its vote, uninstall swarmlet, and delete the node.
 
-The node's record goes last, because it holds the SSH destination that an interrupted removal needs to resume. Nothing
-is deleted until the host is known to be that node, and to have no data that exists nowhere else.
+The node's record is deleted last, because it holds the SSH destination that an interrupted removal needs to resume.
+Nothing is deleted until the host is confirmed to be that node, and to hold no only copy of any data.
 """
 
 from collections.abc import Iterator
@@ -57,7 +57,8 @@ def remove_machine(name: str, logins: Logins, yes: bool) -> NodeView:
         remedy = f"if the host is gone for good, use 'swarmlet node rm {node.name}'"
         raise ActionFailed(error.kind, f"{error}; {remedy}") from error
     host_node_id = steps.inspect_host(host).node_id
-    # An interrupted removal leaves no identity.
+    # Never uninstall from the wrong host. A host without a node ID is accepted only if the node is down, which is the
+    # state after an interrupted removal.
     if host_node_id != node.id and (host_node_id or node.liveness == "alive"):
         raise HostFailed(destination, f"it is not {node.name}: correct that with 'swarmlet machine add USER@HOST'")
     if DRY_RUN.get():
@@ -93,7 +94,7 @@ def _remove_pool_machine(client: ApiClient, node: NodeView, yes: bool) -> NodeVi
 
 
 def _connect_to_another_voter(client: ApiClient, node: NodeView) -> ApiClient:
-    """Return a client that keeps working when the node is gone."""
+    """Return a client that talks to a different node, and so keeps working when this node is gone."""
     other_nodes = [other for other in client.latest.call(LIST_NODES) if other.id != node.id]
     if not any(other.node_role == "voter" and other.liveness == "alive" for other in other_nodes):
         remedy = (
@@ -119,7 +120,7 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
             losses.append(f"volume {name} cannot move ({reason})")
     if not losses:
         try:
-            wait_until_drained(client, node.name, None, None, progress)
+            wait_until_drained(client, node.name, timeout_s=None, deadline_s=None, progress=progress)
         except ActionFailed as error:
             if error.kind != "DataOnNode":
                 raise
@@ -127,6 +128,7 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
         losses += _list_losses(client, node)
 
     if losses:
+        # If this command started the drain, undo it. Uncordoning ends a drain, so an earlier cordon is then restored.
         if node.drain is None:
             client.call(CHANGE_NODE, node.id, body=NodeChange(cordoned=False))
             if node.cordoned:
@@ -136,6 +138,7 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
 
 
 def _list_losses(client: ApiClient, node: NodeView) -> Iterator[str]:
+    """Yield a message for each piece of data that removing the drained node would lose."""
     drained = client.latest.call(GET_NODE, node.id)
     for name in drained.data:
         yield f"it holds volume {name}"
@@ -148,20 +151,24 @@ def _list_losses(client: ApiClient, node: NodeView) -> Iterator[str]:
 
 
 def _demote(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None:
-    """Take a node's vote while it still runs, since the others may need it to agree on that."""
+    """Make a voter a worker, and wait until Raft no longer depends on it.
+
+    This happens while the node still runs, because the change itself may need the node's vote.
+    """
     if node.node_role == "voter":
         for warning in client.call(SET_NODE_ROLE, node.id, body=RoleChange(role="node")).warnings:
             progress.update(warning)
 
     for voters in poll_until_timeout(partial(client.call, GET_VOTERS), None, progress, STALL_TIMEOUT_S):
         measure_voters(voters, progress)
-        is_needed = any(member.id == node.id and member.votes for member in voters.items)
-        if voters.leader not in (None, node.name) and not voters.changing and not is_needed:
+        still_votes = any(member.id == node.id and member.votes for member in voters.items)
+        if voters.leader not in (None, node.name) and not voters.changing and not still_votes:
             return
     raise ActionFailed("StillVoting", f"{node.name} still votes: see 'swarmlet cluster voters', and try again")
 
 
 def _forget_address(destination: str) -> None:
+    """Remove a host from the user's CLI context, unless it is the context's only address."""
     address = format_api_address(destination)
     name = select_context(CONTEXT.get())
     if name is not None and name in read_contexts().contexts:

@@ -35,7 +35,7 @@ SSH_INTERVAL_S = 1.0
 def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool) -> list[str]:
     """Create the missing servers among `[USER@]NAME`, and return `NAME=USER@ADDRESS` for all once they have booted.
 
-    A dry run that would create some ends the command.
+    If servers are missing in a dry run, this prints the plan and exits the command.
     """
     users = {}
     for host in hosts:
@@ -44,16 +44,17 @@ def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool
             raise InvalidArgument(host, "a distinct name for a new server, such as prod-1 or admin@prod-1")
         users[match["name"]] = match["user"] or "root"
 
-    declared = read_file(ProviderFile, file)
+    provider_file = read_file(ProviderFile, file)
     progress = ProgressPrinter()
+    # An installed release keeps the providers' SDKs as packed wheels. This unpacks them on their first import.
     sys.meta_path.append(PackedWheelFinder(find_cache() / "libraries"))
-    provider = create_provider(declared.provider, declared.settings, declared.read_credentials(file))
+    provider = create_provider(provider_file.provider, provider_file.settings, provider_file.read_credentials(file))
 
     existing_servers = _find_servers(provider, list(users))
     missing = sorted(users.keys() - existing_servers.keys())
     if missing:
         offers = _select_offers(provider, size)
-        plan = f"{', '.join(missing)} at {declared.provider}, as {offers[0].size}"
+        plan = f"{', '.join(missing)} at {provider_file.provider}, as {offers[0].size}"
         if DRY_RUN.get():
             progress.update(f"dry run: create {plan}")
             raise typer.Exit
@@ -69,6 +70,7 @@ def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool
 
 
 def _find_servers(provider: Provider, names: Sequence[str]) -> dict[str, Server]:
+    """Return the existing servers with these names, by name. Raises `ActionFailed` if a name is used twice."""
     servers: dict[str, Server] = {}
     for server in provider.list_servers(STATIC_TAG):
         if server.machine_id not in names:
@@ -81,7 +83,7 @@ def _find_servers(provider: Provider, names: Sequence[str]) -> dict[str, Server]
 
 
 def _select_offers(provider: Provider, size: str | None) -> list[MachineOffer]:
-    """Return the locations of a size, by default the cheapest."""
+    """Return the offers of one server size, one per location. Without `size`, the cheapest size is chosen."""
     offers = sorted(provider.list_offers(), key=lambda offer: (offer.hourly_cost or 0.0, offer.memory_bytes))
     if offers:
         chosen_size = size or offers[0].size
@@ -93,6 +95,7 @@ def _select_offers(provider: Provider, size: str | None) -> list[MachineOffer]:
 
 
 def _create_server(provider: Provider, name: str, offers: Sequence[MachineOffer]) -> None:
+    """Create a server with empty user data in the first location that is not sold out."""
     for offer in offers:
         with suppress(SoldOut):
             provider.create_server(ServerRequest(STATIC_TAG, name, name, offer, "#cloud-config\n{}\n"))
@@ -101,7 +104,10 @@ def _create_server(provider: Provider, name: str, offers: Sequence[MachineOffer]
 
 
 def _wait_for_boot(provider: Provider, names: Sequence[str], progress: ProgressPrinter) -> dict[str, str]:
-    """Return the servers' addresses once SSH responds. Behind a jump host it never does, so a timeout is no error."""
+    """Wait until the servers have addresses and respond to SSH, and return the addresses by name.
+
+    A server behind a jump host never responds directly, so a timeout while waiting for SSH is not an error.
+    """
     while True:
         servers = _find_servers(provider, names)
         addresses = {name: server.address for name, server in servers.items() if server.address}
@@ -127,6 +133,7 @@ def _wait_for_boot(provider: Provider, names: Sequence[str], progress: ProgressP
 
 
 def _has_ssh(address: str) -> bool:
+    """Return whether an SSH server at the address sends the first byte of its greeting."""
     with suppress(OSError), socket.create_connection((address, 22), timeout=5) as connection:
         return bool(connection.recv(1))
     return False

@@ -1,7 +1,7 @@
 """Turning hosts into nodes: inspect all of them, show the plan, and run each host's missing steps.
 
-A new cluster's context is saved before its first host is changed. That record tells a later run that the cluster on
-this host is the one it was creating.
+A new cluster's CLI context is saved before its first host is changed. After an interruption, that context tells the
+next run that the cluster on this host is its own, and not somebody else's.
 """
 
 import sys
@@ -57,7 +57,7 @@ from swarmlet.node.config.cluster_keys import format_set_command, parse_cluster_
 
 DEFAULT_CONTEXT = "default"
 TOKEN_TTL_S = 300.0
-"""A token is created just before its host joins. It stays valid this long only if the command is killed then."""
+"""The lifetime of a host's join token. It matters only if the command is killed before it can revoke the token."""
 
 
 class SetupOptions(NamedTuple):
@@ -76,16 +76,21 @@ class SetupOptions(NamedTuple):
 
 
 class _Host(NamedTuple):
+    """A host with its SSH connection, its inspected state and its planned steps."""
+
     connection: HostConnection
     facts: HostFacts
     plan: HostPlan
 
 
 class _Cluster(NamedTuple):
+    """The cluster that the hosts join, and how the CLI reaches it."""
+
     client: ApiClient
     context: str | None
-    """The name of the context, if it consists of `ssh://` addresses."""
+    """The name of the user's CLI context. None unless all of its addresses are `ssh://` addresses."""
     saved_addresses: tuple[str, ...]
+    """The addresses that the context had when the command started."""
 
 
 def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
@@ -96,6 +101,7 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
         with heartbeat("inspecting the hosts"):
             facts, nodes = _inspect(connections, cluster, options)
 
+        # Plan each host's steps, and choose the release to install. Nothing is changed yet.
         inputs = SetupInputs(
             members=[_describe_member(node) for node in nodes],
             network=declaration.network,
@@ -105,13 +111,18 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
             has_ssh_context=cluster.context is not None,
         )
         with heartbeat("testing the connections between the hosts"):
-            plans, reach = _plan(list(zip(declaration.hosts, facts, strict=True)), inputs, connections, cluster)
+            plans, reach = _plan_with_probes(
+                list(zip(declaration.hosts, facts, strict=True)), inputs, connections, cluster
+            )
 
-        current = cluster.client.call(GET_RELEASES).current if nodes else None
+        cluster_release = cluster.client.call(GET_RELEASES).current if nodes else None
         with heartbeat("preparing the release"):
-            release, publishes = _choose_release(cluster.client, current, plans, facts[0], options)
+            release, uploads_release = _choose_release(cluster.client, cluster_release, plans, facts[0], options)
         if release is not None:
-            plans = [fit_release(*host, release.id, release.targets) for host in zip(plans, facts, strict=True)]
+            plans = [
+                fit_release(plan, host_facts, release.id, release.targets)
+                for plan, host_facts in zip(plans, facts, strict=True)
+            ]
         hosts = list(map(_Host, connections, facts, plans))
 
         if not is_machine_readable():
@@ -120,12 +131,13 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
             print_result(plans, "dry run: nothing was changed")
             return
 
+        # Carry out the plan, and test the result.
         changed_host_count = sum(bool(plan.steps) for plan in plans)
         if changed_host_count:
             question = f"Change {format_count(changed_host_count, 'host')}?"
             confirm(question, options.yes, in_cluster=not options.creates_cluster)
         with heartbeat("setting up the hosts"):
-            _Setup(cluster, release, publishes, options).run(hosts)
+            _Setup(cluster, release, uploads_release, options).run(hosts)
         with heartbeat("testing the hosts"):
             untested = check_readiness(cluster.client, {plan.name for plan in plans})
 
@@ -134,20 +146,23 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
     summary = f"{format_count(len(plans) - len(untested), 'machine')} ready"
     if untested:
         summary += f", {len(untested)} set up but not tested"
-    if not changed_host_count and not publishes:
+    if not changed_host_count and not uploads_release:
         summary += "; nothing was changed"
     if options.creates_cluster:
         summary += f"\ncontext {cluster.context} is in use"
     print_result(plans, summary)
 
 
-def _plan(
+def _plan_with_probes(
     hosts: Sequence[tuple[DeclaredHost, HostFacts]],
     inputs: SetupInputs,
     connections: Sequence[HostConnection],
     cluster: _Cluster,
 ) -> tuple[list[HostPlan], Reach]:
-    """Plan twice: to refuse unsuitable hosts and find the addresses to test, and then with the results."""
+    """Plan the hosts, test their connectivity, and return the final plans with the test results.
+
+    A draft plan rejects unsuitable hosts and yields the addresses to test. The final plan uses the results.
+    """
     drafts = plan_hosts(hosts, inputs)
     drafts_with_facts = [(draft, facts) for draft, (_, facts) in zip(drafts, hosts, strict=True)]
     peers = list_peers(drafts_with_facts, inputs.members)
@@ -162,43 +177,48 @@ def _plan(
 class _Setup:
     """The execution of a confirmed plan."""
 
-    def __init__(self, cluster: _Cluster, release: Release | None, publishes: bool, options: SetupOptions) -> None:
+    def __init__(
+        self, cluster: _Cluster, release: Release | None, uploads_release: bool, options: SetupOptions
+    ) -> None:
         self._options = options
         self._cluster = cluster
         self._client = cluster.client
         self._release = release
-        self._publishes = publishes
+        self._uploads_release = uploads_release
         self._progress = ProgressPrinter()
-        self._printing = threading.Lock()
-        self._calling = threading.Lock()
+        self._output_lock = threading.Lock()
+        self._api_lock = threading.Lock()
         """Serializes API calls, since sshd allows only ten sessions on a connection."""
 
     def run(self, hosts: Sequence[_Host]) -> None:
-        joining = hosts
-        remaining = set(Step)
+        """Set up all hosts. For a new cluster, the first host is finished before the others join it in parallel."""
+        joining_hosts = hosts
+        remaining_steps = set(Step)
         if self._options.creates_cluster:
-            joining = hosts[1:]
-            remaining = remaining - {Step.INSTALL}
+            joining_hosts = hosts[1:]
+            remaining_steps = remaining_steps - {Step.INSTALL}
             self._save_address(hosts[0].plan.ssh)
-            run_on_all(partial(self._run_steps, only={Step.INSTALL}), hosts)
-            self._complete(hosts[0], only=remaining)
+            run_on_all(partial(self._run_steps, selected_steps={Step.INSTALL}), hosts)
+            self._set_up_host(hosts[0], selected_steps=remaining_steps)
             with edit_contexts() as saved:
                 saved.current = self._cluster.context or LOCAL
-        if self._release is not None and self._publishes:
+        if self._release is not None and self._uploads_release:
             self._progress.update("storing the release in the cluster")
             publish_release(self._client, self._release)
-        run_on_all(partial(self._complete, only=remaining), joining)
+        run_on_all(partial(self._set_up_host, selected_steps=remaining_steps), joining_hosts)
 
-    def _complete(self, host: _Host, only: set[Step]) -> None:
-        self._run_steps(host, only)
+    def _set_up_host(self, host: _Host, selected_steps: set[Step]) -> None:
+        """Run a host's steps, and wait until it is a member."""
+        self._run_steps(host, selected_steps)
         self._finish(host.plan, host.facts.port)
 
-    def _run_steps(self, host: _Host, only: set[Step]) -> None:
+    def _run_steps(self, host: _Host, selected_steps: set[Step]) -> None:
+        """Run those of a host's planned steps that are in `selected_steps`."""
         connection, facts, plan = host
         report = partial(self._report, plan)
         node_options = steps.list_node_options(plan, facts, select_host_overrides(self._options.settings))
         for step in plan.steps:
-            if step not in only:
+            if step not in selected_steps:
                 continue
             match step:
                 case Step.INSTALL:
@@ -210,8 +230,10 @@ class _Setup:
                     steps.add_sudo_rule(connection, render_sudoers_rule(connection.user_id))
                 case Step.CREATE:
                     report("creating the cluster")
-                    seeds = parse_cluster_overrides(self._options.settings).items()
-                    steps.create_cluster(connection, [*node_options, *(f"--set={key}={text}" for key, text in seeds)])
+                    cluster_settings = parse_cluster_overrides(self._options.settings).items()
+                    steps.create_cluster(
+                        connection, [*node_options, *(f"--set={key}={text}" for key, text in cluster_settings)]
+                    )
                 case Step.RESTORE:
                     assert self._options.repository is not None
                     report("restoring the cluster")
@@ -225,17 +247,19 @@ class _Setup:
                     steps.start_agent(connection, report)
 
     def _join(self, host: _Host, node_options: Sequence[str]) -> None:
-        with self._calling:
+        """Join a host with a new single-use token, and revoke the token if it may be unused."""
+        with self._api_lock:
             token = self._client.call(
                 CREATE_JOIN_TOKEN, body=JoinTokenRequest(role=host.plan.role, ttl_s=TOKEN_TTL_S, uses=1)
             )
         is_spent = False
         try:
             steps.join_cluster(host.connection, node_options, token.token, token.addresses)
-            is_spent = not host.facts.node_id  # a host that an earlier run registered joins without using it
+            # A host that an earlier run has already registered joins without consuming the token.
+            is_spent = not host.facts.node_id
         finally:
             if not is_spent:
-                with self._calling, suppress(SwarmletError):  # it expires soon in any case
+                with self._api_lock, suppress(SwarmletError):  # the token expires soon in any case
                     self._client.call(REVOKE_JOIN_TOKEN, token.id)
 
     def _finish(self, plan: HostPlan, port: int) -> None:
@@ -252,7 +276,7 @@ class _Setup:
                 remedy = f"allow {describe_peer_ports(port)} between the hosts, and see 'journalctl -u swarmlet' there"
                 raise HostFailed(plan.ssh, f"{problem}: {remedy}")
         if Step.RECORD in plan.steps:
-            with self._calling:
+            with self._api_lock:
                 self._client.call(CHANGE_NODE, plan.name, body=NodeChange(ssh=plan.ssh))
         if plan.role is NodeRole.VOTER:
             self._save_address(plan.ssh)
@@ -260,7 +284,7 @@ class _Setup:
             self._report(plan, "is a member")
 
     def _list_nodes(self) -> Sequence[NodeView]:
-        with self._calling:
+        with self._api_lock:
             return self._client.latest.call(LIST_NODES)
 
     def _save_address(self, destination: str) -> None:
@@ -273,11 +297,13 @@ class _Setup:
                 context.addresses = tuple(dict.fromkeys((*context.addresses, address)))
 
     def _report(self, plan: HostPlan, line: str) -> None:
-        with self._printing:
+        """Print a progress line about one host. Several threads call this."""
+        with self._output_lock:
             self._progress.update(f"{plan.name}: {line}")
 
 
 def _select_cluster() -> _Cluster:
+    """Return the existing cluster that the user's context or environment selects."""
     client = ApiClient.from_environment(CONTEXT.get())
     name = select_context(CONTEXT.get())
     client.while_waiting = heartbeat
@@ -286,7 +312,7 @@ def _select_cluster() -> _Cluster:
 
 
 def _select_new_cluster(destination: str) -> _Cluster:
-    """Return the context that an earlier run saved for a founder, or else a new one."""
+    """Return the cluster to create on `destination`, with the context that an earlier run saved or a new one."""
     address = format_api_address(destination)
     contexts = read_contexts().contexts
     saved_names = (name for name, context in contexts.items() if address in context.addresses)
@@ -314,9 +340,11 @@ def _inspect(
         return run_on_all(partial(examine, voter=leader_address), connections), nodes
 
     facts = run_on_all(examine, connections)
+    # The context lists further voters, so its cluster exists, but the first host is not one of its members.
     if len(cluster.saved_addresses) > 1 and not facts[0].has_certificate:
         remedy = "use 'swarmlet machine add', or name a new cluster with --context"
         raise HostFailed(connections[0].destination, f"context {cluster.context!r} has other nodes: {remedy}")
+    # An earlier run has already started the cluster, so its nodes can be listed.
     if len(cluster.saved_addresses) > 1 or (cluster.saved_addresses and facts[0].is_running):
         listings = poll_until_timeout(partial(cluster.client.latest.call, LIST_NODES), None, ProgressPrinter())
         return facts, next(listings)
@@ -324,9 +352,13 @@ def _inspect(
 
 
 def _choose_release(
-    client: ApiClient, current: StoredRelease | None, plans: Sequence[HostPlan], first: HostFacts, options: SetupOptions
+    client: ApiClient,
+    current: StoredRelease | None,
+    plans: Sequence[HostPlan],
+    first_host_facts: HostFacts,
+    options: SetupOptions,
 ) -> tuple[Release | None, bool]:
-    """Return the release that is needed, if any, and whether the cluster should store it."""
+    """Return the release archive that the setup needs, if any, and whether to upload it to the cluster."""
     is_first_release = options.creates_cluster and current is None
     targets = {plan.target for plan in plans if is_first_release or Step.INSTALL in plan.steps}
     if not targets:
@@ -336,11 +368,13 @@ def _choose_release(
     if current is not None:
         adds_targets = set(release.targets) > set(current.targets)
         return release, adds_targets
-    will_founder_run_it = Step.INSTALL in plans[0].steps or first.release_id == release.id
-    return release, is_first_release and will_founder_run_it
+    # A new cluster stores the archive only if its first host really runs that release.
+    first_host_will_run_it = Step.INSTALL in plans[0].steps or first_host_facts.release_id == release.id
+    return release, is_first_release and first_host_will_run_it
 
 
 def _describe_member(node: NodeView) -> Member:
+    """Convert a node from the API into the planner's description of an existing member."""
     addresses = []
     for text in (node.address, *node.other_addresses):
         if address := parse_ip(text):
@@ -355,6 +389,7 @@ def _describe_member(node: NodeView) -> Member:
 def _describe_plan(
     hosts: Sequence[_Host], reach: Reach, release: Release | None, options: SetupOptions
 ) -> Iterator[str]:
+    """Yield the lines that show the user each host's role, address and steps, followed by general notes."""
     for _, facts, plan in hosts:
         role = "voter" if plan.role is NodeRole.VOTER else "worker"
         yield f"{plan.ssh}: {role} {plan.name} at {plan.address}: {', '.join(plan.steps) or 'up to date'}"

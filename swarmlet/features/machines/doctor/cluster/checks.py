@@ -9,10 +9,13 @@ from swarmlet.model.ids import describe_peer_ports
 from swarmlet.model.quantities import format_duration
 
 DAY_S = 86_400
-# Clock skew thresholds. The first misorders merged logs; the second breaks tokens and schedules.
+# Limits on clock skew. Above the first, merged logs are out of order. Above the second, tokens and schedules break.
 CLOCK_WARNING_S = 1.0
 CLOCK_FAILURE_S = 60.0
-NAMES_MAX = PROBLEMS_MAX = 5
+NAMES_MAX = 5
+"""The most node names in one message."""
+PROBLEMS_MAX = 5
+"""The most problems that are reported per node."""
 
 
 def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
@@ -41,16 +44,17 @@ def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
 
 
 def _check_quorum(voters: Sequence[ExaminedNode], leader: str | None) -> Iterator[CheckProblem]:
-    away = [voter.name for voter in voters if not voter.is_alive or voter.health == "silent"]
-    present = len(voters) - len(away)
-    needed = len(voters) // 2 + 1
-    message = f"{present} of {len(voters)} voters are reachable, and {needed} are needed"
-    fix = f"bring {_format_names(away)} back"
+    """Yield the most severe problem with the Raft quorum, if there is one."""
+    unreachable_names = [voter.name for voter in voters if not voter.is_alive or voter.health == "silent"]
+    reachable_count = len(voters) - len(unreachable_names)
+    quorum_size = len(voters) // 2 + 1
+    message = f"{reachable_count} of {len(voters)} voters are reachable, and {quorum_size} are needed"
+    fix = f"bring {_format_names(unreachable_names)} back"
     if not voters:
         yield CheckProblem(
             "failure", "this node belongs to no cluster yet", "`swarmlet status` shows what it is waiting for"
         )
-    elif present < needed:
+    elif reachable_count < quorum_size:
         yield CheckProblem(
             "failure", message, f"{fix}; if they are permanently lost, see `swarmlet cluster recover --help`"
         )
@@ -58,16 +62,17 @@ def _check_quorum(voters: Sequence[ExaminedNode], leader: str | None) -> Iterato
         yield CheckProblem(
             "failure", "the voters have no leader", "fix their connectivity, and run `swarmlet doctor` on each"
         )
-    elif away:
+    elif unreachable_names:
         yield CheckProblem(
             "warning", message, f"{fix}, or join another voter (`swarmlet cluster join-token create --role voter`)"
         )
-    elif present == needed:
+    elif reachable_count == quorum_size:
         fix = "join hosts until there are three voters (`swarmlet cluster join-token create --role voter`)"
         yield CheckProblem("note", "a single voter failure would lose the quorum", fix)
 
 
 def _check_nodes(nodes: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
+    """Yield the nodes that are down, and the problems that live nodes report about themselves."""
     for node in nodes:
         fix = f"run `swarmlet doctor` on {node.name}"
         if node.is_alive:
@@ -81,6 +86,7 @@ def _check_nodes(nodes: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
 
 
 def _check_lag(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
+    """Yield the live nodes that are behind in the Raft log or do not respond to the leader."""
     if all(member.lag is None for member in alive):
         yield CheckProblem(
             "skipped", "replication lag is unknown without a leader", "fix the quorum and the links first"
@@ -94,19 +100,21 @@ def _check_lag(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
 
 
 def _check_versions(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
-    names = defaultdict(list)
+    """Yield a warning if the live nodes run different releases."""
+    names_by_release = defaultdict(list)
     for node in alive:
         if node.version:
-            names[node.level, node.version].append(node.name)
-    if len(names) > 1:
+            names_by_release[node.level, node.version].append(node.name)
+    if len(names_by_release) > 1:
         groups = []
-        for level, version in sorted(names):
-            groups.append(f"{version} (level {level}) on {_format_names(names[level, version])}")
+        for level, version in sorted(names_by_release):
+            groups.append(f"{version} (level {level}) on {_format_names(names_by_release[level, version])}")
         yield CheckProblem("warning", f"releases differ: {'; '.join(groups)}", "upgrade the older nodes, one at a time")
 
 
 def _check_clocks(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     """Compare clocks with the voters' median, because the local clock may be wrong and workers are untrusted."""
+    # `ahead_s` is how far a node's clock is ahead of this node's clock.
     readings = [(node, node.survey.ahead_s) for node in alive if node.survey.ahead_s is not None]
     silent_names = [node.name for node in alive if node.survey.ahead_s is None]
     if silent_names:
@@ -120,6 +128,7 @@ def _check_clocks(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
 
     for node, ahead_s in readings:
         offset_s = abs(ahead_s - reference_ahead_s)
+        # Subtract the measurement errors, so that network latency cannot cause a false alarm.
         certain_offset_s = offset_s - node.survey.uncertainty_s - reference.survey.uncertainty_s
         if certain_offset_s > CLOCK_WARNING_S:
             side = "ahead of" if ahead_s > reference_ahead_s else "behind"
@@ -131,15 +140,18 @@ def _check_clocks(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
 
 
 def _check_certificates(cluster: ExaminedCluster) -> Iterator[CheckProblem]:
+    """Yield the node certificates that have expired or are overdue for renewal, and ingress certificate problems."""
     for node in cluster.nodes:
-        left_s = node.certificate_left_s
+        remaining_s = node.certificate_left_s
         subject = f"the certificate of {node.name}"
-        if left_s is not None and left_s <= 0:
+        if remaining_s is not None and remaining_s <= 0:
             fix = f"if the clocks are right, join {node.name} again (`swarmlet cluster join-token create`)"
             yield CheckProblem("failure", f"{subject} has expired", fix)
-        elif left_s is not None and left_s < cluster.certificate_alarm_s:
+        elif remaining_s is not None and remaining_s < cluster.certificate_alarm_s:
             fix = f"start the agent of {node.name}; if it is running, `swarmlet status` there shows the cause"
-            yield CheckProblem("warning", f"{subject} was not renewed, and expires in {format_duration(left_s)}", fix)
+            yield CheckProblem(
+                "warning", f"{subject} was not renewed, and expires in {format_duration(remaining_s)}", fix
+            )
     for problem in cluster.certificate_problems:
         yield CheckProblem(
             "warning",
@@ -156,18 +168,20 @@ def _check_links(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
         message = f"{_format_names(outbound_only)} can be reached only over connections from there, and so never votes"
         yield CheckProblem("note", message, f"if that is not intended, allow {describe_peer_ports()} to it")
 
-    # The keys are source, target, protocol and the offset from the agent's port.
+    # Collect whether each link works, by (source, target, protocol, port offset). Offset 0 is the agent's port, and
+    # offset 1 the data plane's. A UDP test is reported by its receiver, so its direction is reversed.
     link_results = {}
     for node in alive:
         if node.survey.problem:
             message = f"{node.name} has not tested its links: {node.survey.problem}"
             yield CheckProblem("skipped", message, f"run `swarmlet status` on {node.name}")
-        for other in node.survey.links.keys() & nodes.keys():
-            trial = node.survey.links[other]
-            link_results[node.id, other, "TCP", 0] = trial.reaches_agent
-            link_results[node.id, other, "TCP", 1] = trial.reaches_data_plane
-            link_results[other, node.id, "UDP", 0] = trial.hears
+        for other_id in node.survey.links.keys() & nodes.keys():
+            link_test = node.survey.links[other_id]
+            link_results[node.id, other_id, "TCP", 0] = link_test.reaches_agent
+            link_results[node.id, other_id, "TCP", 1] = link_test.reaches_data_plane
+            link_results[other_id, node.id, "UDP", 0] = link_test.hears
 
+    # Group the failed links by target port, so that each closed port is reported once.
     sources_by_closed_port = defaultdict(list)
     for (source, target, protocol, offset), has_passed in link_results.items():
         if not has_passed:
@@ -186,5 +200,6 @@ def _check_links(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
 
 
 def _format_names(names: Iterable[str]) -> str:
+    """Join the names in sorted order, and summarize those beyond `NAMES_MAX` as a count."""
     ordered = sorted(names)
     return ", ".join(ordered[:NAMES_MAX]) + (f" and {len(ordered) - NAMES_MAX} more" if ordered[NAMES_MAX:] else "")

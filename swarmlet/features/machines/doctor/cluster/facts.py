@@ -26,6 +26,7 @@ class ExaminedNode(Struct, frozen=True):
     """None until the node's first certificate is on record."""
     problems: tuple[str, ...] = ()
     survey: NodeProbeResult = NodeProbeResult()
+    """Its measured clock offset, and the results of its connectivity tests to other nodes."""
 
 
 class ExaminedCluster(Struct, frozen=True):

@@ -1,4 +1,7 @@
-"""Sends tokens to hosts that are about to join, which record what arrives (`features.machines.ssh.probing`)."""
+"""Sending test tokens from a voter to hosts that are about to join, to check that the cluster can reach them.
+
+The hosts record the tokens that arrive (`features.machines.ssh.probing`).
+"""
 
 import asyncio
 import socket
@@ -8,6 +11,7 @@ from swarmlet.model.ids import Address
 
 TIMEOUT_S = 6.0
 DATAGRAMS = 3
+"""How often a UDP token is sent, since datagrams may be lost."""
 DATAGRAM_INTERVAL_S = 0.2
 
 

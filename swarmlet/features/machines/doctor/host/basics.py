@@ -17,10 +17,21 @@ from swarmlet.node.config.rules import is_loopback
 from swarmlet.node.runtime.cgroups import kernel_controllers
 
 MOUNTS = Path("/proc/self/mounts")
-HELPERS = "/usr/sbin:/sbin:/usr/libexec/podman:/usr/lib/podman"
-CONTAINER_LINKS = ("docker", "cni0", "flannel", "cilium_host", "vxlan.calico", "kube-", "weave", "lxdbr", "incusbr")
+HELPER_DIRECTORIES = "/usr/sbin:/sbin:/usr/libexec/podman:/usr/lib/podman"
+FOREIGN_INTERFACE_PREFIXES = (
+    "docker",
+    "cni0",
+    "flannel",
+    "cilium_host",
+    "vxlan.calico",
+    "kube-",
+    "weave",
+    "lxdbr",
+    "incusbr",
+)
+"""The names of network interfaces that other container systems create."""
 MTU_OPTIONS = {socket.AF_INET: (socket.IPPROTO_IP, 14), socket.AF_INET6: (socket.IPPROTO_IPV6, 24)}
-"""IP_MTU and IPV6_MTU: ip(7), ipv6(7)."""
+"""The socket level and option that read a route's MTU, by address family: IP_MTU and IPV6_MTU in ip(7), ipv6(7)."""
 
 
 def run_basic_host_checks(config: Config) -> list[CheckResult]:
@@ -33,7 +44,7 @@ def run_basic_host_checks(config: Config) -> list[CheckResult]:
 
 def program_search_path() -> str:
     """Return PATH extended with the system and Podman helper directories."""
-    return f"{os.environ.get('PATH', os.defpath)}:{HELPERS}"
+    return f"{os.environ.get('PATH', os.defpath)}:{HELPER_DIRECTORIES}"
 
 
 def configured_ip_ranges(config: Config) -> dict[str, str]:
@@ -41,8 +52,8 @@ def configured_ip_ranges(config: Config) -> dict[str, str]:
     proxy = config.proxy
     if config.runtime.kind != "podman" or os.geteuid() != 0 or not proxy.service_addresses:
         return {}
-    both = {"proxy.service_addresses": proxy.service_addresses, "proxy.task_addresses": proxy.task_addresses}
-    return {key: addresses for key, addresses in both.items() if addresses}
+    ranges = {"proxy.service_addresses": proxy.service_addresses, "proxy.task_addresses": proxy.task_addresses}
+    return {key: addresses for key, addresses in ranges.items() if addresses}
 
 
 def nearest_existing_path(path: Path) -> Path:
@@ -69,9 +80,9 @@ def _find_file_system_type(path: Path) -> str:
     type_by_mount_point = {}
     for line in MOUNTS.read_bytes().split(b"\n"):
         if line:
-            fields = line.split(b" ")
-            mount_point = fields[1].replace(rb"\040", b" ")  # the kernel escapes spaces
-            type_by_mount_point[mount_point] = fields[2]
+            _device, escaped_mount_point, file_system_type, *_ = line.split(b" ")
+            mount_point = escaped_mount_point.replace(rb"\040", b" ")  # the kernel escapes spaces
+            type_by_mount_point[mount_point] = file_system_type
 
     for directory in (path, *path.parents):
         if bytes(directory) in type_by_mount_point:
@@ -81,6 +92,7 @@ def _find_file_system_type(path: Path) -> str:
 
 def _collect_facts(config: Config) -> BasicHostFacts:
     ranges = configured_ip_ranges(config)
+    # `nft` and `ip` are needed only if the node uses service or task IP ranges.
     needed = [program for program in PROGRAMS if ranges or program not in ("nft", "ip")]
     missing = [program for program in needed if not shutil.which(program, path=program_search_path())]
     try:
@@ -89,16 +101,17 @@ def _collect_facts(config: Config) -> BasicHostFacts:
         missing.append(LIBRARY_NAME)
     return BasicHostFacts(
         disk=measure_disk_space(config.data_dir),
-        descriptors=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
-        mtu=_mtu(config),
+        descriptors=resource.getrlimit(resource.RLIMIT_NOFILE)[1],  # the hard limit
+        mtu=_read_route_mtu(config),
         controllers=frozenset(kernel_controllers()) if config.runtime.kind == "podman" else None,
         missing_programs=tuple(missing),
         clashes=_find_route_overlaps(ranges),
-        container_links=tuple(name for _, name in socket.if_nameindex() if name.startswith(CONTAINER_LINKS)),
+        container_links=tuple(name for _, name in socket.if_nameindex() if name.startswith(FOREIGN_INTERFACE_PREFIXES)),
     )
 
 
 def _find_route_overlaps(ranges: dict[str, str]) -> tuple[IpRangeOverlap, ...]:
+    """Return the configured IP ranges that overlap one of this host's routes."""
     overlaps = []
     for key, addresses in ranges.items():
         if routed_network := find_overlapping_network(addresses, ROUTES.read_text()):
@@ -106,7 +119,7 @@ def _find_route_overlaps(ranges: dict[str, str]) -> tuple[IpRangeOverlap, ...]:
     return tuple(overlaps)
 
 
-def _mtu(config: Config) -> int | None:
+def _read_route_mtu(config: Config) -> int | None:
     """Return the MTU of the route to the first peer, or None. No packet is sent."""
     local = config.address
     peers = [local] if is_loopback(local.host) else [peer for peer in config.join if peer.host != local.host]

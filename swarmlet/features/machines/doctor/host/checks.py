@@ -18,21 +18,24 @@ from swarmlet.model.settings import SET_COMMAND
 
 MIB = 1 << 20
 GIB = 1 << 30
-# A disk is low if it cannot fit a large image, or if its free share is small and below `AMPLE_BYTES`.
+# Thresholds for free disk space. `LOW_BYTES` is about the size of a large image.
 FULL_BYTES = 64 * MIB
 LOW_BYTES = GIB
 AMPLE_BYTES = 20 * GIB
 LOW_SHARE = 0.05
+"""Free space is low below this share of the disk, but always below `LOW_BYTES` and never above `AMPLE_BYTES`."""
 LOW_INODES = 10_000
-VOLATILE = ("tmpfs", "ramfs")
-REMOTE = ("nfs", "nfs4", "cifs", "smb3", "fuse.sshfs")
+VOLATILE_FILE_SYSTEMS = ("tmpfs", "ramfs")
+NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "fuse.sshfs")
 SLOW_SYNC_S = 0.025
 """Every cluster write waits for an fsync. An SSD takes about 1 ms and a spinning disk 10 ms."""
 DESCRIPTORS_MIN = 8_192
-# The MTUs needed by agent TCP connections and by the largest gossip datagram over IPv6, and that of containers.
 STREAM_MTU = 1_280
+"""The MTU that TCP connections between agents assume."""
 DATAGRAM_MTU = 1_448
+"""The MTU that the largest gossip datagram needs over IPv6."""
 CONTAINER_MTU = 1_500
+"""The MTU of the containers' interfaces."""
 CONNTRACK_USED_MAX = 0.8
 PROGRAMS = {
     "nft": ("nftables", "service discovery and network policy"),
@@ -50,7 +53,8 @@ VOLUME_PROGRAMS = {
 }
 LIBRARIES = {LIBRARY_NAME: (PACKAGE_NAME, "HTTP/2 and gRPC in the ingress")}
 POOL_LOW_SHARE = 0.1
-FEATURES = {
+"""The free share below which the btrfs pool, which stores replicated volumes, gets a warning."""
+KERNEL_FEATURES = {
     "bridges": CheckProblem("failure", "containers get no network", "bridge veth"),
     "NAT": CheckProblem(
         "failure", "service discovery does not work", "nft_chain_nat nft_redir nft_fib_ipv4 nft_reject_ipv4"
@@ -59,7 +63,7 @@ FEATURES = {
     "bridge filters": CheckProblem("failure", "network policy does not isolate this host's tasks", "nft_meta_bridge"),
     "socket matches": CheckProblem("warning", "tasks do not see their clients' addresses", "nft_socket nft_ct nft_nat"),
 }
-"""For each kernel feature: the consequence of its absence and its modules."""
+"""For each kernel feature: how severe its absence is, the consequence, and the modules that provide it."""
 
 
 def check_host_prerequisites(facts: BasicHostFacts) -> list[CheckResult]:
@@ -82,33 +86,36 @@ def check_host_prerequisites(facts: BasicHostFacts) -> list[CheckResult]:
     return results
 
 
-def check_disk_space(check: str, disk: DiskFacts, move: str) -> list[CheckResult]:
-    """Check a disk's free space, inodes and file system. `move` tells the user how to choose another disk."""
+def check_disk_space(check: str, disk: DiskFacts, relocation_hint: str) -> list[CheckResult]:
+    """Check a disk's free space, inodes and file system. `relocation_hint` says how to choose another disk."""
     free = format_size(disk.free_bytes)
     message = f"{disk.path} has {free} free"
     problems = []
-    fix = f"free up space (`podman image prune --all` removes unused images), or {move} to a larger disk"
-    if disk.free_bytes < max(LOW_BYTES, min(AMPLE_BYTES, disk.size_bytes * LOW_SHARE)):
+    fix = f"free up space (`podman image prune --all` removes unused images), or {relocation_hint} to a larger disk"
+    low_threshold_bytes = max(LOW_BYTES, min(AMPLE_BYTES, disk.size_bytes * LOW_SHARE))
+    if disk.free_bytes < low_threshold_bytes:
         problems.append(CheckProblem("failure" if disk.free_bytes < FULL_BYTES else "warning", message, fix))
     if disk.free_inodes is not None and disk.free_inodes < LOW_INODES:
-        files = f"{disk.path} has inodes for {disk.free_inodes} more files"
-        problems.append(CheckProblem("warning" if disk.free_inodes else "failure", files, fix))
-    if disk.file_system in VOLATILE + REMOTE:
-        harm = "is cleared on reboot" if disk.file_system in VOLATILE else "is not safe for databases"
-        problems.append(
-            CheckProblem("warning", f"{disk.path} is on {disk.file_system}, which {harm}", f"{move} to a local disk")
+        inode_message = f"{disk.path} has inodes for {disk.free_inodes} more files"
+        problems.append(CheckProblem("warning" if disk.free_inodes else "failure", inode_message, fix))
+    if disk.file_system in VOLATILE_FILE_SYSTEMS + NETWORK_FILE_SYSTEMS:
+        consequence = (
+            "is cleared on reboot" if disk.file_system in VOLATILE_FILE_SYSTEMS else "is not safe for databases"
         )
+        file_system_message = f"{disk.path} is on {disk.file_system}, which {consequence}"
+        problems.append(CheckProblem("warning", file_system_message, f"{relocation_hint} to a local disk"))
     return build_check_results(check, problems, message)
 
 
-def check_disk_speed(syncs_s: Sequence[float], election_s: float) -> list[CheckResult]:
+def check_disk_speed(latencies_s: Sequence[float], election_timeout_s: float) -> list[CheckResult]:
     """Warn if fsync latency is high or exceeds the Raft election timeout."""
-    median_s = sorted(syncs_s)[len(syncs_s) // 2]
+    median_s = sorted(latencies_s)[len(latencies_s) // 2]
+    slowest_s = max(latencies_s)
     message = (
-        f"a synced write takes {median_s * 1000:.1f} ms, the slowest of {len(syncs_s)} {max(syncs_s) * 1000:.1f} ms"
+        f"a synced write takes {median_s * 1000:.1f} ms, the slowest of {len(latencies_s)} {slowest_s * 1000:.1f} ms"
     )
     fix = "set data_dir to an SSD that no busy program shares, or choose other voters (`swarmlet cluster voters`)"
-    is_slow = median_s > SLOW_SYNC_S or max(syncs_s) > election_s
+    is_slow = median_s > SLOW_SYNC_S or slowest_s > election_timeout_s
     return build_check_results("disk speed", [CheckProblem("warning", message, fix)] if is_slow else [], message)
 
 
@@ -139,10 +146,10 @@ def check_ports(ports: Sequence[RequiredPort]) -> list[CheckResult]:
 def check_kernel(facts: KernelFacts) -> list[CheckResult]:
     """Report missing kernel features, disabled IP forwarding, a nearly full conntrack table and SELinux."""
     problems = []
-    for name, (severity, harm, modules) in FEATURES.items():
-        if refusal := facts.features.get(name):
+    for name, (severity, consequence, modules) in KERNEL_FEATURES.items():
+        if kernel_error := facts.features.get(name):
             fix = f"modprobe -a {modules}, or boot a distribution's kernel"
-            problems.append(CheckProblem(severity, f"without {name}, {harm} ({refusal})", fix))
+            problems.append(CheckProblem(severity, f"without {name}, {consequence} ({kernel_error})", fix))
 
     if facts.is_forwarding_off:
         fix = "sysctl -w net.ipv4.ip_forward=1, and the same in /etc/sysctl.d"
@@ -177,10 +184,10 @@ def check_volumes(facts: VolumeFacts) -> list[CheckResult]:
     return results + check_disk_space("volume disk", facts.disk, "set volumes.dir")
 
 
-def describe_range_overlap(clash: IpRangeOverlap) -> CheckProblem:
+def describe_range_overlap(overlap: IpRangeOverlap) -> CheckProblem:
     """Describe an overlap between a configured IP range and an existing network."""
-    message = f"{clash.key} ({clash.addresses}) overlaps {clash.other}"
-    return CheckProblem("failure", message, f"remove that network, or set another {clash.key} on all nodes")
+    message = f"{overlap.key} ({overlap.addresses}) overlaps {overlap.other}"
+    return CheckProblem("failure", message, f"remove that network, or set another {overlap.key} on all nodes")
 
 
 def _check_descriptors(limit: int) -> Iterator[CheckProblem]:
@@ -192,6 +199,7 @@ def _check_descriptors(limit: int) -> Iterator[CheckProblem]:
 
 
 def _check_mtu(mtu: int | None) -> Iterator[CheckProblem]:
+    """Yield the problems that follow from the MTU of the route to the other nodes."""
     fix = f"ip link set DEVICE mtu {CONTAINER_MTU}, if the network supports it"
     if mtu is None:
         yield CheckProblem("skipped", "this host has no route to check", "specify a peer in `join`")
@@ -213,8 +221,9 @@ def _check_cgroups(controllers: frozenset[str]) -> Iterator[CheckProblem]:
 
 
 def _describe_missing_program(program: str) -> CheckProblem:
-    package, users = (PROGRAMS | VOLUME_PROGRAMS | LIBRARIES)[program]
-    message = f"{program} is missing, which {users} need"
+    """Describe a missing program or library: a warning if common features need it, otherwise a note."""
+    package, dependent_features = (PROGRAMS | VOLUME_PROGRAMS | LIBRARIES)[program]
+    message = f"{program} is missing, which {dependent_features} need"
     return CheckProblem(
         "warning" if program in ("nft", "ip", "rsync", "tar", *LIBRARIES) else "note",
         message,
@@ -223,6 +232,7 @@ def _describe_missing_program(program: str) -> CheckProblem:
 
 
 def _check_volumes(facts: VolumeFacts) -> Iterator[CheckProblem]:
+    """Yield what the host lacks for copying and replicating volumes, and the problems of its btrfs pool."""
     yield from map(_describe_missing_program, facts.missing_programs)
     if facts.lacks_helper:
         message = f"no helper listens in {facts.disk.path}, and the agent's sandbox prevents it from copying volumes"
@@ -248,6 +258,7 @@ def _check_volumes(facts: VolumeFacts) -> Iterator[CheckProblem]:
 
 
 def _check_networks(facts: BasicHostFacts) -> Iterator[CheckProblem]:
+    """Yield overlaps with the configured IP ranges, and a note if another container engine has networks here."""
     yield from map(describe_range_overlap, facts.clashes)
     if facts.container_links:
         message = f"another container engine has networks here ({', '.join(facts.container_links)})"

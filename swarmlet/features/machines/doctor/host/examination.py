@@ -22,30 +22,33 @@ CheckFunction = Callable[[], list[CheckResult]]
 
 def run_host_checks(config: Config) -> list[CheckResult]:
     """Run all host checks. This blocks for about a second and leaves no changes behind."""
-    election_s = config.timeouts.election_scale * RaftSettings().election_timeout_min_s
-    parts: dict[str, CheckFunction] = {
+    election_timeout_s = config.timeouts.election_scale * RaftSettings().election_timeout_min_s
+    check_functions: dict[str, CheckFunction] = {
         "agent": lambda: _check_agent(config),
         "ports": lambda: checks.check_ports(probe_required_ports(config)),
         "clock": lambda: checks.check_clock(kernel.is_clock_synchronised()),
-        "disk speed": lambda: checks.check_disk_speed(kernel.measure_fsync_latencies_s(config.data_dir), election_s),
+        "disk speed": lambda: checks.check_disk_speed(
+            kernel.measure_fsync_latencies_s(config.data_dir), election_timeout_s
+        ),
         "host": lambda: run_basic_host_checks(config),
         "volumes": lambda: checks.check_volumes(collect_volume_facts(config)),
     }
     if configured_ip_ranges(config):
-        parts["kernel"] = lambda: checks.check_kernel(kernel.collect_kernel_facts())
-        parts["firewall"] = lambda: checks.check_firewall(kernel.collect_firewall_facts(config))
+        check_functions["kernel"] = lambda: checks.check_kernel(kernel.collect_kernel_facts())
+        check_functions["firewall"] = lambda: checks.check_firewall(kernel.collect_firewall_facts(config))
     if config.runtime.kind == "podman":
-        parts["podman"] = lambda: _podman(config)
+        check_functions["podman"] = lambda: _run_podman_checks(config)
 
     results: list[CheckResult] = []
-    for check, part in parts.items():
-        results += _run_check(check, part)
+    for check, check_function in check_functions.items():
+        results += _run_check(check, check_function)
     return results
 
 
-def _run_check(check: str, part: CheckFunction) -> list[CheckResult]:
+def _run_check(check: str, check_function: CheckFunction) -> list[CheckResult]:
+    """Run one group of checks. If it raises an expected error, return a result that reports the error."""
     try:
-        return part()
+        return check_function()
     except ConfigError as error:
         fix = error.fix or f"fix the problem, or change {error.key} in {error.file}"
         return [CheckResult(check, "failure", f"{error.key} = {error.value} {error.message}", fix)]
@@ -57,6 +60,7 @@ def _run_check(check: str, part: CheckFunction) -> list[CheckResult]:
 
 
 def _check_agent(config: Config) -> list[CheckResult]:
+    """Check that the agent is running or, on a host that is not a node yet, that it could start."""
     load_secrets(config)
     if config.api.unix is None:
         return [CheckResult("agent", "skipped", "it has no Unix socket, so its status is unknown", "set api.unix")]
@@ -70,7 +74,7 @@ def _check_agent(config: Config) -> list[CheckResult]:
     return [CheckResult("agent", "failure", f"this host is the node {config.name}, but its agent is not running", fix)]
 
 
-def _podman(config: Config) -> list[CheckResult]:
+def _run_podman_checks(config: Config) -> list[CheckResult]:
     check_engine(config)
     facts = collect_podman_facts(config)
     return [*check_podman(facts), *check_known_escapes(facts)]

@@ -23,6 +23,7 @@ class IpRangeOverlap(Struct, frozen=True):
     """The config key of the range."""
     addresses: str
     other: str
+    """A description of the other network."""
 
 
 class BasicHostFacts(Struct, frozen=True):
@@ -30,6 +31,7 @@ class BasicHostFacts(Struct, frozen=True):
 
     disk: DiskFacts
     descriptors: int
+    """The hard limit on open files."""
     mtu: int | None
     """MTU of the route to the first peer, or of the default route. None if there is no route."""
     controllers: frozenset[str] | None
@@ -85,6 +87,7 @@ class VolumeFacts(Struct, frozen=True):
     has_namespaces: bool = True
     """Whether this user can create the namespaces that confine rsync and tar."""
     lacks_helper: bool = False
+    """Whether the agent runs in systemd's sandbox without the helper service that copies volumes for it."""
     pool: DiskFacts | None = None
     """None unless the btrfs pool is mounted."""
     pool_missing_bytes: int = 0
@@ -115,5 +118,6 @@ class PodmanFacts(Struct, frozen=True):
     idle_timeout_s: int | None = None
     """0 means no timeout. None if systemd owns the socket or this user cannot see the process."""
     listing_s: float = 0.0
+    """How long Podman took to list its containers."""
     disk: DiskFacts | None = None
     clashes: tuple[IpRangeOverlap, ...] = ()

@@ -23,10 +23,10 @@ from swarmlet.node.runtime.podman.host_config import (
     read_engine_settings,
 )
 
-CREDENTIALS = struct.Struct("3i")
-"""SO_PEERCRED: process, user, group."""
-IDLE_TIMEOUT_S = 5
-"""Podman's default."""
+PEER_CREDENTIALS = struct.Struct("3i")
+"""The layout of the SO_PEERCRED socket option: process ID, user ID and group ID."""
+DEFAULT_IDLE_TIMEOUT_S = 5
+"""How long Podman's service runs without a client before it exits, unless configured otherwise."""
 
 
 def collect_podman_facts(config: Config) -> PodmanFacts:
@@ -43,7 +43,7 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
     version = info["version"]["Version"]
     command, environment = _inspect_socket_owner(url)
     settings = read_engine_settings(environment)
-    unified = CGROUPS / "unified/cgroup.controllers"
+    v2_controllers_file = CGROUPS / "unified/cgroup.controllers"
     is_delegated = host["cgroupManager"] == "systemd" and {"memory", "pids"} <= {*(host["cgroupControllers"] or ())}
     # `init` and `join` install the profile, so a host that is not a node yet does not lack it.
     lacks_profile = config.file.exists() and needs_task_profile() and not TASK_PROFILE.exists()
@@ -54,14 +54,14 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
         oci_runtime=Path(host["ociRuntime"]["name"]).name,
         task_profile_fix=INSTALL_TASK_PROFILE if lacks_profile else "",
         runc_version=_read_runc_version(),
-        has_hybrid_cgroups=unified.exists() and bool(unified.read_text().strip()),
+        has_hybrid_cgroups=v2_controllers_file.exists() and bool(v2_controllers_file.read_text().strip()),
         has_limits=not host["security"]["rootless"] or (host["cgroupVersion"] == "v2" and is_delegated),
         network_backend=host.get("networkBackend", ""),
         storage_driver=store["graphDriverName"],
         event_logger=host.get("eventLogger", ""),
         free_locks=host.get("freeLocks"),
         copies_hosts_file=settings.get("base_hosts_file", "") in ("", "/etc/hosts"),
-        idle_timeout_s=parse_idle_timeout_s(command, settings.get("service_timeout", IDLE_TIMEOUT_S)),
+        idle_timeout_s=parse_idle_timeout_s(command, settings.get("service_timeout", DEFAULT_IDLE_TIMEOUT_S)),
         listing_s=listing_s,
         disk=measure_disk_space(Path(store["graphRoot"])),
         clashes=_find_network_overlaps(networks, config),
@@ -86,8 +86,8 @@ def parse_idle_timeout_s(command: str, configured_s: int) -> int | None:
     """Return the Podman service's idle timeout, or None if another program such as systemd owns the socket."""
     if " system service" not in command:
         return None
-    given = re.search(r" (?:--time(?:out)?|-t)[= ]?(\d+)", command)
-    return int(given[1]) if given else configured_s
+    timeout_option = re.search(r" (?:--time(?:out)?|-t)[= ]?(\d+)", command)
+    return int(timeout_option[1]) if timeout_option else configured_s
 
 
 def _inspect_socket_owner(url: str) -> tuple[str, list[str]]:
@@ -95,7 +95,9 @@ def _inspect_socket_owner(url: str) -> tuple[str, list[str]]:
     with socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(RESPONSE_TIMEOUT_S)
         probe.connect(url.removeprefix("unix://"))
-        pid, _, _ = CREDENTIALS.unpack(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
+        pid, _, _ = PEER_CREDENTIALS.unpack(
+            probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
+        )
     try:
         command, environment = (os.fsdecode(Path(f"/proc/{pid}", name).read_bytes()) for name in ("cmdline", "environ"))
     except (FileNotFoundError, PermissionError):
@@ -106,7 +108,7 @@ def _inspect_socket_owner(url: str) -> tuple[str, list[str]]:
 def _read_runc_version() -> str:
     """Return the installed runc's version, or "" if there is none."""
     try:
-        done = subprocess.run(
+        completed = subprocess.run(
             ["runc", "--version"],
             env={"PATH": program_search_path()},
             capture_output=True,
@@ -116,4 +118,4 @@ def _read_runc_version() -> str:
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return done.stdout.partition("\n")[0].removeprefix("runc version ")
+    return completed.stdout.partition("\n")[0].removeprefix("runc version ")

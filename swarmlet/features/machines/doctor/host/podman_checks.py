@@ -16,14 +16,14 @@ KNOWN_ESCAPES = (
     ("runc", "CVE-2024-21626", "an image can reach the host's files", ("1.1.12",)),
     ("runc", "CVE-2025-31133, -52565 and -52881", "a task can write to the kernel's files", ("1.2.8", "1.3.3")),
 )
-"""Flaws that swarmlet cannot fully prevent: program, advisory, harm, and each branch's first fixed release."""
+"""Container escapes that swarmlet cannot fully prevent: program, advisory, impact, and first fixed releases."""
 
 
 def check_podman(facts: PodmanFacts) -> list[CheckResult]:
     """Run all Podman checks on the collected facts."""
-    parts = f"Podman {facts.version} with {facts.oci_runtime}, {facts.network_backend} and {facts.storage_driver}"
+    summary = f"Podman {facts.version} with {facts.oci_runtime}, {facts.network_backend} and {facts.storage_driver}"
     return [
-        *build_check_results("podman", (*_check_version(facts), *_check_settings(facts)), parts),
+        *build_check_results("podman", (*_check_version(facts), *_check_settings(facts)), summary),
         *build_check_results(
             "podman time-outs", _check_timeouts(facts), f"it lists its containers in {facts.listing_s * 1000:.0f} ms"
         ),
@@ -37,17 +37,17 @@ def check_podman(facts: PodmanFacts) -> list[CheckResult]:
 
 
 def check_known_escapes(facts: PodmanFacts) -> list[CheckResult]:
-    """Name the known container escapes of these versions. They are notes, since distributions backport fixes."""
+    """Report known container escapes in the installed versions, as notes because distributions backport fixes."""
     versions = {"Podman": facts.version, "runc": facts.runc_version if facts.oci_runtime == "runc" else ""}
     problems = []
-    for program, advisory, harm, fixed in KNOWN_ESCAPES:
+    for program, advisory, impact, fixed_versions in KNOWN_ESCAPES:
         version = versions[program]
-        if version and _is_affected(version, fixed):
+        if version and _is_affected(version, fixed_versions):
             fix = (
-                f"before you run untrusted stacks, install {program} {' or '.join(fixed)} or later, "
+                f"before you run untrusted stacks, install {program} {' or '.join(fixed_versions)} or later, "
                 "or check that your distribution has backported the fix"
             )
-            problems.append(CheckProblem("note", f"with {program} {version}, {harm} ({advisory})", fix))
+            problems.append(CheckProblem("note", f"with {program} {version}, {impact} ({advisory})", fix))
     return build_check_results("escapes", problems, "none that swarmlet knows of affects these versions")
 
 
@@ -57,15 +57,18 @@ def _is_affected(version: str, fixed: tuple[str, ...]) -> bool:
     fixes = [_parse_version_numbers(text) for text in fixed]
     if installed < fixes[0]:
         return True
+    # The first two numbers, major and minor, identify a release series.
     return any(installed[:2] == fix[:2] and installed < fix for fix in fixes)
 
 
 def _parse_version_numbers(text: str) -> tuple[int, ...]:
+    """Return a version's major, minor and patch numbers."""
     numbers = re.findall(r"\d+", text)
     return tuple(map(int, numbers[:3]))
 
 
 def _check_version(facts: PodmanFacts) -> Iterator[CheckProblem]:
+    """Yield the known problems of the installed Podman version."""
     podman = f"Podman {facts.version}"
     if not facts.is_tested_version:
         yield CheckProblem(
@@ -79,6 +82,7 @@ def _check_version(facts: PodmanFacts) -> Iterator[CheckProblem]:
 
 
 def _check_settings(facts: PodmanFacts) -> Iterator[CheckProblem]:
+    """Yield the Podman settings that break or degrade containers."""
     if facts.oci_runtime == "crun" and facts.has_hybrid_cgroups:
         fix = "apt-get install runc, and " + _setting_hint('runtime = "runc"')
         yield CheckProblem("failure", "crun can't start containers with this host's hybrid cgroups", fix)
@@ -115,4 +119,5 @@ def _check_timeouts(facts: PodmanFacts) -> Iterator[CheckProblem]:
 
 
 def _setting_hint(line: str, section: str = "engine") -> str:
+    """Return advice to put `line` into a section of Podman's containers.conf."""
     return f"set {line} under [{section}] in /etc/containers/containers.conf"

@@ -15,8 +15,8 @@ from swarmlet.features.machines.doctor.host.facts import RequiredPort
 from swarmlet.node.config import Config, is_agent_running
 
 LIST_TIMEOUT_S = 5.0
-OWN_PROCESS = launch.MODULE.encode()
-"""Part of the command line of the data plane, which outlives its agent."""
+DATA_PLANE_MODULE = launch.MODULE.encode()
+"""Identifies the command line of swarmlet's own data plane, which keeps its ports while the agent is stopped."""
 
 
 def probe_required_ports(config: Config) -> list[RequiredPort]:
@@ -25,6 +25,7 @@ def probe_required_ports(config: Config) -> list[RequiredPort]:
 
 
 def _required_ports(config: Config) -> Iterator[RequiredPort]:
+    """Yield the data plane's ports: those at fixed offsets from the node's peer port, and those of the ingress."""
     host, port = config.address
     yield RequiredPort(host, port + 1, "tcp", "traffic from other nodes", "address")
     if configured_ip_ranges(config):
@@ -36,6 +37,7 @@ def _required_ports(config: Config) -> Iterator[RequiredPort]:
 
 
 def _bind_problem(config: Config, required: RequiredPort) -> str:
+    """Try to bind a port, and return why that fails. Return "" if the port is free or swarmlet itself uses it."""
     family = socket.AF_INET6 if ":" in required.host else socket.AF_INET
     is_tcp = required.protocol == "tcp"
     try:
@@ -45,11 +47,12 @@ def _bind_problem(config: Config, required: RequiredPort) -> str:
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             return f"can't be bound: {error.strerror}"
-        holders = _listening_processes(required)
-        if not holders:
+        listeners = _listening_processes(required)
+        if not listeners:
+            # This user cannot see the listening process. If the agent runs, assume that it is swarmlet's own.
             return "" if is_agent_running(config) else "is in use"
-        for name, command_line in holders.items():
-            if OWN_PROCESS not in command_line:
+        for name, command_line in listeners.items():
+            if DATA_PLANE_MODULE not in command_line:
                 return f"is in use by {name}"
     return ""
 
@@ -58,10 +61,10 @@ def _listening_processes(required: RequiredPort) -> dict[str, bytes]:
     """Return the command lines of the processes that listen on a port, if this user can see them."""
     argv = ["ss", "--listening", "--numeric", "--processes", f"--{required.protocol}", f"sport = :{required.port}"]
     try:
-        done = subprocess.run(
+        completed = subprocess.run(
             argv, env={"PATH": program_search_path()}, capture_output=True, timeout=LIST_TIMEOUT_S, check=True
         )
-        processes = re.findall(r'\("([^"]*)",pid=(\d+)', done.stdout.decode(errors="replace"))
+        processes = re.findall(r'\("([^"]*)",pid=(\d+)', completed.stdout.decode(errors="replace"))
         command_lines = {}
         for name, pid in processes:
             command_lines[f"{name} (process {pid})"] = Path("/proc", pid, "cmdline").read_bytes()

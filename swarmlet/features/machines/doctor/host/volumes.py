@@ -13,13 +13,15 @@ from swarmlet.features.volumes.storage.helper.linux import PATH
 from swarmlet.node.config import Config
 
 TIMEOUT_S = 10.0
+STAT_BLOCK_BYTES = 512
+"""The unit of `st_blocks`."""
 
 
 def collect_volume_facts(config: Config) -> VolumeFacts:
     """Examine the programs, kernel support, helper and pool that volumes need. Raises `OSError`."""
     directory = config.volumes.dir
     is_root = os.geteuid() == 0
-    image = directory / IMAGE_NAME
+    pool_file = directory / IMAGE_NAME
     pool = directory / POOL_NAME
     has_btrfs = "btrfs" in Path("/proc/filesystems").read_text().split()
     return VolumeFacts(
@@ -29,7 +31,9 @@ def collect_volume_facts(config: Config) -> VolumeFacts:
         has_btrfs=has_btrfs or _run("modprobe", "--dry-run", "btrfs") is not None,
         has_namespaces=is_root or _run("unshare", "--user", "--map-root-user", "--mount", "true") is not None,
         lacks_helper=is_root and _lacks_helper(config),
-        pool_missing_bytes=max(0, config.volumes.pool_size - image.stat().st_blocks * 512) if image.exists() else 0,
+        pool_missing_bytes=max(0, config.volumes.pool_size - pool_file.stat().st_blocks * STAT_BLOCK_BYTES)
+        if pool_file.exists()
+        else 0,
         pool=measure_disk_space(pool) if pool.is_mount() else None,
         is_pool_read_only=pool.is_mount() and bool(os.statvfs(pool).f_flag & os.ST_RDONLY),
     )
