@@ -14,3 +14,10 @@ IdentityOption = Annotated[
     Path | None,
     typer.Option("--identity", "-i", help="The decryption key: an age identity or a voter's node.key."),
 ]
+
+PlannedConfigOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--config", "-c", help="The configuration file to create or reuse.", show_default="/etc/swarmlet/node.toml"
+    ),
+]

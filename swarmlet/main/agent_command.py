@@ -44,9 +44,9 @@ def start() -> None:
     require_agent_platform()
     from swarmlet.errors import ActionFailed
     from swarmlet.features.machines.commands.installation import finish_installation
-    from swarmlet.features.machines.install.config_file import default_config_path
     from swarmlet.node.config import Config, check_host, is_agent_running
     from swarmlet.node.config.live import load_applied_config
+    from swarmlet.node.config.planned import default_config_path
 
     config = Config.load(default_config_path())
     if is_agent_running(config):

@@ -21,7 +21,7 @@ from swarmlet.cli.options import CONTEXT, DRY_RUN
 from swarmlet.cli.remedies import REMEDIES
 from swarmlet.cli.shared_options import CONTEXT_HELP, add_shared_options, tidy_help
 from swarmlet.errors import SwarmletError
-from swarmlet.features.stacks.commands.names import suggest_full_names
+from swarmlet.features.projects.commands.names import suggest_full_names
 from swarmlet.main.features import FEATURES
 
 HELP_GROUPS = {

@@ -14,9 +14,8 @@ from aiohttp.test_utils import TestClient
 from click.testing import Result
 from typer.testing import CliRunner
 
+from swarmlet.api.common_endpoints import LIST_NODES, LIST_SERVICES, LIST_STACKS
 from swarmlet.cli.completion import complete_names
-from swarmlet.features.nodes.endpoints import LIST_NODES
-from swarmlet.features.stacks.endpoints import LIST_SERVICES, LIST_STACKS
 from swarmlet.main import cli as main
 from tests.api.api_builders import a_single_node_agent, an_api, cli_environment
 

@@ -14,8 +14,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli import completion
-from swarmlet.features.nodes.endpoints import LIST_NODES
 from swarmlet.main import cli as main
 from tests.cli.cli_builders import RawPeer, a_task, an_http_response
 

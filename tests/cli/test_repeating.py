@@ -7,9 +7,9 @@ import pytest
 from typer.testing import CliRunner
 
 from swarmlet.api.schema import Problem, WriteReply
+from swarmlet.api.schema.nodes import NodeView
 from swarmlet.api.schema.services import ScaleRequest
 from swarmlet.client import ApiClient, ApiError, OutcomeUnknown
-from swarmlet.features.nodes.schema.cluster import NodeView
 from swarmlet.features.stacks.endpoints import REMOVE_STACK, SCALE_SERVICE
 from swarmlet.main.cli import app
 from tests.cli.cli_builders import RawPeer, an_endpoint, an_http_response

@@ -8,12 +8,11 @@ import pytest
 
 from swarmlet.api.schema.services import PullView, RolloutView, ServiceState, ServiceView
 from swarmlet.api.schema.stacks import DeployReply, StackView
-from swarmlet.cli import waiting
+from swarmlet.cli import convergence, waiting
+from swarmlet.cli.convergence import NotConverged, summarize_health, wait_converged
 from swarmlet.cli.output import ProgressPrinter
+from swarmlet.cli.service_progress import show_services
 from swarmlet.client import ApiClient
-from swarmlet.features.stacks.commands import convergence
-from swarmlet.features.stacks.commands.convergence import NotConverged, summarize_health, wait_converged
-from swarmlet.features.stacks.commands.service_progress import show_services
 from swarmlet.features.stacks.endpoints import GET_STACK
 from tests.cli.cli_builders import JsonServer, cli_pointed_at
 

@@ -8,12 +8,11 @@ from typer.testing import CliRunner
 
 from swarmlet.api.schema import Listing, WriteReply
 from swarmlet.api.schema.services import ServiceState, ServiceView, TaskView
-from swarmlet.cli import waiting
+from swarmlet.cli import convergence, waiting
+from swarmlet.cli.convergence import wait_removed, wait_scaled_down
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
-from swarmlet.features.stacks.commands import convergence
-from swarmlet.features.stacks.commands.convergence import wait_removed, wait_scaled_down
 from swarmlet.main.cli import app
 from tests.cli.cli_builders import JsonServer, a_task, cli_pointed_at
 

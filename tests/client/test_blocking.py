@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from lab.ports import a_free_port
+from swarmlet.api.common_endpoints import LIST_STACKS, TasksQuery
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.client import ApiClient, ApiError, NoAgentError
 from swarmlet.client.failover import local_agent_addresses
 from swarmlet.errors import ActionFailed
 from swarmlet.features.nodes.endpoints import SET_VOTERS
 from swarmlet.features.nodes.schema.cluster import VotersRequest
-from swarmlet.features.stacks.endpoints import LIST_STACKS, TasksQuery
 from swarmlet.node.config.settings import default_data_dir
 from tests.cli.cli_builders import RawPeer, an_endpoint
 

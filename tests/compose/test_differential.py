@@ -21,7 +21,7 @@ import yaml
 from lab import conda_tools
 from swarmlet.compose import ParsedStack, check_stack
 from swarmlet.compose.rendering import render_stack
-from swarmlet.features.stacks.commands.compose_files import find_default_compose_files, read_compose_files
+from swarmlet.features.projects.commands.compose_files import find_default_compose_files, read_compose_files
 from tests.compose.compose_generators import (
     DEPENDENCIES,
     FILES,

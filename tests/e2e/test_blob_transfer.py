@@ -30,7 +30,7 @@ from swarmlet.features.images.distribution.downloads import TRANSFERS_MAX, Downl
 from swarmlet.features.images.distribution.placement import rank_fetchers
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.store import CHUNK_BYTES
-from swarmlet.features.nodes.routes.nodes import find_nodes
+from swarmlet.features.nodes.views import find_nodes
 from swarmlet.main.agent_process import join_if_needed
 from swarmlet.main.features import load_features
 from swarmlet.model.identity import NodeRole

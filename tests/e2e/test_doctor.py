@@ -3,7 +3,7 @@
 import pytest
 
 from lab.cluster import cluster
-from swarmlet.features.machines.install.config_file import default_config_path
+from swarmlet.node.config.planned import default_config_path
 
 pytestmark = pytest.mark.cluster
 

@@ -14,10 +14,10 @@ from lab import distribution
 from lab.cloud import IMAGE, ServerCloud, connect_directly
 from lab.cluster import ROOT, eventually
 from lab.servers import prepare_root, server_lab
+from swarmlet.api.common_endpoints import LIST_NODES, LIST_TASKS, TasksQuery
 from swarmlet.client import ApiClient
-from swarmlet.features.nodes.endpoints import GET_STATUS, LIST_NODES
+from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.pools.endpoints import GET_NODE_POOL
-from swarmlet.features.stacks.endpoints import LIST_TASKS, TasksQuery
 
 VOTER, WITHIN_S = "prod-1", 600
 WEB = {

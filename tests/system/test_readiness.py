@@ -4,10 +4,10 @@ import pytest
 
 from lab.cluster import Cluster
 from lab.workspace import run
+from swarmlet.api.common_endpoints import LIST_STACKS, LIST_TASKS
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.machines.commands.provisioning.readiness import STACK, check_readiness
-from swarmlet.features.stacks.endpoints import LIST_STACKS, LIST_TASKS
 
 pytestmark = pytest.mark.full
 NO_DNS = "table inet test { chain wall { type filter hook prerouting priority -300; th dport 53 drop; }; }"

@@ -26,12 +26,12 @@ from lab.registry import registry
 from lab.release import under_another_version
 from lab.servers import Server, ServerLab, server_lab
 from lab.upstream import MAPPING, stand_ins
+from swarmlet.api.common_endpoints import LIST_NODES, LIST_TASKS, TasksQuery
 from swarmlet.client import ApiClient
 from swarmlet.errors import SwarmletError
 from swarmlet.features.git.endpoints import LIST_FOLLOWS
 from swarmlet.features.machines.endpoints import LIST_NODE_POOLS
-from swarmlet.features.nodes.endpoints import GET_STATUS, LIST_NODES
-from swarmlet.features.stacks.endpoints import LIST_TASKS, TasksQuery
+from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.volumes.endpoints import GET_VOLUME, LIST_VOLUMES
 from swarmlet.node.config.cluster_keys import select_host_overrides
 from tests.system.test_cluster_upgrade import SETTINGS

@@ -14,9 +14,10 @@ from benchmarks.report import finish, row
 from lab.cloud import IMAGE, ServerCloud, connect_directly
 from lab.cluster import eventually
 from lab.servers import server_lab
+from swarmlet.api.common_endpoints import LIST_TASKS, TasksQuery
 from swarmlet.api.schema.services import ScaleRequest
 from swarmlet.client import ApiClient
-from swarmlet.features.stacks.endpoints import LIST_TASKS, SCALE_SERVICE, TasksQuery
+from swarmlet.features.stacks.endpoints import SCALE_SERVICE
 
 JOIN_S_MAX, CALL_S_MAX, RUNNING_S_MAX = 60.0, 3.0, 10.0
 WITHIN_S, POLL_S = 300.0, 0.2

@@ -8,21 +8,18 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+from swarmlet.api.common_endpoints import GET_SERVICE, LIST_SERVICES, LIST_TASKS, TasksQuery
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema.services import ScaleRequest, ServiceState
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.features.stacks.endpoints import (
     DEPLOY_STACK,
-    GET_SERVICE,
     GET_STACK,
-    LIST_SERVICES,
-    LIST_TASKS,
     REMOVE_STACK,
     SCALE_SERVICE,
     STREAM_LOGS,
     LogsQuery,
-    TasksQuery,
 )
 
 

@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.arguments import parse_timestamp
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -13,7 +14,6 @@ from swarmlet.cli.output import format_time, is_machine_readable, print_record
 from swarmlet.client import ApiClient, is_transient_error
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.features.activity.endpoints import LIST_ACTIVITY, ActivityQuery
-from swarmlet.features.stacks.endpoints import LIST_STACKS
 
 POLL_S = 1.0
 app = typer.Typer()

@@ -15,7 +15,7 @@ from swarmlet.features.alerts.core.readings import SAMPLE_EVERY_S
 from swarmlet.features.alerts.evaluator import AlertEvaluator
 from swarmlet.features.alerts.gauges import NodeGauges
 from swarmlet.features.alerts.receiver_cache import AlertReceiverCache
-from swarmlet.features.diagnosis.routes.diagnose import summarize_diagnosis
+from swarmlet.features.diagnosis.summary import summarize_diagnosis
 from swarmlet.features.tasks.problems_component import NodeProblemsComponent
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import Runtime

@@ -19,7 +19,8 @@ def _load() -> "AgentParts":
 BACKUPS = Feature(
     _load,
     subcommands={
-        "volume": "swarmlet.features.backups.commands.backup",
+        "volume": "swarmlet.features.backups.commands.volume",
+        "cluster": "swarmlet.features.backups.commands.cluster",
         "stack": "swarmlet.features.backups.commands.stack",
     },
 )

@@ -53,7 +53,7 @@ from swarmlet.features.backups.stack_copies import CopyRequest, SourceCluster, S
 from swarmlet.features.images.backup import FileRestorer, select_files
 from swarmlet.features.images.catalog.health import count_file_copies
 from swarmlet.features.images.catalog.queries import find_image, find_manifest, list_files, tags_of, walk_manifests
-from swarmlet.features.images.routes.transfers import record_images
+from swarmlet.features.images.recording import record_images
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.stacks.deploy.workflow import Deployment

@@ -18,10 +18,13 @@ from swarmlet.features.images.catalog.health import count_copies, stored_files
 from swarmlet.features.images.schema.images import BlobView, ImageDetails, ImageView, ManifestView
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.bundles import is_bundle_repository
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.identity import NodeRole
+from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import CLUSTER_REGISTRY, ImageManifest, is_pushed, owning_stack
+from swarmlet.model.observed import Liveness
 from swarmlet.model.releases.archives import RELEASE_REPOSITORY
+from swarmlet.model.service.placement import normalize_architecture
 
 
 class VisibleImages:
@@ -136,3 +139,13 @@ def qualify_target(name: str) -> tuple[str, str]:
     """Return the repository and tag of `[swarmlet.internal/]STACK/NAME[:TAG]`. Raises `CatalogError`."""
     path, _, tag = name.removeprefix(f"{CLUSTER_REGISTRY}/").partition(":")
     return queries.parse_repository(path), tag or "latest"
+
+
+def list_builders(snapshot: ClusterSnapshot) -> dict[NodeId, str]:
+    """Return the platforms of the nodes that can build. Workers are not trusted with sources and secrets."""
+    platforms = {}
+    for node_id, node in sorted(snapshot.observed.nodes.items()):
+        is_live_voter = node.liveness is Liveness.ALIVE and snapshot.state.role_of(node_id) is NodeRole.VOTER
+        if is_live_voter and node.facts and node.facts.runtime == "podman":
+            platforms[node_id] = f"linux/{normalize_architecture(node.facts.architecture)}"
+    return platforms

@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.arguments import parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import format_time, print_result
 from swarmlet.features.metrics.endpoints import GET_METRICS_HISTORY, HistoryQuery
 from swarmlet.features.metrics.schema import MetricsHistoryView
-from swarmlet.features.nodes.endpoints import LIST_NODES
 from swarmlet.features.stacks.commands.task_tables import TargetArgument
 from swarmlet.model.quantities import format_size
 

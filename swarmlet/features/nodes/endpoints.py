@@ -7,12 +7,12 @@ from pydantic import Field
 from swarmlet.api.endpoint import ANONYMOUS, DryRun, Endpoint, in_any_stack, in_cluster
 from swarmlet.api.queries import Flag, Query, ReadQuery, WholeNumber
 from swarmlet.api.schema import KeyListing
+from swarmlet.api.schema.nodes import NodeView
 from swarmlet.features.nodes.schema.cluster import (
     EVENTS_TYPE,
     DrainRequest,
     EventView,
     NodeChange,
-    NodeView,
     ProxyTrafficView,
     RebalanceReply,
     RebalanceRequest,
@@ -79,7 +79,6 @@ STREAM_EVENTS = Endpoint(
 )
 """The timeout is longer than the interval of keep-alives."""
 
-LIST_NODES = Endpoint("GET /v1/nodes", in_cluster(Permission.READ), reply=list[NodeView])
 GET_NODE = Endpoint("GET /v1/nodes/{node}", in_cluster(Permission.READ), reply=NodeView)
 CHANGE_NODE = Endpoint("PATCH /v1/nodes/{node}", in_cluster(Permission.OPERATE), body=NodeChange, dry_run=DryRun.PLAN)
 DRAIN_NODE = Endpoint(

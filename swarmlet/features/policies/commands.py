@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_SERVICES, LIST_STACKS
 from swarmlet.cli.arguments import InvalidArgument, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -39,8 +40,7 @@ from swarmlet.features.policies.schema import (
     PolicySettings,
     PolicyView,
 )
-from swarmlet.features.stacks.commands.names import resolve_target
-from swarmlet.features.stacks.endpoints import LIST_SERVICES, LIST_STACKS
+from swarmlet.features.projects.commands.names import resolve_target
 from swarmlet.model.policy import (
     CLUSTER_SCOPE,
     PolicyException,

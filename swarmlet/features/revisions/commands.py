@@ -13,6 +13,7 @@ import typer
 
 from swarmlet.cli.arguments import parse_timestamp
 from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import NotConverged, RolloutEnded, summarize_health, wait_converged
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, format_age, format_time, print_result
@@ -20,6 +21,8 @@ from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption, poll_until_timeout
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
+from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
+from swarmlet.features.projects.commands.compose_files import StackArgument
 from swarmlet.features.revisions.endpoints import (
     DIFF_REVISIONS,
     GET_SOURCE,
@@ -33,14 +36,6 @@ from swarmlet.features.revisions.endpoints import (
     StackDiffView,
     StackRevisionView,
     StackRollbackRequest,
-)
-from swarmlet.features.stacks.commands.compose_files import StackArgument
-from swarmlet.features.stacks.commands.convergence import (
-    NotConverged,
-    RolloutEnded,
-    diagnose_on_failure,
-    summarize_health,
-    wait_converged,
 )
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.features.volumes.commands.operations import confirm_data_loss

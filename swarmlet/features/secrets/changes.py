@@ -6,10 +6,13 @@
 """
 
 import secrets
+from base64 import b64decode
 from collections.abc import Callable, Mapping, Sequence
 
+from aiohttp import web
 from msgspec.structs import replace
 
+from swarmlet.api.schema import EncryptedSecretValue
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.bundles import BUNDLE_NAME_MARK, BundleIndex
@@ -18,6 +21,7 @@ from swarmlet.model.quantities import format_size
 from swarmlet.model.secrets import (
     SECRET_VALUES,
     SECRETS,
+    VALUE_BYTES_MAX,
     Ciphertext,
     Secret,
     SecretValue,
@@ -247,3 +251,17 @@ def _refuse_in_use(secret: Secret, users: Sequence[Service]) -> None:
 def _refused(secret: Secret, rule: str, message: str) -> AdmissionError:
     text = f"the {secret.kind} '{secret.name}' {message}"
     return AdmissionError(AdmissionRefusal(rule, secret.key, text, RefusalKind.CONFLICT))
+
+
+def parse_secret_value(vault: Vault, secret: str, value: EncryptedSecretValue | str) -> SecretEnvelope:
+    """Convert a submitted value, encrypted or base64, to an envelope. Raises `BadEnvelope` or `HTTPBadRequest`."""
+    if isinstance(value, EncryptedSecretValue):
+        envelope = vault.unwrap_client_secret(secret, value.text, value.keys)
+    else:
+        try:
+            envelope = SecretEnvelope.encrypt(b64decode(value, validate=True))
+        except ValueError:
+            raise web.HTTPBadRequest(text=f"the value of {secret} is not base64") from None
+    if envelope.size_bytes > VALUE_BYTES_MAX:
+        raise web.HTTPBadRequest(text=f"the value of {secret} has more than {VALUE_BYTES_MAX:,} bytes: use a volume")
+    return envelope

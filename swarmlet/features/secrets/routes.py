@@ -6,7 +6,6 @@ belongs to its stack. Values are only ever returned encrypted, for a key that th
 
 import os
 import re
-from base64 import b64decode
 
 from aiohttp import web
 
@@ -17,9 +16,9 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import EncryptedSecretValue, WriteReply
 from swarmlet.api.transactions import wait_for_feature_level
 from swarmlet.cluster.pki.envelope import SecretEnvelope
-from swarmlet.cluster.pki.vault import Vault, get_backup_recipients
+from swarmlet.cluster.pki.vault import get_backup_recipients
 from swarmlet.features.secrets import changes, endpoints
-from swarmlet.features.secrets.changes import SecretWrites
+from swarmlet.features.secrets.changes import SecretWrites, parse_secret_value
 from swarmlet.features.secrets.endpoints import RecipientQuery
 from swarmlet.features.secrets.schema import (
     BackupRecipientsRequest,
@@ -41,7 +40,6 @@ from swarmlet.model.secrets import (
     RECIPIENTS,
     SECRET_VALUES,
     SECRETS,
-    VALUE_BYTES_MAX,
     BackupRecipients,
     DataKeyId,
     Secret,
@@ -191,20 +189,6 @@ async def set_recipients(call: Call[BackupRecipientsRequest]) -> WriteReply:
         return change.merge(vault.wrap_data_keys_for(state, people=recipients) or changes.NOTHING)
 
     return await call.commit(make)
-
-
-def parse_secret_value(vault: Vault, secret: str, value: EncryptedSecretValue | str) -> SecretEnvelope:
-    """Convert a submitted value, encrypted or base64, to an envelope. Raises `BadEnvelope` or `HTTPBadRequest`."""
-    if isinstance(value, EncryptedSecretValue):
-        envelope = vault.unwrap_client_secret(secret, value.text, value.keys)
-    else:
-        try:
-            envelope = SecretEnvelope.encrypt(b64decode(value, validate=True))
-        except ValueError:
-            raise web.HTTPBadRequest(text=f"the value of {secret} is not base64") from None
-    if envelope.size_bytes > VALUE_BYTES_MAX:
-        raise web.HTTPBadRequest(text=f"the value of {secret} has more than {VALUE_BYTES_MAX:,} bytes: use a volume")
-    return envelope
 
 
 def _kind(call: Call) -> SecretKind:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.errors import quote_for_message
-from swarmlet.features.stacks.deploy.image_pins import ImagePinner
+from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.model.access import Principal
 from swarmlet.model.encrypted_fields import SensitiveField, build_decrypted_update
 from swarmlet.model.ids import StackName

@@ -20,6 +20,7 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.session_upgrade import run_upgraded_session
+from swarmlet.api.task_lookup import task_from_path
 from swarmlet.cluster.audit.records import AuditOutcome
 from swarmlet.cluster.transport import PeerTimeout, RemoteError
 from swarmlet.errors import SwarmletError, escape_unprintable
@@ -28,7 +29,6 @@ from swarmlet.features.images.services import ImageServices
 from swarmlet.features.sessions import endpoints
 from swarmlet.features.sessions.node_sessions import SESSION_RPC
 from swarmlet.features.sessions.policy import admit_debug_container, admit_exec_user
-from swarmlet.features.stacks.routes.tasks import task_from_path
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import DesiredTaskState, Task

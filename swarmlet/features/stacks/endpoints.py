@@ -20,8 +20,6 @@ from swarmlet.api.schema.services import (
     ScaleRequest,
     ScalingView,
     ServiceConfigView,
-    ServiceView,
-    TaskView,
 )
 from swarmlet.api.schema.stacks import (
     DeployReply,
@@ -38,15 +36,6 @@ from swarmlet.features.stacks.schema.one_off import OneOffRequest, OneOffView
 from swarmlet.model.access import Permission
 
 
-class TasksQuery(Query):
-    """The query parameters that filter a task listing."""
-
-    stack: str | None = None
-    service: str | None = None
-    node: str | None = None
-    all: Flag = False
-
-
 class LogsQuery(Query):
     """The query parameters that select and follow log lines."""
 
@@ -56,7 +45,6 @@ class LogsQuery(Query):
     gaps: Flag = False
 
 
-LIST_STACKS = filtered_listing("/v1/stacks", StackView, lambda stack: stack.name)
 GET_STACK = Endpoint("GET /v1/stacks/{stack}", in_stack(Permission.READ), reply=StackView)
 DEPLOY_STACK = Endpoint(
     "PUT /v1/stacks/{stack}",
@@ -107,8 +95,6 @@ RESTART_STACK = Endpoint(
     shown_by="swarmlet service ls",
 )
 
-LIST_SERVICES = filtered_listing("/v1/services", ServiceView, lambda service: service.stack, StackQuery)
-GET_SERVICE = Endpoint("GET /v1/services/{service}", in_stack(Permission.READ), reply=ServiceView)
 GET_SERVICE_CONFIG = Endpoint("GET /v1/services/{service}/config", in_stack(Permission.READ), reply=ServiceConfigView)
 SCALE_SERVICE = Endpoint(
     "PATCH /v1/services/{service}", in_stack(Permission.DEPLOY), body=ScaleRequest, dry_run=DryRun.PLAN
@@ -139,8 +125,6 @@ CONTROL_ROLLOUT = Endpoint(
     shown_by="swarmlet service rollout status {service}",
 )
 
-LIST_TASKS = filtered_listing("/v1/tasks", TaskView, lambda task: task.service, TasksQuery)
-GET_TASK = Endpoint("GET /v1/tasks/{task}", in_stack(Permission.READ), reply=TaskView)
 RETRY_TASK = Endpoint("POST /v1/tasks/{task}/retry", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)
 STREAM_LOGS = Endpoint(
     "GET /v1/tasks/{task}/logs",

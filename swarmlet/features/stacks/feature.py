@@ -40,4 +40,5 @@ STACKS = Feature(
         "job": "swarmlet.features.stacks.commands.job",
         "network": "swarmlet.features.stacks.commands.network",
     },
+    subcommands={"image": "swarmlet.features.stacks.commands.images.build"},
 )

@@ -8,8 +8,8 @@ import pytest
 from swarmlet.compose import ComposeError, ParsedStack, parse_stack
 from swarmlet.features.kubernetes.core import export_to_kubernetes
 from swarmlet.features.kubernetes.core.facts import ClusterFacts
-from swarmlet.features.stacks.commands.compose_files import read_compose_files
-from swarmlet.features.stacks.commands.project_paths import ProjectPaths
+from swarmlet.features.projects.commands.compose_files import read_compose_files
+from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.bundles import BUNDLE_BYTES_MAX
 from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.model.service.rollout import UpdateOrder

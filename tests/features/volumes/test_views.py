@@ -8,7 +8,7 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.diagnosis.core.facts import DiagnosisScope
 from swarmlet.features.diagnosis.core.findings import find_root_causes
 from swarmlet.features.diagnosis.gathering.local_facts import collect_local_facts
-from swarmlet.features.nodes.routes.nodes import find_nodes
+from swarmlet.features.nodes.views import find_nodes
 from swarmlet.features.stacks.deploy.plan import plan_change
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.operations import build_failure, build_success

@@ -5,13 +5,13 @@ from typing import Annotated
 import typer
 from swarmlet.features.notes.endpoints import LIST_NOTES, SET_NOTE, NoteRequest
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import print_result
-from swarmlet.features.stacks.endpoints import LIST_STACKS
 
 app = typer.Typer(name="note", no_args_is_help=True, help="Leave notes on stacks.")
 

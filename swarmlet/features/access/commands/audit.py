@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.arguments import parse_timestamp
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -15,7 +16,6 @@ from swarmlet.client import ApiClient
 from swarmlet.cluster.audit.records import AuditOutcome
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.access.endpoints import READ_AUDIT, AuditLogQuery
-from swarmlet.features.nodes.endpoints import LIST_NODES
 
 app = typer.Typer()
 

@@ -4,8 +4,8 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.completion import complete_names
-from swarmlet.features.stacks.endpoints import LIST_STACKS
 from swarmlet.model.access import AccessRole
 
 RoleOption = Annotated[AccessRole, typer.Option("--role", help="The role to grant.")]

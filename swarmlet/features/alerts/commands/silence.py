@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_NODES, LIST_SERVICES, LIST_STACKS
 from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -15,9 +16,7 @@ from swarmlet.cli.output import format_time, print_result
 from swarmlet.features.alerts.endpoints import ADD_SILENCE, LIST_SILENCES, REMOVE_SILENCE
 from swarmlet.features.alerts.schema import SilenceRequest
 from swarmlet.features.ingress.endpoints import LIST_CERTIFICATES
-from swarmlet.features.nodes.endpoints import LIST_NODES
-from swarmlet.features.stacks.commands.names import resolve_target
-from swarmlet.features.stacks.endpoints import LIST_SERVICES, LIST_STACKS
+from swarmlet.features.projects.commands.names import resolve_target
 from swarmlet.model.alerts import AlertRule
 
 app = typer.Typer(name="silence", no_args_is_help=True, help="Suppress notifications for a limited time.")

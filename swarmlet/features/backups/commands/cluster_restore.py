@@ -28,13 +28,13 @@ from swarmlet.features.backups.repositories import (
 from swarmlet.features.backups.restic import Restic, locate, open_restic
 from swarmlet.features.images.backup import FileRestorer, build_cluster_restore, select_files
 from swarmlet.features.images.store import BlobStore
-from swarmlet.features.machines.install.config_file import PlannedConfig, default_config_path
 from swarmlet.features.volumes.protection.records import records_of, repositories_of
 from swarmlet.model.backups import NODES_URL, REPOSITORIES_DIR, Backup, RepositoryAccess, VolumeBackups
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NO_NODE, NodeId
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.node.config import Config
+from swarmlet.node.config.planned import PlannedConfig, default_config_path
 from swarmlet.outbound.rules import OutboundRules
 
 if TYPE_CHECKING:

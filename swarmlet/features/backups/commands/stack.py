@@ -8,6 +8,7 @@ import typer
 
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import summarize_health, wait_converged
 from swarmlet.cli.options import YesOption
 from swarmlet.cli.output import ProgressPrinter, format_count, format_time, print_result
 from swarmlet.cli.remedies import retry_after_remedies
@@ -15,8 +16,7 @@ from swarmlet.cli.waiting import DetachOption, poll_until_timeout
 from swarmlet.errors import ActionFailed
 from swarmlet.features.backups.endpoints import GET_VOLUME_BACKUPS, RESTORE_STACK
 from swarmlet.features.backups.schema import StackRestoreRequest
-from swarmlet.features.stacks.commands.compose_files import StackArgument
-from swarmlet.features.stacks.commands.convergence import summarize_health, wait_converged
+from swarmlet.features.projects.commands.compose_files import StackArgument
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.features.volumes.commands.operations import confirm_data_loss, wait_for_operation
 from swarmlet.features.volumes.endpoints import GET_VOLUME_OPERATION

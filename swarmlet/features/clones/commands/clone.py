@@ -10,6 +10,7 @@ import typer
 
 from swarmlet.cli.arguments import InvalidArgument, build_validated_request, parse_duration_s
 from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import summarize_health, wait_converged
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import ProgressPrinter, format_time, print_result
@@ -17,9 +18,9 @@ from swarmlet.cli.waiting import DetachOption, TimeoutOption, poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.clones.endpoints import CLONE_STACK, LIST_CLONES, CloneRequest, CloneView
+from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
+from swarmlet.features.projects.commands.compose_files import StackArgument
 from swarmlet.features.revisions.commands import AtOption, parse_past_time
-from swarmlet.features.stacks.commands.compose_files import StackArgument
-from swarmlet.features.stacks.commands.convergence import diagnose_on_failure, summarize_health, wait_converged
 from swarmlet.features.stacks.commands.deploy_output import format_endpoints
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.clones import CloneAllowance

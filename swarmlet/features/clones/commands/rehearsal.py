@@ -18,8 +18,10 @@ from typing import NamedTuple
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_TASKS, TasksQuery
 from swarmlet.api.schema.services import TaskView
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest
+from swarmlet.cli.convergence import NotConverged, wait_converged
 from swarmlet.cli.failures import FAILURE_STATUS, UNSAFE_STATUS
 from swarmlet.cli.options import confirm, is_interactive
 from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result
@@ -44,10 +46,9 @@ from swarmlet.features.revisions.commands import wait_until_started
 from swarmlet.features.revisions.endpoints import PREVIEW_ROLLBACK, ROLL_BACK_STACK, RollbackQuery, StackRollbackRequest
 from swarmlet.features.sessions.client.tasks import SessionsApi
 from swarmlet.features.sessions.commands.relay import print_notice
-from swarmlet.features.stacks.commands.convergence import NotConverged, wait_converged
 from swarmlet.features.stacks.commands.one_off import run_one_off
 from swarmlet.features.stacks.commands.sent_paths import deploy_with_uploads
-from swarmlet.features.stacks.endpoints import GET_STACK, LIST_TASKS, REMOVE_STACK, TasksQuery
+from swarmlet.features.stacks.endpoints import GET_STACK, REMOVE_STACK
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.databases import owns_file_format
 from swarmlet.model.evidence import strip_terminal_escapes

@@ -6,11 +6,11 @@ import time
 from collections.abc import Iterator
 
 from swarmlet.cli.output import format_count, format_time
+from swarmlet.cli.targets import REPLICA_NAME, TASK_ID
 from swarmlet.client import ApiClient
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.diagnosis.endpoints import LIST_CRASHES, CrashesQuery
 from swarmlet.features.diagnosis.schema.crashes import TaskSnapshotView
-from swarmlet.features.stacks.commands.targets import REPLICA_NAME, TASK_ID
 from swarmlet.model.evidence import TaskSnapshot, TerminationCause
 from swarmlet.model.quantities import format_duration, format_size
 

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from swarmlet._util.atomic_file import write_atomically
+from swarmlet.api.common_endpoints import LIST_NODES, LIST_SERVICES, LIST_STACKS, LIST_TASKS
 from swarmlet.cli.arguments import declare_timeout, translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -16,9 +17,7 @@ from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
 from swarmlet.features.diagnosis.endpoints import DIAGNOSE, GET_DIAGNOSIS_BUNDLE, TIMEOUT_S, TargetQuery
 from swarmlet.features.diagnosis.schema.diagnose import DiagnosisView, FailureCauseView
-from swarmlet.features.nodes.endpoints import LIST_NODES
-from swarmlet.features.stacks.commands.names import resolve_target
-from swarmlet.features.stacks.endpoints import LIST_SERVICES, LIST_STACKS, LIST_TASKS
+from swarmlet.features.projects.commands.names import resolve_target
 
 NO_CAUSE = "not named, since no measurement supports one"
 app = typer.Typer()

@@ -13,12 +13,12 @@ from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.problems import NotFound
 from swarmlet.api.routes import Routes
+from swarmlet.api.task_lookup import task_from_path
 from swarmlet.errors import SwarmletError
 from swarmlet.features.diagnosis import endpoints
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
 from swarmlet.features.diagnosis.endpoints import CrashesQuery
 from swarmlet.features.diagnosis.schema.crashes import CrashReportsView, TaskSnapshotView
-from swarmlet.features.stacks.routes.tasks import task_from_path
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.evidence import EvidenceQuery, TaskEvidence, TaskSnapshot, strip_terminal_escapes
 from swarmlet.model.ids import NodeId, TaskId

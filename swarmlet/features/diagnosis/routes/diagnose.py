@@ -8,7 +8,7 @@ from aiohttp import web
 
 import swarmlet
 from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
-from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
+from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.problems import NotFound
@@ -18,7 +18,7 @@ from swarmlet.features.diagnosis import endpoints
 from swarmlet.features.diagnosis.endpoints import TargetQuery
 from swarmlet.features.diagnosis.schema.diagnose import DiagnosisBundle, DiagnosisView, FailureCauseView
 from swarmlet.features.logs.component import LogsComponent
-from swarmlet.model.access import AccessGrant, AccessRole, Permission, Principal
+from swarmlet.model.access import Permission, Principal
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
 
@@ -49,24 +49,6 @@ async def diagnose_with_facts(call: Call[None, TargetQuery]) -> DiagnosisBundle:
     facts, diagnosis = await _run_diagnosis(call)
     plain = await run_in_diagnostic_thread(facts.model_dump, mode="json", exclude_defaults=True)
     return DiagnosisBundle.from_sources(diagnosis, version=swarmlet.__version__, facts=plain)
-
-
-async def summarize_diagnosis(agent: AgentContext, service: ServiceId) -> str:
-    """Return a one-line diagnosis of a service, or an empty string if no cause is found.
-
-    It quotes no logs and examines no other stack.
-    """
-    from swarmlet.features.diagnosis.core.facts import DiagnosisScope
-    from swarmlet.features.diagnosis.core.findings import find_root_causes
-    from swarmlet.features.diagnosis.gathering.node_evidence import gather_diagnosis_facts
-
-    viewer = Principal("diagnosis", (AccessGrant(role=AccessRole.VIEWER, stacks=(service.partition(".")[0],)),))
-    facts = await gather_diagnosis_facts(agent, agent.take_snapshot(), DiagnosisScope(services=(service,)), viewer)
-    findings = await run_in_diagnostic_thread(find_root_causes, facts)
-    for finding in findings:
-        if finding.cause != "unknown":
-            return finding.summary
-    return ""
 
 
 async def _run_diagnosis(call: Call[None, TargetQuery]) -> "tuple[DiagnosisFacts, DiagnosisView]":

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.arguments import build_validated_request, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -16,8 +17,7 @@ from swarmlet.cli.output import format_age, print_result
 from swarmlet.features.clones.commands.clone import split_service_command
 from swarmlet.features.git import endpoints
 from swarmlet.features.git.endpoints import ApprovalRequest, FollowDetails, FollowReply, FollowRequest
-from swarmlet.features.stacks.commands.compose_files import StackArgument, read_text
-from swarmlet.features.stacks.endpoints import LIST_STACKS
+from swarmlet.features.projects.commands.compose_files import StackArgument, read_text
 from swarmlet.model.git import FollowOptions, PreviewOptions
 
 app = typer.Typer()

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import typer
 
+from swarmlet.cli.convergence import NotConverged, PausedAtCanaryStep
 from swarmlet.cli.failures import FAILURE_STATUS, print_error
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.client.errors import ConnectionLostError, NoAgentError, OutcomeUnknown
@@ -26,10 +27,9 @@ from swarmlet.features.git.commands import checkout
 from swarmlet.features.git.commands.checkout import ROOT, BranchMoved, CommitRejected, FetchFailed, require_inside
 from swarmlet.features.git.commands.output import RunOutput
 from swarmlet.features.git.core.runs import SUMMARY_CHARACTERS_MAX, RunRequest, RunResult
-from swarmlet.features.images.commands.build_step import with_built_images
-from swarmlet.features.stacks.commands import compose_files
-from swarmlet.features.stacks.commands.convergence import NotConverged, PausedAtCanaryStep
+from swarmlet.features.projects.commands import compose_files
 from swarmlet.features.stacks.commands.deploy import send_deploy
+from swarmlet.features.stacks.commands.images.build_step import with_built_images
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.features.volumes.storage.helper.sandbox import PRIVATE
 from swarmlet.model.git import GitRunState

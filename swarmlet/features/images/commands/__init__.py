@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_NODES, LIST_STACKS
 from swarmlet.api.queries import StackQuery
 from swarmlet.cli.arguments import build_validated_request, parse_duration_s
 from swarmlet.cli.completion import complete_names
@@ -14,7 +15,7 @@ from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import ProgressPrinter, format_age, format_count, print_document, print_result
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.images.commands import build, logins, transfers
+from swarmlet.features.images.commands import logins, transfers
 from swarmlet.features.images.commands.progress import shorten_digest
 from swarmlet.features.images.endpoints import (
     GET_IMAGE,
@@ -26,8 +27,6 @@ from swarmlet.features.images.endpoints import (
     ImageQuery,
 )
 from swarmlet.features.images.schema.images import ImagePruneRequest, ImagePullRequest, ImageTagRequest
-from swarmlet.features.nodes.endpoints import LIST_NODES
-from swarmlet.features.stacks.endpoints import LIST_STACKS
 from swarmlet.model.quantities import format_size
 
 app = typer.Typer(name="image", no_args_is_help=True, help="Build, push, scan and manage images.")
@@ -132,7 +131,6 @@ def prune(
     print_result(reply, f"{format_count(reply.manifests, 'manifest')} and {format_size(reply.size_bytes)} removed")
 
 
-app.command()(build.build)
 app.command()(transfers.push)
 app.command()(transfers.save)
 app.command()(transfers.load)

@@ -7,7 +7,7 @@ from aiohttp import web
 
 from swarmlet._util.channel import Channel
 from swarmlet.api.access.forwarding import NETWORK
-from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.session_transfers import read_input, run_transfer, send_output
@@ -15,14 +15,12 @@ from swarmlet.cluster.transport import DuplexRpc, RemoteError, TrustLevel
 from swarmlet.features.images import endpoints
 from swarmlet.features.images.building.core.messages import BuildRequest
 from swarmlet.features.images.building.node_builder import ImageBuilder
+from swarmlet.features.images.views import list_builders
 from swarmlet.model.access import Principal
 from swarmlet.model.frozen import FrozenModel
-from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import CLUSTER_REGISTRY, owning_stack
-from swarmlet.model.observed import Liveness
-from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.model.state import ClusterState
 from swarmlet.node.exec.frames import FrameType, SessionFailed
 from swarmlet.workloads.admission.policies.enforcement import effective_policy
@@ -80,16 +78,6 @@ async def build_image(call: Call[BuildRequest]) -> web.Response:
             raise SessionFailed(str(error)) from None
 
     return await run_transfer(call, f"build of {repository} on {name}", relay)
-
-
-def list_builders(snapshot: ClusterSnapshot) -> dict[NodeId, str]:
-    """Return the platforms of the nodes that can build. Workers are not trusted with sources and secrets."""
-    platforms = {}
-    for node_id, node in sorted(snapshot.observed.nodes.items()):
-        is_live_voter = node.liveness is Liveness.ALIVE and snapshot.state.role_of(node_id) is NodeRole.VOTER
-        if is_live_voter and node.facts and node.facts.runtime == "podman":
-            platforms[node_id] = f"linux/{normalize_architecture(node.facts.architecture)}"
-    return platforms
 
 
 async def serve_build(

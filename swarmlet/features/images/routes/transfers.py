@@ -1,7 +1,6 @@
 """Routes that bring upstream images into the cluster: from their registry, or from an archive."""
 
 import asyncio
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -23,15 +22,15 @@ from swarmlet.features.images.catalog.queries import (
     require_manifest,
     walk_manifests,
 )
+from swarmlet.features.images.recording import record_images
 from swarmlet.features.images.schema import images as schema
 from swarmlet.features.images.schema.images import ImageLoadRequest, ImagePullReply, ImagePullRequest
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.upstream.platforms import list_architectures
 from swarmlet.model.image_reference import ImageReference
-from swarmlet.model.images import LOAD_REPOSITORY, ImageManifest, ImageTag, is_pushed
+from swarmlet.model.images import LOAD_REPOSITORY, ImageTag, is_pushed
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, put
 from swarmlet.workloads.controllers.nodes.commands import find_stored_node
 
 PULL_STEP_S = 15.0
@@ -121,29 +120,6 @@ async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
         )
         tags.append(tag)
     return await record_images(call, parts, tags)
-
-
-async def record_images(call: Call, parts: Sequence[ImageManifest], tags: Sequence[ImageTag]) -> WriteReply:
-    """Replicate and record manifests whose files this node or their holders have.
-
-    An index must precede its children in `parts`.
-    """
-    agent = call.agent
-    for part in reversed(parts):
-        for digest in list_files([part]):
-            await agent.get(ImageServices).distributor.commit(part.repository, digest, is_loaded=True)
-        record = part.model_copy(update={"created_at": call.now(), "was_loaded": not is_pushed(part.repository)})
-        await call.commit(partial(changes.build_manifest_record, manifest=record))
-
-    def bind_tags(state: ClusterState) -> Transaction:
-        writes = tuple(put(tag.key, tag) for tag in tags)
-        reason = ", ".join(tag.key for tag in tags[:3])
-        step = Transaction((), writes, reason=reason)
-        for tag in tags:
-            step = step.merge(changes.build_use(state, require_manifest(state, tag.repository, tag.digest)))
-        return step
-
-    return await call.commit(bind_tags)
 
 
 def _check_uploaded(state: ClusterState, digest: str) -> None:

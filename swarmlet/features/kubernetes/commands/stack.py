@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.arguments import translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -22,14 +23,13 @@ from swarmlet.features.kubernetes.commands.options import (
 )
 from swarmlet.features.kubernetes.endpoints import EXPORT_KUBERNETES, ExportQuery
 from swarmlet.features.kubernetes.schema import ExportView
-from swarmlet.features.stacks.commands.compose_files import (
+from swarmlet.features.projects.commands.compose_files import (
     FilesOption,
     ProfilesOption,
     find_default_compose_files,
     read_compose_files,
 )
-from swarmlet.features.stacks.commands.project_paths import ProjectPaths
-from swarmlet.features.stacks.endpoints import LIST_STACKS
+from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.kubernetes import ExportOptions
 
 app = typer.Typer()

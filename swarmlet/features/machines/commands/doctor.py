@@ -86,7 +86,7 @@ def doctor(
 
 def _is_only_a_client() -> bool:
     """Return whether this host only connects to a remote cluster, like a workstation, and so needs no Podman."""
-    from swarmlet.features.machines.install.config_file import default_config_path
+    from swarmlet.node.config.planned import default_config_path
 
     names_a_cluster = bool(os.environ.get(ADDRESS_VARIABLE)) or select_context(CONTEXT.get()) not in (None, LOCAL)
     return names_a_cluster and not default_config_path().exists()
@@ -94,9 +94,9 @@ def _is_only_a_client() -> bool:
 
 def _load_config(file: Path | None, settings: list[str]) -> "Config":
     """Load the node's configuration, or without a file the defaults that `swarmlet init` would write."""
-    from swarmlet.features.machines.install.config_file import PlannedConfig, default_config_path
     from swarmlet.node.config import Config
     from swarmlet.node.config.live import load_applied_config
+    from swarmlet.node.config.planned import PlannedConfig, default_config_path
 
     if file or default_config_path().exists():
         return load_applied_config(Config.load(file or default_config_path(), settings))

@@ -6,10 +6,10 @@ from typing import Annotated
 import typer
 
 from swarmlet._util.platform import require_agent_platform
+from swarmlet.cli.config_options import PlannedConfigOption
 from swarmlet.cli.output import is_machine_readable
 from swarmlet.features.machines.commands.installation import (
     AddressOption,
-    FileOption,
     KeysOption,
     NameOption,
     StartOption,
@@ -24,7 +24,7 @@ app = typer.Typer()
 def init(
     name: NameOption = "",
     address: AddressOption = "",
-    config: FileOption = None,
+    config: PlannedConfigOption = None,
     settings: KeysOption = None,
     start: StartOption = True,
     with_token: Annotated[
@@ -34,10 +34,10 @@ def init(
     """Create a cluster on this host and print the join command."""
     require_agent_platform()
     from swarmlet.cluster.identity.bootstrap import FIRST_TOKEN, AlreadyMember, bootstrap_cluster
-    from swarmlet.features.machines.install.config_file import PlannedConfig, default_config_path
     from swarmlet.model.ids import describe_peer_ports, is_private_address
     from swarmlet.node.config import advertised_address, check_host, is_agent_running
     from swarmlet.node.config.cluster_keys import extract_values, select_host_overrides
+    from swarmlet.node.config.planned import PlannedConfig, default_config_path
 
     overrides = merge_settings(settings, name=name, address=address)
     # A copy of a cluster setting in the file would contradict the cluster after its first change.

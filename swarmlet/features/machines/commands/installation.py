@@ -3,7 +3,6 @@
 import json
 import sys
 import time
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -27,12 +26,6 @@ AddressOption = Annotated[
     typer.Option(
         help="The only local IP address to use for other nodes, or this host's public address behind 1:1 NAT.",
         show_default="all addresses",
-    ),
-]
-FileOption = Annotated[
-    Path | None,
-    typer.Option(
-        "--config", "-c", help="The configuration file to create or reuse.", show_default="/etc/swarmlet/node.toml"
     ),
 ]
 KeysOption = Annotated[

@@ -6,10 +6,10 @@ from typing import Annotated
 import typer
 
 from swarmlet._util.platform import require_agent_platform
+from swarmlet.cli.config_options import PlannedConfigOption
 from swarmlet.errors import ActionFailed
 from swarmlet.features.machines.commands.installation import (
     AddressOption,
-    FileOption,
     KeysOption,
     NameOption,
     StartOption,
@@ -28,7 +28,7 @@ def join(
     ],
     name: NameOption = "",
     address: AddressOption = "",
-    config: FileOption = None,
+    config: PlannedConfigOption = None,
     settings: KeysOption = None,
     start: StartOption = True,
 ) -> None:
@@ -41,10 +41,10 @@ def join(
 
     from swarmlet.cluster.identity.join_client import JoinUnanswered
     from swarmlet.cluster.pki.join_tokens import ParsedJoinToken
-    from swarmlet.features.machines.install.config_file import PlannedConfig, default_config_path
     from swarmlet.features.machines.install.joining import fetch_cluster_name, join_cluster
     from swarmlet.model.ids import PEER_PORT, describe_peer_ports
     from swarmlet.node.config import check_host, is_agent_running
+    from swarmlet.node.config.planned import PlannedConfig, default_config_path
     from swarmlet.node.config.values import parse_address
 
     parsed = ParsedJoinToken.parse(sys.stdin.readline() if token == "-" else token)

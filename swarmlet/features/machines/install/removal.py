@@ -24,13 +24,13 @@ from swarmlet.dataplane.host.privileges import DATA_PLANE_UID
 from swarmlet.dataplane.host.return_routes import ROUTING_TABLE_ID
 from swarmlet.errors import ActionFailed
 from swarmlet.features.machines.doctor.host.basics import program_search_path
-from swarmlet.features.machines.install.config_file import default_config_path
 from swarmlet.features.machines.install.service import SCOPE_DROP_IN
 from swarmlet.features.machines.release import layout
 from swarmlet.features.volumes.storage import helper
 from swarmlet.features.volumes.storage.helper import POOL_NAME
 from swarmlet.features.volumes.storage.helper.linux import is_btrfs
 from swarmlet.node.config import Config
+from swarmlet.node.config.planned import default_config_path
 from swarmlet.node.config.settings import default_data_dir
 from swarmlet.node.runtime.interface import NODE_LABEL
 from swarmlet.node.runtime.podman.host_config import TASK_PROFILE

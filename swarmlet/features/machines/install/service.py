@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarmlet.errors import SwarmletError
-from swarmlet.features.machines.install.config_file import default_config_path
 from swarmlet.features.machines.release import layout
 from swarmlet.features.volumes.storage import helper
 from swarmlet.node.config import Config
+from swarmlet.node.config.planned import default_config_path
 from swarmlet.node.runtime.podman.host_config import TASK_PROFILE, TASK_PROFILE_SOURCE, needs_task_profile
 
 SYSTEMCTL_TIMEOUT_S = 30.0

@@ -14,8 +14,8 @@ from swarmlet.features.machines.doctor.cluster.checks import check_cluster
 from swarmlet.features.machines.doctor.cluster.facts import ExaminedCluster, ExaminedNode
 from swarmlet.features.machines.doctor.cluster.probes import send_token
 from swarmlet.features.machines.schema.doctor import CheckResultView, ProbeReply, ProbeRequest
-from swarmlet.features.nodes.routes.voters import voters_view
 from swarmlet.features.nodes.schema.cluster import VoterView
+from swarmlet.features.nodes.views import voters_view
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.observed import Liveness

@@ -20,14 +20,15 @@ from mcp.server.mcpserver.exceptions import ToolError
 from mcp.types import ToolAnnotations
 from pydantic import Field
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.failures import UNSAFE_STATUS
 from swarmlet.cli.options import CONTEXT
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import SwarmletError
 from swarmlet.features.mcp.commands.responses import format_response
-from swarmlet.features.stacks.commands.compose_files import load_variables
+from swarmlet.features.projects.commands.compose_files import load_variables
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
-from swarmlet.features.stacks.endpoints import GET_STACK, LIST_STACKS
+from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.redaction import SOUNDS_SECRET
 

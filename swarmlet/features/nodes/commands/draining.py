@@ -3,14 +3,14 @@
 import math
 import sys
 
+from swarmlet.api.schema.nodes import DrainView
+from swarmlet.cli.convergence import is_move_stalled
 from swarmlet.cli.output import ProgressPrinter, format_task_count
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.nodes.endpoints import GET_NODE
-from swarmlet.features.nodes.schema import cluster as schema
 from swarmlet.features.nodes.schema.cluster import VotersView
-from swarmlet.features.stacks.commands.convergence import is_move_stalled
 
 
 def wait_until_drained(
@@ -54,7 +54,7 @@ def wait_until_drained(
     raise ActionFailed("NotDrained", f"{node} is not drained after {progress.elapsed_s:.0f} s, remaining: {remaining}")
 
 
-def _format_remaining_tasks(drain: schema.DrainView) -> str:
+def _format_remaining_tasks(drain: DrainView) -> str:
     parts = []
     for name, state in drain.moving_volumes.items():
         parts.append(f"volume {name} ({state})")

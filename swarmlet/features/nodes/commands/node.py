@@ -4,6 +4,8 @@ from typing import Annotated, Literal
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_NODES
+from swarmlet.api.schema.nodes import NodeView, TaintView
 from swarmlet.cli.arguments import InvalidArgument, declare_timeout, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -12,15 +14,7 @@ from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import ProgressPrinter, print_document, print_result
 from swarmlet.client import ApiClient
 from swarmlet.features.nodes.commands.draining import wait_until_drained
-from swarmlet.features.nodes.endpoints import (
-    CHANGE_NODE,
-    DRAIN_NODE,
-    FORGET_NODE,
-    GET_NODE,
-    LIST_NODES,
-    REMOVE_NODE,
-    SET_NODE_ROLE,
-)
+from swarmlet.features.nodes.endpoints import CHANGE_NODE, DRAIN_NODE, FORGET_NODE, GET_NODE, REMOVE_NODE, SET_NODE_ROLE
 from swarmlet.features.nodes.schema import cluster as schema
 from swarmlet.features.nodes.schema.cluster import DrainRequest, RoleChange
 from swarmlet.model.quantities import format_size
@@ -55,14 +49,14 @@ def list_nodes() -> None:
     )
 
 
-def _format_scheduling_state(node: schema.NodeView) -> str:
+def _format_scheduling_state(node: NodeView) -> str:
     if node.drain is not None:
         left = sum(node.drain.left.values()) + len(node.drain.moving_volumes) + node.drain.moving_blobs
         return f"draining ({left} left)" if left else "drained"
     return "cordoned" if node.cordoned else ""
 
 
-def _taint_text(taint: schema.TaintView) -> str:
+def _taint_text(taint: TaintView) -> str:
     value = f"={taint.value}" if taint.value else ""
     return f"{taint.key}{value}:{taint.effect}"
 
@@ -165,7 +159,7 @@ def taint(
         else:
             key, _, value = named.partition("=")
             added = {"key": key, "value": value, "effect": _parse_taint_effect(argument, effect)}
-            request.taints.append(schema.TaintView.model_validate(added))
+            request.taints.append(TaintView.model_validate(added))
     _update_node(node, request, "tainted" if request.taints else "untainted")
 
 

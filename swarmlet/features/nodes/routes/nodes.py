@@ -1,54 +1,46 @@
 """Routes that inspect, cordon, drain, label, taint, promote and remove nodes, and rebalance tasks."""
 
-from collections import defaultdict
 from collections.abc import Callable
 
+from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import AGENT, ClusterSnapshot
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
-from swarmlet.api.schema import RaftRole, WriteReply
+from swarmlet.api.schema import WriteReply
+from swarmlet.api.schema.nodes import NodeView
 from swarmlet.cluster.pki.join_tokens import list_valid_tokens
 from swarmlet.cluster.pki.joining import NEW_TOKEN_HINT
 from swarmlet.dataplane.protocol.table import PublishedAddress
-from swarmlet.features.images.distribution.placement import count_last_copies, count_leaving_blobs
 from swarmlet.features.nodes import endpoints
 from swarmlet.features.nodes.endpoints import NodeQuery
 from swarmlet.features.nodes.schema import cluster as schema
 from swarmlet.features.nodes.schema.cluster import (
     DrainRequest,
-    DrainView,
     NodeChange,
-    NodeView,
     ProxyTrafficView,
     RebalanceReply,
     RebalanceRequest,
     RoleChange,
     RoleChangeReply,
 )
-from swarmlet.features.volumes.core.health import describe_drain_progress, find_drain_obstacle
-from swarmlet.features.volumes.core.retained import describe_retained_data
+from swarmlet.features.nodes.views import find_nodes, node_views
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.identity import NodeRole
-from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.objects import NODES, DesiredTaskState, Drain, Node, NodeStatus
-from swarmlet.model.observed import Liveness, NodeProblems
+from swarmlet.model.ids import NodeId
+from swarmlet.model.objects import NodeStatus
 from swarmlet.model.service.placement import Taint, TaintEffect
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.model.volume_claims import Replica
 from swarmlet.network.routing.stats_rpc import ProxyStatsRpc
-from swarmlet.workloads.admission import not_found_error
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.nodes import roles
 from swarmlet.workloads.controllers.nodes.commands import TaintSelector
 from swarmlet.workloads.controllers.placement.rebalance import RebalancePlan, plan_rebalance
-from swarmlet.workloads.controllers.view.task import occupies_node
-from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 
 routes = Routes()
 
 
-@routes.view(endpoints.LIST_NODES)
+@routes.view(common_endpoints.LIST_NODES)
 def list_nodes(snapshot: ClusterSnapshot, call: Call) -> list[NodeView]:
     """List the nodes."""
     return node_views(snapshot)
@@ -228,130 +220,3 @@ async def rebalance_cluster(call: Call[RebalanceRequest]) -> RebalanceReply:
         )
         moves.append(view)
     return schema.RebalanceReply(revision=call.revision, moves=moves)
-
-
-def node_views(snapshot: ClusterSnapshot) -> list[NodeView]:
-    """Build the API representation of every node, sorted by name."""
-    tasks: dict[NodeId, int] = defaultdict(int)
-    for task in snapshot.state.tasks.values():
-        if task.value.may_start:
-            tasks[task.value.node] += 1
-
-    ids = {*filter(snapshot.is_member, snapshot.observed.nodes), *snapshot.state.nodes}
-    ids.update(filter(snapshot.state.role_of, snapshot.state.identities))  # includes nodes that joined but never ran
-    last_copies = count_last_copies(snapshot.state)
-    retained = describe_retained_data(snapshot.state, snapshot.observed)
-    views = (_node_view(snapshot, node, tasks[node], last_copies[node], retained.get(node, [])) for node in ids)
-    return sorted(views, key=lambda view: (view.name, view.id))
-
-
-def find_nodes(snapshot: ClusterSnapshot, requested: str) -> list[NodeView]:
-    """Return the nodes with this id or name; names may be shared. Raises `AdmissionError` if there is none."""
-    views = node_views(snapshot)
-    matches = [view for view in views if requested in (view.id, view.name)]
-    if not matches:
-        raise not_found_error("node", NODES + requested, requested, sorted({view.name for view in views}))
-    return matches
-
-
-def _node_view(
-    snapshot: ClusterSnapshot, node: NodeId, tasks: int, last_blob_copies: int, retained_data: list[str]
-) -> NodeView:
-    observed = snapshot.observed.nodes.get(node)
-    stored = snapshot.state.nodes.get(node)
-    facts = observed.facts if observed else None
-    committed = stored.value if stored else None
-    usage = snapshot.observed.usage.get(node) if snapshot.observed.liveness(node) is Liveness.ALIVE else None
-
-    own_labels = facts.labels if facts else {}
-    committed_labels = committed.labels if committed else {}
-    ignored_keys = []
-    if committed and committed.is_worker:
-        ignored_keys = sorted(own_labels.keys() - committed_labels.keys())
-    accepted_labels = {key: value for key, value in own_labels.items() if key not in ignored_keys}
-
-    reported = observed.node_problems if observed and observed.liveness is Liveness.ALIVE else NodeProblems()
-    problems = list(reported.messages)
-    if ignored_keys:
-        problems.append(
-            f"a worker's own labels are ignored ({', '.join(ignored_keys)}): set them with `swarmlet node label`"
-        )
-    for port, reason in sorted(reported.ports.items()):
-        problems.append(f"published port {port}: {reason}")
-
-    return NodeView.from_sources(
-        facts,
-        committed,
-        id=node,
-        name=snapshot.node_name(node),
-        address=str(observed.address) if observed else "",
-        other_addresses=list(map(str, observed.connectivity.other_addresses)) if observed else [],
-        is_outbound_only=observed is not None and observed.connectivity.is_outbound_only,
-        liveness=observed.liveness if observed else Liveness.DEAD,
-        status=committed.status if committed else "",
-        round_trip_ms=snapshot.observed.distance_ms(snapshot.local_node, node) or None,
-        role=snapshot.roles.get(node, RaftRole.NONE),
-        node_role=snapshot.state.role_of(node) or "",
-        labels=accepted_labels | committed_labels,
-        tasks=tasks,
-        cpus_used=sum(millicores for millicores, _ in usage.tasks.values()) / 1000 if usage else None,
-        memory_used_bytes=sum(kibibytes for _, kibibytes in usage.tasks.values()) * 1024 if usage else None,
-        data=sorted(volume.name for volume in snapshot.state.volumes_on(node)),
-        retained_data=retained_data,
-        last_blob_copies=last_blob_copies,
-        drain=_drain_view(snapshot, committed, committed.drain) if committed and committed.drain else None,
-        problems=problems,
-    )
-
-
-def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainView:
-    inputs = snapshot.reconcile_input
-    usage = snapshot.volume_relations.usage
-    volumes = [volume for volume in snapshot.state.volumes_on(node.id) if volume.is_provisioned]
-    staying_volumes = {}
-    moving_volumes = {}
-    for volume in volumes:
-        if obstacle := find_drain_obstacle(inputs, usage, volume):
-            staying_volumes[volume.name] = obstacle
-        else:
-            moving_volumes[volume.name] = describe_drain_progress(inputs, volume)
-
-    remaining_counts: dict[str, int] = defaultdict(int)
-    waits_for: dict[str, str] = {}
-    grace_s = 0.0
-    pinned_services: set[str] = set()
-    has_leaving_task = False
-    for task in snapshot.state.tasks_on(node.id):
-        is_given_up = task.desired is DesiredTaskState.STOP and node.status is not NodeStatus.UP
-        if not occupies_node(task, snapshot.task_status(task)) or is_given_up:
-            continue
-        remaining_counts[task.service] += 1
-        grace_s = max(grace_s, task.template.stop_timeout_s)
-        if task.desired is DesiredTaskState.STOP:
-            waits_for[task.service] = f"is stopping, with a grace period of {task.template.stop_timeout_s:g} s"
-            has_leaving_task = True
-        elif not task.run and snapshot.eligibility.is_pinned_by_data(task.service):
-            group = usage.group_of(replicas=[Replica(task.service, task.slot)])
-            if immovable_reason(snapshot.state, group) or staying_volumes.keys() & group.volumes:
-                pinned_services.add(task.service)
-            else:
-                has_leaving_task = True  # it follows its volumes
-        elif task.slot:  # global tasks (slot 0) wait for all others
-            has_leaving_task = True
-
-    for service in remaining_counts:
-        if problem := snapshot.service_problem(ServiceId(service)).message:
-            waits_for[service] = problem
-
-    can_progress = has_leaving_task or bool(moving_volumes) or drain.deadline is not None
-    return DrainView.from_sources(
-        drain,
-        left=dict(sorted(remaining_counts.items())),
-        waits_for=waits_for,
-        stop_grace_s=grace_s,
-        pinned_by_data=sorted(pinned_services),
-        moving_volumes=moving_volumes,
-        moving_blobs=count_leaving_blobs(snapshot.state, node.id, snapshot.now) if node.status is NodeStatus.UP else 0,
-        staying_volumes=staying_volumes,
-        is_blocked=bool(pinned_services) and not can_progress,
-    )

@@ -9,10 +9,10 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import RaftRole
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_views
-from swarmlet.features.images.routes.builds import list_builders
+from swarmlet.features.images.views import list_builders
 from swarmlet.features.nodes import endpoints
-from swarmlet.features.nodes.routes.nodes import node_views
 from swarmlet.features.nodes.schema.cluster import StatusView
+from swarmlet.features.nodes.views import node_views
 from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.access import Permission
 from swarmlet.model.observed import Liveness

@@ -14,10 +14,12 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import GET_SERVICE, LIST_STACKS
 from swarmlet.api.schema import EncryptedSecretValue
 from swarmlet.cli.arguments import translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import wait_converged
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import ProgressPrinter, format_age, print_document, print_result
@@ -26,8 +28,6 @@ from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.secrets.endpoints import CONFIGS, SECRETS, SecretEndpoints
 from swarmlet.features.secrets.schema import SecretCreation, SecretGrant, SecretRotation, SecretView
-from swarmlet.features.stacks.commands.convergence import wait_converged
-from swarmlet.features.stacks.endpoints import GET_SERVICE, LIST_STACKS
 from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, secret_id, secret_owner_stack
 from swarmlet.model.signals import signal_name, signal_number
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 from weakref import WeakSet
 
+from swarmlet.api.common_endpoints import GET_SERVICE, LIST_TASKS, TasksQuery
 from swarmlet.api.endpoint import BodyT, Endpoint
 from swarmlet.client.blocking import ApiClient
 from swarmlet.client.session import OpenSession, open_session
@@ -25,7 +26,6 @@ from swarmlet.features.sessions.endpoints import (
     FORWARD_TO_TASK,
     UPLOAD_TO_TASK,
 )
-from swarmlet.features.stacks.endpoints import GET_SERVICE, LIST_TASKS, TasksQuery
 from swarmlet.node.exec.frames import SessionFailed
 from swarmlet.node.exec.requests import (
     DEFAULT_COPY_BYTES_MAX,

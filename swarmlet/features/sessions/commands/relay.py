@@ -7,15 +7,15 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_SERVICES, LIST_TASKS
 from swarmlet.cli.arguments import translate_validation_errors
 from swarmlet.cli.completion import complete_names
+from swarmlet.cli.targets import TASK_ID
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, escape_unprintable, quote_for_message
+from swarmlet.features.projects.commands.names import resolve_service
 from swarmlet.features.sessions.client.tasks import SessionsApi
 from swarmlet.features.sessions.commands.terminal import STDIN, terminal_size
-from swarmlet.features.stacks.commands.names import resolve_service
-from swarmlet.features.stacks.commands.targets import TASK_ID
-from swarmlet.features.stacks.endpoints import LIST_SERVICES, LIST_TASKS
 from swarmlet.node.exec.requests import AttachRequest
 
 RequestT = TypeVar("RequestT", bound=AttachRequest)

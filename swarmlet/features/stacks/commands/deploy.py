@@ -10,6 +10,7 @@ import typer
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import summarize_health, wait_converged
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result
 from swarmlet.cli.plan_output import format_volume_changes
@@ -17,16 +18,16 @@ from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
 from swarmlet.client.blocking import limit_slow_responses
-from swarmlet.features.images.commands.build_step import NoBuildOption, RemoteOption, with_built_images
-from swarmlet.features.revisions.commands import report_stack_rollback, wait_until_started
-from swarmlet.features.stacks.commands.compose_files import (
+from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
+from swarmlet.features.projects.commands.compose_files import (
     FilesOption,
     ProfilesOption,
     ProjectArgument,
     build_encrypted_deploy_request,
 )
-from swarmlet.features.stacks.commands.convergence import diagnose_on_failure, summarize_health, wait_converged
+from swarmlet.features.revisions.commands import report_stack_rollback, wait_until_started
 from swarmlet.features.stacks.commands.deploy_output import confirm_removals, format_endpoints, summarize_changes
+from swarmlet.features.stacks.commands.images.build_step import NoBuildOption, RemoteOption, with_built_images
 from swarmlet.features.stacks.commands.sent_paths import (
     deploy_with_uploads,
     report_conflicts_on_failure,

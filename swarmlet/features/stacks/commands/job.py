@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema.services import JobRunDetailView, JobRunReply, JobRunRequest, JobRunView, JobView
 from swarmlet.cli.arguments import declare_timeout
@@ -26,11 +27,11 @@ from swarmlet.cli.output import (
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
+from swarmlet.features.projects.commands.names import resolve_service
 from swarmlet.features.stacks.commands.log_streams.following import follow_task_logs
 from swarmlet.features.stacks.commands.log_streams.printing import make_log_printer
 from swarmlet.features.stacks.commands.log_streams.reading import LogOptions, print_task_logs
-from swarmlet.features.stacks.commands.names import resolve_service
-from swarmlet.features.stacks.endpoints import CANCEL_JOB_RUN, GET_JOB, GET_JOB_RUN, LIST_JOBS, LIST_STACKS, RUN_JOB
+from swarmlet.features.stacks.endpoints import CANCEL_JOB_RUN, GET_JOB, GET_JOB_RUN, LIST_JOBS, RUN_JOB
 from swarmlet.model.quantities import format_duration
 
 app = typer.Typer(name="job", no_args_is_help=True, help="Manage one-off and scheduled jobs.")

@@ -12,14 +12,17 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_SERVICES, LIST_STACKS, LIST_TASKS
 from swarmlet.api.schema.services import LogLineView, TaskView
 from swarmlet.cli.arguments import parse_timestamp
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.targets import TASK_ID, list_target_tasks, no_such_tasks_error
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed
 from swarmlet.features.diagnosis.commands.crash_records import fetch_crash_records
 from swarmlet.features.logs.endpoints import ArchivedLine
+from swarmlet.features.projects.commands.names import require_project, resolve_target
 from swarmlet.features.stacks.commands.log_streams.following import follow_task_logs
 from swarmlet.features.stacks.commands.log_streams.printing import make_log_printer
 from swarmlet.features.stacks.commands.log_streams.reading import (
@@ -30,9 +33,6 @@ from swarmlet.features.stacks.commands.log_streams.reading import (
     select_previous_runs,
 )
 from swarmlet.features.stacks.commands.log_streams.searching import build_search, search_logs
-from swarmlet.features.stacks.commands.names import require_project, resolve_target
-from swarmlet.features.stacks.commands.targets import TASK_ID, list_target_tasks, no_such_tasks_error
-from swarmlet.features.stacks.endpoints import LIST_SERVICES, LIST_STACKS, LIST_TASKS
 
 app = typer.Typer()
 

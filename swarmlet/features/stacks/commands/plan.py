@@ -6,13 +6,13 @@ import typer
 
 from swarmlet.cli.connection import connect
 from swarmlet.cli.plan_output import print_plan
-from swarmlet.features.images.commands.build_step import NoBuildOption, with_built_images
-from swarmlet.features.stacks.commands.compose_files import (
+from swarmlet.features.projects.commands.compose_files import (
     FilesOption,
     ProfilesOption,
     ProjectArgument,
     build_encrypted_deploy_request,
 )
+from swarmlet.features.stacks.commands.images.build_step import NoBuildOption, with_built_images
 from swarmlet.features.stacks.commands.variables import read_project
 from swarmlet.features.stacks.endpoints import DEPLOY_STACK
 

@@ -7,21 +7,21 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_SERVICES, LIST_STACKS
 from swarmlet.api.schema import services as schema
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.output import format_age, is_machine_readable
+from swarmlet.cli.targets import list_target_tasks
 from swarmlet.client import ApiClient
 from swarmlet.errors import SwarmletError, escape_unprintable
-from swarmlet.features.stacks.commands.names import find_project
-from swarmlet.features.stacks.commands.targets import list_target_tasks
+from swarmlet.features.projects.commands.names import find_project
 from swarmlet.features.stacks.commands.task_tables import (
     TASK_COLUMNS,
     NodeOption,
     TargetArgument,
     prefix_with_diagnosis,
 )
-from swarmlet.features.stacks.endpoints import LIST_SERVICES, LIST_STACKS
 
 STOP_STATUSES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
 

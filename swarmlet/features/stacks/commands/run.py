@@ -10,11 +10,13 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_SERVICES, LIST_STACKS
 from swarmlet.cli.arguments import InvalidArgument, build_validated_request, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, quote_for_message
+from swarmlet.features.projects.commands.names import find_project, resolve_name
 from swarmlet.features.sessions.commands.relay import (
     EnvOption,
     UserOption,
@@ -23,9 +25,7 @@ from swarmlet.features.sessions.commands.relay import (
     print_notice,
 )
 from swarmlet.features.sessions.commands.terminal import STDIN, STDOUT
-from swarmlet.features.stacks.commands.names import find_project, resolve_name
 from swarmlet.features.stacks.commands.one_off import run_one_off
-from swarmlet.features.stacks.endpoints import LIST_SERVICES, LIST_STACKS
 from swarmlet.features.stacks.schema.one_off import TIMEOUT_S_MAX, OneOffRequest
 
 app = typer.Typer()

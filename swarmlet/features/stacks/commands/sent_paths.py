@@ -26,7 +26,7 @@ def deploy_with_uploads(
         reply = send() if send else client.call(DEPLOY_STACK, stack, body=request)
         if not reply.missing_bundles:
             return reply
-        from swarmlet.features.images.commands.bundle_transfers import upload_bundle
+        from swarmlet.features.projects.commands.bundle_transfers import upload_bundle
 
         with show_layer_progress() as progress:
             for key, salt in reply.missing_bundles.items():

@@ -9,10 +9,12 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema import ApiModel
 from swarmlet.cli.arguments import declare_timeout
 from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import wait_removed
 from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption, confirm, is_interactive
@@ -33,8 +35,7 @@ from swarmlet.compose import (
     check_stack,
 )
 from swarmlet.errors import ActionFailed
-from swarmlet.features.stacks.commands import variables
-from swarmlet.features.stacks.commands.compose_files import (
+from swarmlet.features.projects.commands.compose_files import (
     FilesOption,
     ProfilesOption,
     ProjectArgument,
@@ -43,15 +44,15 @@ from swarmlet.features.stacks.commands.compose_files import (
     find_default_compose_files,
     read_compose_files,
 )
-from swarmlet.features.stacks.commands.convergence import wait_removed
+from swarmlet.features.projects.commands.names import require_project
+from swarmlet.features.stacks.commands import variables
 from swarmlet.features.stacks.commands.deployed_settings import (
     DeployedSettingsOption,
     fetch_deployed_settings,
     show_settings,
 )
-from swarmlet.features.stacks.commands.names import require_project
 from swarmlet.features.stacks.commands.stopping import restart, start, stop
-from swarmlet.features.stacks.endpoints import GET_STACK, LIST_STACKS, REMOVE_STACK
+from swarmlet.features.stacks.endpoints import GET_STACK, REMOVE_STACK
 from swarmlet.features.volumes.commands.operations import (
     MANAGED_CLASSES,
     confirm_data_loss,

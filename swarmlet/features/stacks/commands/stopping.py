@@ -5,29 +5,19 @@ from typing import Annotated, Literal
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_SERVICES, LIST_STACKS
 from swarmlet.api.schema.stacks import ServiceSelection, StackView
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import summarize_health, wait_converged, wait_stopped
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import ProgressPrinter, print_result
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
-from swarmlet.features.stacks.commands.convergence import (
-    diagnose_on_failure,
-    summarize_health,
-    wait_converged,
-    wait_stopped,
-)
-from swarmlet.features.stacks.commands.names import require_project, resolve_name
-from swarmlet.features.stacks.endpoints import (
-    GET_STACK,
-    LIST_SERVICES,
-    LIST_STACKS,
-    RESTART_STACK,
-    START_STACK,
-    STOP_STACK,
-)
+from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
+from swarmlet.features.projects.commands.names import require_project, resolve_name
+from swarmlet.features.stacks.endpoints import GET_STACK, RESTART_STACK, START_STACK, STOP_STACK
 
 TargetsArgument = Annotated[
     list[str] | None,

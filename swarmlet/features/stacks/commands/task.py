@@ -9,12 +9,14 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import GET_SERVICE, GET_TASK, LIST_SERVICES, LIST_STACKS, LIST_TASKS
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import format_age, format_count, is_machine_readable, print_document, print_result
 from swarmlet.cli.remedies import retry_after_remedies
+from swarmlet.cli.targets import TASK_ID, require_single_task
 from swarmlet.client import ApiError
 from swarmlet.client.failover import PORT_MAX
 from swarmlet.errors import ActionFailed, quote_for_message
@@ -26,6 +28,7 @@ from swarmlet.features.diagnosis.commands.crash_records import (
     format_run_time,
 )
 from swarmlet.features.diagnosis.endpoints import GET_TASK_SNAPSHOT
+from swarmlet.features.projects.commands.names import resolve_name, resolve_service, resolve_target
 from swarmlet.features.sessions.client.tasks import SessionsApi
 from swarmlet.features.sessions.commands.relay import (
     CommandArgument,
@@ -41,17 +44,7 @@ from swarmlet.features.sessions.commands.relay import (
 )
 from swarmlet.features.sessions.commands.terminal import relay_session
 from swarmlet.features.stacks.commands.explanations import format_placement_explanation
-from swarmlet.features.stacks.commands.names import resolve_name, resolve_service, resolve_target
-from swarmlet.features.stacks.commands.targets import TASK_ID, require_single_task
-from swarmlet.features.stacks.endpoints import (
-    EXPLAIN_TASK,
-    GET_SERVICE,
-    GET_TASK,
-    LIST_SERVICES,
-    LIST_STACKS,
-    LIST_TASKS,
-    RETRY_TASK,
-)
+from swarmlet.features.stacks.endpoints import EXPLAIN_TASK, RETRY_TASK
 from swarmlet.model.ids import stack_of
 from swarmlet.model.quantities import parse_size_bytes
 from swarmlet.node.exec.requests import DEFAULT_COPY_BYTES_MAX, AttachRequest, DebugRequest

@@ -4,10 +4,9 @@ from typing import Annotated, Any
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_NODES, LIST_SERVICES, LIST_STACKS
 from swarmlet.cli.completion import complete_names
-from swarmlet.features.nodes.endpoints import LIST_NODES
-from swarmlet.features.stacks.commands.names import resolve_target
-from swarmlet.features.stacks.endpoints import LIST_SERVICES, LIST_STACKS
+from swarmlet.features.projects.commands.names import resolve_target
 from swarmlet.model.quantities import format_size
 
 TargetArgument = Annotated[

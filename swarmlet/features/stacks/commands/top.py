@@ -5,7 +5,7 @@ import typer
 from swarmlet.api.schema.services import TaskView
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.features.stacks.commands.targets import list_target_tasks
+from swarmlet.cli.targets import list_target_tasks
 from swarmlet.features.stacks.commands.task_tables import TASK_COLUMNS, NodeOption, TargetArgument
 from swarmlet.model.quantities import format_size
 

@@ -15,8 +15,8 @@ from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import print_result
 from swarmlet.client import ApiClient
 from swarmlet.compose import parse_env_file
-from swarmlet.features.stacks.commands import compose_files
-from swarmlet.features.stacks.commands.compose_files import ComposeProject, StackArgument
+from swarmlet.features.projects.commands import compose_files
+from swarmlet.features.projects.commands.compose_files import ComposeProject, StackArgument
 from swarmlet.features.stacks.endpoints import CHANGE_VARIABLES, LIST_VARIABLES, REVEAL_VARIABLES
 
 app = typer.Typer(name="env", no_args_is_help=True, help="Manage the variables that are stored with a stack.")

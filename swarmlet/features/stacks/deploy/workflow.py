@@ -29,13 +29,13 @@ from swarmlet.api.service_views import describe_closed_ports, describe_nodes_pin
 from swarmlet.api.transactions import commit_change, new_salt, preview_change
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.errors import SwarmletError
+from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.features.ingress.certificates.imports import CertificateImporter, ValidatedCertificate
 from swarmlet.features.secrets.changes import SecretWrites, encrypt_stack_files
 from swarmlet.features.stacks.deploy.bundles import BundleWrites
 from swarmlet.features.stacks.deploy.compose_files import add_source_locations, collect_files, parse_files
 from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_warnings
 from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_redeclared, load_mounted_values
-from swarmlet.features.stacks.deploy.image_pins import ImagePinner
 from swarmlet.features.stacks.deploy.release import (
     describe_release,
     find_revision_after,

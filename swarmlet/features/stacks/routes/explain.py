@@ -5,9 +5,10 @@ from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema.services import NodeVerdictView, PlacementExplanation, ScalingRecommendationView, ScalingView
 from swarmlet.api.service_views import unplaceable_views
+from swarmlet.api.task_lookup import task_from_path
 from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.routes.services import service_from_path
-from swarmlet.features.stacks.routes.tasks import task_from_path, task_view
+from swarmlet.features.stacks.routes.tasks import task_view
 from swarmlet.model.objects import DesiredTaskState
 from swarmlet.model.spec import get_autoscale_settings
 from swarmlet.workloads.controllers.placement.allocations import PlacementVerdicts, explain_task_placement

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
@@ -36,14 +37,14 @@ from swarmlet.workloads.encryption.templates import decrypt_spec
 routes = Routes()
 
 
-@routes.view(endpoints.LIST_SERVICES)
+@routes.view(common_endpoints.LIST_SERVICES)
 async def list_services(snapshot: ClusterSnapshot, call: Call[None, StackQuery]) -> list[ServiceView]:
     """List the services, optionally of one stack."""
     stack = parse_stack_filter(call, snapshot.state)
     return await service_views(snapshot, lambda name: stack in (None, name))
 
 
-@routes.view(endpoints.GET_SERVICE)
+@routes.view(common_endpoints.GET_SERVICE)
 def get_service(snapshot: ClusterSnapshot, call: Call) -> ServiceView:
     """Return a service and its status."""
     service = service_from_path(call, snapshot.state)

@@ -8,6 +8,7 @@ from typing import Any
 
 from aiohttp import web
 
+from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import PLANNER, Call, note_for_audit
 from swarmlet.api.routes import Routes
@@ -25,7 +26,7 @@ from swarmlet.api.schema.stacks import (
     VariableView,
 )
 from swarmlet.api.service_views import service_view
-from swarmlet.features.secrets.routes import parse_secret_value
+from swarmlet.features.secrets.changes import parse_secret_value
 from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.deploy.plan import plan_change
 from swarmlet.features.stacks.deploy.workflow import Deployment
@@ -43,7 +44,7 @@ from swarmlet.workloads.encryption.variables import build_variables_change, decr
 routes = Routes()
 
 
-@routes.view(endpoints.LIST_STACKS)
+@routes.view(common_endpoints.LIST_STACKS)
 async def list_stacks(snapshot: ClusterSnapshot, _call: Call) -> list[StackView]:
     """List the stacks and their services."""
     return await snapshot.build_views(stack_view, sorted(snapshot.state.stacks))

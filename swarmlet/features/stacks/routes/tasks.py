@@ -5,21 +5,22 @@ from contextlib import aclosing
 
 from aiohttp import web
 
+from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import AGENT, ClusterSnapshot
 from swarmlet.api.call import Call
-from swarmlet.api.problems import NotFound
+from swarmlet.api.common_endpoints import TasksQuery
 from swarmlet.api.responses import stream_response
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import JSON_LINES, WriteReply
 from swarmlet.api.schema.services import GAP, LogLineView, TaskView
+from swarmlet.api.task_lookup import task_from_path
 from swarmlet.cluster.transport import PeerUnavailable
-from swarmlet.features.nodes.routes.nodes import find_nodes
+from swarmlet.features.nodes.views import find_nodes
 from swarmlet.features.stacks import endpoints
-from swarmlet.features.stacks.endpoints import LogsQuery, TasksQuery
+from swarmlet.features.stacks.endpoints import LogsQuery
 from swarmlet.model.ids import ServiceId, StackName, TaskId
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, Phase
-from swarmlet.model.state import ClusterState
 from swarmlet.node.loop import RETRYABLE_PHASES, NothingToRetry, UnknownTask
 from swarmlet.node.runtime.interface import LogLine
 from swarmlet.node.task_calls import TaskRpc
@@ -28,7 +29,7 @@ from swarmlet.workloads.admission.refusals import require_service, require_stack
 routes = Routes()
 
 
-@routes.view(endpoints.LIST_TASKS)
+@routes.view(common_endpoints.LIST_TASKS)
 async def list_tasks(snapshot: ClusterSnapshot, call: Call[None, TasksQuery]) -> list[TaskView]:
     """List the tasks that should be running. `all=1` includes stopped tasks and one-off commands.
 
@@ -71,7 +72,7 @@ def _check_names(snapshot: ClusterSnapshot, filters: TasksQuery) -> None:
         find_nodes(snapshot, node)
 
 
-@routes.view(endpoints.GET_TASK)
+@routes.view(common_endpoints.GET_TASK)
 def get_task(snapshot: ClusterSnapshot, call: Call) -> TaskView:
     """Return a task and its status."""
     return task_view(snapshot, task_from_path(call, snapshot.state))
@@ -105,14 +106,6 @@ def _check_waiting(snapshot: ClusterSnapshot, task: Task) -> None:
         raise UnknownTask(task.id)
     if status.phase not in RETRYABLE_PHASES:
         raise NothingToRetry(task.id, status.phase.value)
-
-
-def task_from_path(call: Call, state: ClusterState) -> Task:
-    """Return the task named in the request's path. Raises `NotFound`."""
-    task = state.tasks.get(TaskId(call.path["task"]))
-    if task is None:
-        raise NotFound(f"no task has the id '{call.path['task']}': see 'swarmlet ps --all'")
-    return task.value
 
 
 def task_view(snapshot: ClusterSnapshot, task: Task) -> TaskView:

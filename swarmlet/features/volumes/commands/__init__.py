@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_NODES, LIST_STACKS
 from swarmlet.api.queries import StackQuery
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.completion import complete_names
@@ -14,19 +15,13 @@ from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption, confirm
 from swarmlet.cli.output import format_age, format_count, format_time, print_document, print_result
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.waiting import DetachOption
-from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
-from swarmlet.features.backups.commands import backup
-from swarmlet.features.backups.schema import BackupRestoreRequest
-from swarmlet.features.nodes.endpoints import LIST_NODES
-from swarmlet.features.stacks.endpoints import LIST_STACKS
 from swarmlet.features.volumes.commands import transfers
 from swarmlet.features.volumes.commands.operations import (
     NodeOption,
     VolumeArgument,
     confirm_data_loss,
     describe_removal,
-    describe_replacement,
     finish_operation,
     remove_volumes,
 )
@@ -40,14 +35,12 @@ from swarmlet.features.volumes.endpoints import (
     PROMOTE_VOLUME,
     REMOVE_SNAPSHOT,
     REMOVE_VOLUME,
-    RESTORE_VOLUME,
     TAKE_SNAPSHOT,
     VolumeRemovalQuery,
 )
 from swarmlet.features.volumes.schema import (
     VolumeCreateRequest,
     VolumeNodeRequest,
-    VolumeRestoreRequest,
     VolumeSnapshotRequest,
     VolumeView,
 )
@@ -228,58 +221,6 @@ def snapshot(
     client = connect()
     started = client.call(TAKE_SNAPSHOT, volume, body=VolumeSnapshotRequest(name=name))
     finish_operation(client, started, f"snapshot {started.snapshot} taken", detach=detach)
-
-
-@app.command()
-def restore(
-    volume: VolumeArgument,
-    snapshot: Annotated[str | None, typer.Option("--snapshot", metavar="NAME", help="The snapshot to restore.")] = None,
-    backup_id: Annotated[
-        str | None, typer.Option("--backup", metavar="ID", help="The backup to restore, or 'latest'.")
-    ] = None,
-    name: Annotated[
-        str, typer.Option("--as", metavar="NAME", show_default=False, help="Restore the backup into a new volume.")
-    ] = "",
-    node: NodeOption = "",
-    detach: DetachOption = False,
-    _dry_run: DryRunOption = False,
-    yes: YesOption = False,
-) -> None:
-    """Restore a snapshot or a backup of a volume and its services' other volumes.
-
-    The replaced content is kept as another snapshot. With --as, nothing is replaced.
-    """
-    if snapshot and backup_id:
-        raise typer.BadParameter("pass --snapshot or --backup, not both")
-    if name and not backup_id:
-        raise typer.BadParameter("--as needs --backup")
-
-    client = connect()
-    if backup_id:
-        request = build_validated_request(BackupRestoreRequest, backup=backup_id, node=node, name=name)
-        backup.restore_backup(client, volume, request, detach=detach, yes=yes)
-        return
-
-    current = client.latest.call(GET_VOLUME, volume)
-    if not snapshot:
-        known = ", ".join(snapshot.name for snapshot in current.snapshots) or "none"
-        raise ActionFailed("NoSource", f"pass --backup ID or --snapshot NAME (the snapshots of {volume}: {known})")
-
-    restored = _find_restored_volumes(client, current, snapshot)
-    confirm_data_loss(map(describe_replacement, restored), f"Restore the snapshot {snapshot}?", yes)
-    started = client.call(RESTORE_VOLUME, volume, body=VolumeRestoreRequest(snapshot=snapshot, node=node))
-    finish_operation(client, started, f"restored on {started.target}", detach=detach)
-
-
-def _find_restored_volumes(client: ApiClient, volume: VolumeView, snapshot: str) -> list[VolumeView]:
-    """Return the volumes that are restored with a volume's snapshot: those with a snapshot of the same set."""
-    set_id = next((taken.set_id for taken in volume.snapshots if taken.name == snapshot), "")
-    candidates = client.latest.call(LIST_VOLUMES, query=StackQuery(stack=volume.stack)) if set_id else [volume]
-    members = []
-    for candidate in candidates:
-        if any(taken.set_id == set_id for taken in candidate.snapshots):
-            members.append(candidate)
-    return members or [volume]
 
 
 @app.command()

@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.options import DRY_RUN, confirm, is_interactive
 from swarmlet.cli.output import ProgressPrinter, format_count, print_result
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
-from swarmlet.features.nodes.endpoints import LIST_NODES
 from swarmlet.features.volumes.endpoints import (
     CANCEL_VOLUME_OPERATION,
     GET_VOLUME,

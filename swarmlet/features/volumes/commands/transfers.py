@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.schema import ApiModel
 from swarmlet.cli.archive_output import open_archive_output
 from swarmlet.cli.arguments import build_validated_request
@@ -18,7 +19,6 @@ from swarmlet.cli.output import ProgressPrinter, heartbeat, print_result
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.client.session import open_session
 from swarmlet.errors import ActionFailed, SwarmletError
-from swarmlet.features.stacks.endpoints import LIST_STACKS
 from swarmlet.features.volumes.commands.operations import (
     ByteCounter,
     NodeOption,

@@ -15,7 +15,7 @@ from swarmlet.features.images.catalog.health import find_irreplaceable_images
 from swarmlet.features.images.catalog.manifests import OCI_INDEX, OCI_MANIFEST, compute_digest, parse_manifest
 from swarmlet.features.images.catalog.queries import find_image
 from swarmlet.features.images.endpoints import LOAD_IMAGE
-from swarmlet.features.images.routes.transfers import record_images
+from swarmlet.features.images.recording import record_images
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.store import CHUNK_BYTES
 from swarmlet.model.access import AccessGrant, AccessRole, Principal

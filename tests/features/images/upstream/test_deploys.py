@@ -17,11 +17,11 @@ from swarmlet.features.images.catalog.changes import build_manifest_record
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.catalog.manifests import compute_digest, parse_manifest
 from swarmlet.features.images.catalog.queries import find_image
+from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.upstream import client as upstream_client
 from swarmlet.features.images.upstream import location
 from swarmlet.features.sessions.policy import admit_debug_container
-from swarmlet.features.stacks.deploy.image_pins import ImagePinner
 from swarmlet.main.cli import app
 from swarmlet.model.access import AccessGrant, AccessRole, Principal
 from swarmlet.model.image_cache import image_name_hash

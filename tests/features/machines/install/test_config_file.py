@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from swarmlet.features.machines.install.config_file import PlannedConfig
 from swarmlet.model.ids import Address
+from swarmlet.node.config.planned import PlannedConfig
 from swarmlet.node.config.rules import is_wildcard
 
 

@@ -7,10 +7,11 @@ import pytest
 from typer.testing import CliRunner
 
 from swarmlet.api.schema import RaftRole, WriteReply
+from swarmlet.api.schema.nodes import DrainView, NodeView
 from swarmlet.cli.arguments import InvalidArgument
 from swarmlet.errors import ActionFailed
 from swarmlet.features.nodes.commands import node
-from swarmlet.features.nodes.schema.cluster import DrainRequest, DrainView, NodeChange, NodeView
+from swarmlet.features.nodes.schema.cluster import DrainRequest, NodeChange
 from swarmlet.main.cli import app
 from tests.cli.cli_builders import JsonServer, cli_pointed_at
 
@@ -123,7 +124,7 @@ def test_a_drain_that_is_not_done_in_time_fails_and_says_what_is_left(agent: One
 def test_a_drain_is_waited_for_beyond_its_deadline_by_the_declared_grace_period(
     agent: OneNode, monkeypatch: pytest.MonkeyPatch, grace_s: float, status: int
 ) -> None:
-    monkeypatch.setattr("swarmlet.features.stacks.commands.convergence.STALL_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("swarmlet.cli.convergence.STALL_TIMEOUT_S", 0.0)
     agent.grace_s, agent.lefts = grace_s, [*[{"shop.web": 1}] * 4, {}]
 
     assert CliRunner().invoke(app, ["node", "drain", "node1", "--deadline", "1ms"]).exit_code == status

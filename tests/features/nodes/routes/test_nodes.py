@@ -7,8 +7,8 @@ from pathlib import Path
 from aiohttp.test_utils import TestClient
 
 from swarmlet.api.agent_context import ClusterSnapshot
-from swarmlet.features.nodes.routes.nodes import node_views
-from swarmlet.features.nodes.schema.cluster import NodeView
+from swarmlet.api.schema.nodes import NodeView
+from swarmlet.features.nodes.views import node_views
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
 from swarmlet.model.objects import DesiredTaskState, Drain, Node, NodeStatus, Task

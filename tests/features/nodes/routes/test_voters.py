@@ -7,8 +7,8 @@ from swarmlet.api.schema import RaftRole
 from swarmlet.cluster.raft.core.durable import Membership
 from swarmlet.cluster.raft.core.replication import PeerProgress
 from swarmlet.cluster.raft.log_positions import LogPositions
-from swarmlet.features.nodes.routes.voters import voters_view
 from swarmlet.features.nodes.schema.cluster import VotersView
+from swarmlet.features.nodes.views import voters_view
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import VoterList

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from swarmlet.compose import CONTENT_BYTES_MAX
-from swarmlet.features.stacks.commands.compose_files import UnreadableFile, build_deploy_request, read_compose_files
+from swarmlet.features.projects.commands.compose_files import UnreadableFile, build_deploy_request, read_compose_files
 from swarmlet.main.cli import app
 
 RUN = CliRunner()

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from swarmlet.cli.failures import print_error
 from swarmlet.errors import ActionFailed, SwarmletError
-from swarmlet.features.stacks.commands.compose_files import find_default_compose_files, read_compose_files
+from swarmlet.features.projects.commands.compose_files import find_default_compose_files, read_compose_files
 from swarmlet.main.cli import app
 from tests.cli.cli_builders import RawPeer, an_http_response
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from swarmlet.features.stacks.commands.project_paths import ProjectPaths
+from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.bundles import BundleRequest, PathKind
 
 

@@ -19,12 +19,12 @@ from typer.testing import CliRunner
 from swarmlet.api.agent_context import AGENT, AgentContext
 from swarmlet.client import ApiClient
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
-from swarmlet.features.images.commands.bundle_transfers import upload_bundle
 from swarmlet.features.images.services import ImageServices
+from swarmlet.features.projects.commands.bundle_transfers import upload_bundle
+from swarmlet.features.projects.commands.compose_files import build_deploy_request, read_compose_files
+from swarmlet.features.projects.commands.project_paths import SQLITE_MAGIC
 from swarmlet.features.secrets.controller import collect_unused_secrets
 from swarmlet.features.secrets.delivery import SecretDelivery
-from swarmlet.features.stacks.commands.compose_files import build_deploy_request, read_compose_files
-from swarmlet.features.stacks.commands.project_paths import SQLITE_MAGIC
 from swarmlet.features.stacks.endpoints import DEPLOY_STACK
 from swarmlet.features.volumes.bundle_cache import NODE_BYTES_MAX, BundleCache
 from swarmlet.features.volumes.mounts.seeds import SeedMerger

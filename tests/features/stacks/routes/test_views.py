@@ -11,7 +11,7 @@ from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.schema import RaftRole
 from swarmlet.api.schema.services import PullView, ServiceState
 from swarmlet.api.service_views import service_views
-from swarmlet.features.nodes.routes.nodes import node_views
+from swarmlet.features.nodes.views import node_views
 from swarmlet.features.stacks.routes.networks import network_members
 from swarmlet.features.stacks.routes.stacks import stack_view
 from swarmlet.features.stacks.routes.tasks import task_views

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.features.stacks.commands.project_paths import SQLITE_MAGIC, ProjectPaths
+from swarmlet.features.projects.commands.project_paths import SQLITE_MAGIC, ProjectPaths
 from swarmlet.features.volumes.core.merge_plan import MergePlanner, count_allowed_deletions
 from swarmlet.features.volumes.storage.helper import Refused
 from swarmlet.features.volumes.storage.helper.merge import Merge

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema import ApiModel
 from swarmlet.cli.arguments import build_validated_request, declare_timeout
@@ -24,7 +25,6 @@ from swarmlet.features.kubernetes.commands.options import (
     StorageClassOption,
     announce_inspection,
 )
-from swarmlet.features.stacks.endpoints import LIST_STACKS
 from swarmlet.features.volumes.commands.operations import confirm_data_loss
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES, SET_VOLUME_LOCK
 from swarmlet.features.volumes.schema import VolumeLockRequest

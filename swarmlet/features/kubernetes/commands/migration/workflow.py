@@ -20,7 +20,6 @@ from swarmlet.cli.output import ProgressPrinter
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.features.images.client.protocol import retry
-from swarmlet.features.images.commands.bundle_transfers import download_bundle
 from swarmlet.features.kubernetes.commands.migration.core import objects
 from swarmlet.features.kubernetes.commands.migration.core.objects import CLAIM, WORKLOAD_KINDS, Object, name_of
 from swarmlet.features.kubernetes.commands.migration.core.plan import (
@@ -38,6 +37,7 @@ from swarmlet.features.kubernetes.commands.migration.programs import Kubectl
 from swarmlet.features.kubernetes.commands.migration.target import RecordStore, delete_workloads, wait_until_ready
 from swarmlet.features.kubernetes.commands.migration.volumes import VolumeCopier
 from swarmlet.features.kubernetes.endpoints import EXPORT_KUBERNETES, ExportQuery
+from swarmlet.features.projects.commands.bundle_transfers import download_bundle
 from swarmlet.features.secrets.client import reveal_secret
 from swarmlet.features.secrets.endpoints import CONFIGS, SECRETS
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES, SET_VOLUME_LOCK

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
@@ -20,7 +21,7 @@ from swarmlet.features.backups.commands.repository_options import (
 )
 from swarmlet.features.machines.client import fetch_node_pools
 from swarmlet.features.machines.commands.installation import merge_settings
-from swarmlet.features.nodes.endpoints import GET_STATUS, LIST_NODES
+from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.model.identity import NodeRole
 
 if TYPE_CHECKING:
@@ -173,7 +174,7 @@ def restore(
 def list_machines() -> None:
     """List the nodes with their SSH destinations or pools, and the pools' servers that are not nodes."""
     from swarmlet.api.schema import RaftRole
-    from swarmlet.features.nodes.schema.cluster import NodeView
+    from swarmlet.api.schema.nodes import NodeView
 
     client = connect()
     pools = fetch_node_pools(client)

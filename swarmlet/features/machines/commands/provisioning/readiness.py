@@ -11,17 +11,17 @@ from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 
+from swarmlet.api.common_endpoints import LIST_NODES
+from swarmlet.api.schema.nodes import NodeView
 from swarmlet.api.schema.stacks import DeployRequest
+from swarmlet.cli.convergence import NotConverged, wait_converged, wait_removed
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.machines.commands.provisioning.logins import run_on_all
 from swarmlet.features.machines.endpoints import EXAMINE_CLUSTER
 from swarmlet.features.machines.ssh.facts import parse_port
-from swarmlet.features.nodes.endpoints import LIST_NODES
-from swarmlet.features.nodes.schema.cluster import NodeView
 from swarmlet.features.sessions.client.tasks import SessionsApi
-from swarmlet.features.stacks.commands.convergence import NotConverged, wait_converged, wait_removed
 from swarmlet.features.stacks.endpoints import DEPLOY_STACK, GET_STACK, REMOVE_STACK
 from swarmlet.model.ids import describe_peer_ports
 from swarmlet.model.image_reference import CHECK_IMAGE

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
+from swarmlet.api.common_endpoints import LIST_NODES
+from swarmlet.api.schema.nodes import NodeView
 from swarmlet.cli.options import CONTEXT, DRY_RUN, confirm
 from swarmlet.cli.output import ProgressPrinter, heartbeat
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
@@ -25,11 +27,10 @@ from swarmlet.features.nodes.endpoints import (
     GET_NODE,
     GET_STATUS,
     GET_VOTERS,
-    LIST_NODES,
     REMOVE_NODE,
     SET_NODE_ROLE,
 )
-from swarmlet.features.nodes.schema.cluster import NodeChange, NodeView, RoleChange
+from swarmlet.features.nodes.schema.cluster import NodeChange, RoleChange
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 
 

@@ -12,7 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.api.relay import render_sudoers_rule
+from swarmlet.api.schema.nodes import NodeView
 from swarmlet.cli.options import CONTEXT, DRY_RUN, confirm
 from swarmlet.cli.output import ProgressPrinter, format_count, heartbeat, is_machine_readable, print_result, print_text
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
@@ -46,8 +48,8 @@ from swarmlet.features.machines.ssh.planning import (
     plan_hosts,
 )
 from swarmlet.features.machines.ssh.reach import Peer, Reach
-from swarmlet.features.nodes.endpoints import CHANGE_NODE, CREATE_JOIN_TOKEN, LIST_NODES, REVOKE_JOIN_TOKEN
-from swarmlet.features.nodes.schema.cluster import NodeChange, NodeView
+from swarmlet.features.nodes.endpoints import CHANGE_NODE, CREATE_JOIN_TOKEN, REVOKE_JOIN_TOKEN
+from swarmlet.features.nodes.schema.cluster import NodeChange
 from swarmlet.features.nodes.schema.identity import JoinTokenRequest
 from swarmlet.model.backups import RepositoryAccess
 from swarmlet.model.identity import NodeRole

@@ -8,8 +8,10 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_TASKS
 from swarmlet.cli.arguments import declare_timeout
 from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import is_move_stalled
 from swarmlet.cli.listing import WATCHING, listing_command, show_table
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import (
@@ -28,8 +30,6 @@ from swarmlet.features.nodes.endpoints import GET_VOTERS, REBALANCE_CLUSTER, SET
 from swarmlet.features.nodes.event_cursor import EventCursor
 from swarmlet.features.nodes.schema import cluster as schema
 from swarmlet.features.nodes.schema.cluster import EventView, RebalanceRequest, VotersRequest
-from swarmlet.features.stacks.commands.convergence import is_move_stalled
-from swarmlet.features.stacks.endpoints import LIST_TASKS
 
 app = typer.Typer(name="cluster", no_args_is_help=True, help="Manage settings, upgrades, voters, CA and backups.")
 app.add_typer(recovery.app)

@@ -13,10 +13,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 
+from swarmlet.api.common_endpoints import GET_TASK
 from swarmlet.api.schema.services import LogLineView, TaskView
+from swarmlet.cli.convergence import TERMINAL_PHASES
 from swarmlet.client import ApiClient, ApiError, is_transient_error
 from swarmlet.errors import SwarmletError
-from swarmlet.features.stacks.commands.convergence import TERMINAL_PHASES
 from swarmlet.features.stacks.commands.log_streams.order import REORDER_WINDOW_S, LineMerger, LogCursor
 from swarmlet.features.stacks.commands.log_streams.reading import (
     TASKS_MAX,
@@ -26,7 +27,7 @@ from swarmlet.features.stacks.commands.log_streams.reading import (
     has_no_log_yet,
     make_missing_output_notice,
 )
-from swarmlet.features.stacks.endpoints import GET_TASK, STREAM_LOGS, LogsQuery
+from swarmlet.features.stacks.endpoints import STREAM_LOGS, LogsQuery
 
 RECONNECT_S = 0.5
 NEW_TASK_POLL_S = 0.5

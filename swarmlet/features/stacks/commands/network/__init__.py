@@ -4,10 +4,11 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.features.nodes.endpoints import LIST_NODES, LIST_TRAFFIC, NodeQuery
+from swarmlet.features.nodes.endpoints import LIST_TRAFFIC, NodeQuery
 from swarmlet.features.stacks.endpoints import LIST_NETWORKS
 
 app = typer.Typer(name="network", no_args_is_help=True, help="Inspect networks, ports, ingress and HTTPS certificates.")

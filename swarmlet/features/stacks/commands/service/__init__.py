@@ -9,37 +9,35 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import GET_SERVICE, LIST_SERVICES, LIST_STACKS
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.services import RestartRequest, RollbackRequest, ScaleRequest
 from swarmlet.cli.arguments import declare_timeout
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import wait_converged, wait_scaled_down
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DRY_RUN, DryRunOption
 from swarmlet.cli.output import ProgressPrinter, format_age, is_idle_scheduled_job, is_job, print_document, print_result
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
-from swarmlet.features.stacks.commands.convergence import wait_converged, wait_scaled_down
+from swarmlet.features.projects.commands.names import resolve_name, resolve_target
 from swarmlet.features.stacks.commands.deployed_settings import (
     DeployedSettingsOption,
     fetch_deployed_settings,
     show_settings,
 )
 from swarmlet.features.stacks.commands.explanations import format_placement_explanation, format_scaling_explanation
-from swarmlet.features.stacks.commands.names import resolve_name, resolve_target
 from swarmlet.features.stacks.commands.service import rollout
 from swarmlet.features.stacks.commands.service.rollout import ServiceArgument, report_rollout
 from swarmlet.features.stacks.commands.task_tables import prefix_with_diagnosis
 from swarmlet.features.stacks.endpoints import (
     EXPLAIN_SCALING,
     EXPLAIN_SERVICE,
-    GET_SERVICE,
     LIST_SERVICE_REVISIONS,
-    LIST_SERVICES,
     LIST_STACK_REVISIONS,
-    LIST_STACKS,
     RESTART_SERVICE,
     ROLL_BACK_SERVICE,
     SCALE_SERVICE,

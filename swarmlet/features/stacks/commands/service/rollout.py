@@ -5,18 +5,19 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import GET_SERVICE, LIST_SERVICES
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.services import RolloutRequest
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import PausedAtCanaryStep, wait_converged
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import ProgressPrinter, format_age, print_if_machine_readable, print_result, print_text
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
-from swarmlet.features.stacks.commands.convergence import PausedAtCanaryStep, wait_converged
-from swarmlet.features.stacks.commands.names import resolve_service
-from swarmlet.features.stacks.endpoints import CONTROL_ROLLOUT, GET_SERVICE, LIST_SERVICES
+from swarmlet.features.projects.commands.names import resolve_service
+from swarmlet.features.stacks.endpoints import CONTROL_ROLLOUT
 from swarmlet.model.ids import stack_of
 
 app = typer.Typer(name="rollout", no_args_is_help=True, help="Show, pause, resume or abort a rollout.")

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.schema import RaftRole
+from swarmlet.api.schema.nodes import NodeView
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.machines.commands.provisioning.removal import _remove_pool_machine
-from swarmlet.features.nodes.schema.cluster import NodeView
 
 
 def test_a_pool_machine_with_backups_is_not_touched(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from swarmlet.features.images.bundles import (
 )
 from swarmlet.features.images.catalog.manifests import OCI_MANIFEST
 from swarmlet.features.images.client.protocol import Descriptor, Progress, Repository
-from swarmlet.features.stacks.commands.project_paths import ProjectPaths
+from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.bundles import Bundle, BundleIndex, BundleRequest, Chunk, bundle_repository
 
 CHUNK_TYPE = "application/vnd.swarmlet.bundle.chunk.v1"

@@ -33,7 +33,7 @@ def with_built_images(
     if parsed.errors or not parsed.builds:  # the agent reports the errors
         return replace(given, built=dict.fromkeys(parsed.builds, UNBUILT_DIGEST))
     parse_stack(stack, given)  # reports missing secrets and files now, not after minutes of building
-    from swarmlet.features.images.commands.building import StackBuilder
+    from swarmlet.features.stacks.commands.images.building import StackBuilder
 
     progress = ProgressPrinter()
     builder = StackBuilder(client, parsed, given, progress, is_remote=is_remote, is_dry_run=is_dry_run)

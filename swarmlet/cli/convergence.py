@@ -7,21 +7,19 @@
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Mapping, Sequence
 from http import HTTPStatus
 from typing import TypeVar
 
+from swarmlet.api.common_endpoints import LIST_SERVICES
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView, TaskView
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.output import ProgressPrinter, format_count, format_task_count
+from swarmlet.cli.service_progress import measure_services, show_services
+from swarmlet.cli.targets import list_target_tasks
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.client import ApiClient, ApiError, is_transient_error
 from swarmlet.errors import ActionFailed, SwarmletError
-from swarmlet.features.diagnosis.endpoints import DIAGNOSE, TargetQuery
-from swarmlet.features.stacks.commands.service_progress import measure_services, show_services
-from swarmlet.features.stacks.commands.targets import list_target_tasks
-from swarmlet.features.stacks.endpoints import LIST_SERVICES
 
 ConvergingT = TypeVar("ConvergingT", StackView, ServiceView)
 STUCK_TIMEOUT_S = 8.0
@@ -121,25 +119,6 @@ def is_move_stalled(
             raise
         return False
     return progress.stalled_s >= STALL_TIMEOUT_S + quiet_s + grace_s
-
-
-@contextmanager
-def diagnose_on_failure(client: ApiClient, stack: str) -> Iterator[None]:
-    """Add the stack's root-cause diagnosis to a `NotConverged` error."""
-    try:
-        yield
-    except PausedAtCanaryStep:
-        raise
-    except NotConverged as failed:
-        try:
-            findings = client.call(DIAGNOSE, query=TargetQuery(target=stack)).findings
-        except SwarmletError as error:  # the failed rollout matters more than a failed diagnosis
-            raise failed from error
-        if not findings or findings[0].cause == "unknown":
-            raise
-        # It may quote a log, so it is no part of the cause, which a deploy from Git shows to every reader.
-        diagnosis = f"diagnosis: {findings[0].verdict}; see 'swarmlet diagnose {stack}'"
-        raise NotConverged(failed.cause, f"{failed.remedy}; {diagnosis}" if failed.remedy else diagnosis) from None
 
 
 def _is_stuck(services: list[ServiceView]) -> bool:

@@ -3,10 +3,10 @@
 import re
 from contextlib import suppress
 
+from swarmlet.api.common_endpoints import GET_TASK, LIST_TASKS, TasksQuery
 from swarmlet.api.schema.services import TaskView
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed
-from swarmlet.features.stacks.endpoints import GET_TASK, LIST_TASKS, TasksQuery
 
 TASK_ID = re.compile(r"[0-9a-f]{12}")
 REPLICA_NAME = re.compile(r"(?P<service>[^.]+\..+)\.(?P<number>[0-9]+)")

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import typer
 
 from swarmlet._util import strict_paths
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest
 from swarmlet.cli.completion import complete_names
 from swarmlet.compose import (
@@ -32,8 +33,7 @@ from swarmlet.compose import (
     parse_env_file,
 )
 from swarmlet.errors import ActionFailed, SwarmletError
-from swarmlet.features.stacks.commands.project_paths import ProjectPaths
-from swarmlet.features.stacks.endpoints import LIST_STACKS
+from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.ids import NAME_CHARACTERS_MAX
 
 if TYPE_CHECKING:

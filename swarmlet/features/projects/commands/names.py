@@ -27,7 +27,7 @@ def find_project() -> str | None:
     """Return the name under which `swarmlet deploy` would deploy the current directory, or None if it would not."""
     if not ("COMPOSE_FILE" in os.environ or any(Path().glob("*compose.y*ml")) or Path(".env").exists()):
         return None  # importing the Compose parser would double the run time of most commands
-    from swarmlet.features.stacks.commands.compose_files import find_default_compose_files, read_compose_files
+    from swarmlet.features.projects.commands.compose_files import find_default_compose_files, read_compose_files
 
     try:
         return read_compose_files(find_default_compose_files(), is_name_enough=True).stack
@@ -106,8 +106,8 @@ def _is_about_unknown_name(error: SwarmletError) -> bool:
 
 
 def _list_services() -> set[str]:
+    from swarmlet.api.common_endpoints import LIST_SERVICES
     from swarmlet.client import ApiClient
-    from swarmlet.features.stacks.endpoints import LIST_SERVICES
 
     return {service.id for service in ApiClient.from_environment(CONTEXT.get()).call(LIST_SERVICES)}
 

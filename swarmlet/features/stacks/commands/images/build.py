@@ -11,8 +11,8 @@ from swarmlet.cli.options import DRY_RUN, DryRunOption
 from swarmlet.cli.output import ProgressPrinter, print_result
 from swarmlet.compose import BUILT_TAG, check_stack
 from swarmlet.errors import ActionFailed
-from swarmlet.features.images.commands.build_step import RemoteOption
-from swarmlet.features.stacks.commands.compose_files import FilesOption, ProfilesOption, ProjectArgument
+from swarmlet.features.projects.commands.compose_files import FilesOption, ProfilesOption, ProjectArgument
+from swarmlet.features.stacks.commands.images.build_step import RemoteOption
 from swarmlet.features.stacks.commands.variables import read_project
 
 
@@ -24,6 +24,10 @@ class BuildResult(ApiModel):
     """`REPOSITORY:TAG@DIGEST`, or without the digest after a dry run."""
 
 
+app = typer.Typer()
+
+
+@app.command()
 def build(
     stack: ProjectArgument = None,
     files: FilesOption = None,
@@ -40,7 +44,7 @@ def build(
 
     Builds even if the sources are unchanged. The next 'deploy' of the same sources rolls out the result.
     """
-    from swarmlet.features.images.commands.building import StackBuilder
+    from swarmlet.features.stacks.commands.images.building import StackBuilder
 
     stack, given = read_project(files, profile, stack)
     parsed = check_stack(stack, given)

@@ -1,0 +1,28 @@
+"""Adds a diagnosis to the error of a rollout that has failed."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from swarmlet.cli.convergence import NotConverged, PausedAtCanaryStep
+from swarmlet.client import ApiClient
+from swarmlet.errors import SwarmletError
+from swarmlet.features.diagnosis.endpoints import DIAGNOSE, TargetQuery
+
+
+@contextmanager
+def diagnose_on_failure(client: ApiClient, stack: str) -> Iterator[None]:
+    """Add the stack's root-cause diagnosis to a `NotConverged` error."""
+    try:
+        yield
+    except PausedAtCanaryStep:
+        raise
+    except NotConverged as failed:
+        try:
+            findings = client.call(DIAGNOSE, query=TargetQuery(target=stack)).findings
+        except SwarmletError as error:  # the failed rollout matters more than a failed diagnosis
+            raise failed from error
+        if not findings or findings[0].cause == "unknown":
+            raise
+        # It may quote a log, so it is no part of the cause, which a deploy from Git shows to every reader.
+        diagnosis = f"diagnosis: {findings[0].verdict}; see 'swarmlet diagnose {stack}'"
+        raise NotConverged(failed.cause, f"{failed.remedy}; {diagnosis}" if failed.remedy else diagnosis) from None

@@ -1,0 +1,1 @@
+"""The code with which the commands of other features read a project."""
