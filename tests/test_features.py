@@ -15,6 +15,7 @@ import pytest
 
 from lab.cluster import ROOT, cluster, eventually
 from lab.release import PRESENT, Release, write_starter
+from swarmlet.main.features import FEATURES
 
 EXAMPLE = ROOT / "docs/examples/feature"
 PAGE = ROOT / "docs/internals/extending.md"
@@ -73,6 +74,12 @@ def test_the_page_shows_the_example_s_code() -> None:
 
     assert blocks and [block for block in blocks if not any(block in source for source in sources)] == []
     assert sorted(re.findall(r"(?m)^\+(.*)", page)) == sorted(added)
+
+
+def test_the_removable_features_have_no_public_modules() -> None:
+    public = {feature.package.rpartition(".")[2]: feature.public for feature in FEATURES}
+
+    assert [name for name in REMOVABLE if public[name]] == []
 
 
 @pytest.mark.cluster

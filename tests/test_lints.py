@@ -14,7 +14,7 @@ import swarmlet
 
 PACKAGE = Path(swarmlet.__file__).parent
 
-CLUSTER_CLOCK_PACKAGES = ("agent", "api", "features", "workloads")
+CLUSTER_CLOCK_PACKAGES = ("agent", "api", "features", "main/task_runner", "workloads")
 CLIENT_FOLDERS = {"commands", "client"}
 """Their code runs on the user's machine, which has no other clock."""
 HOST_CLOCK_REASON = re.compile(r"Host clock: \w+ \w+")
@@ -44,8 +44,8 @@ STRICT_PATH_PACKAGES = (
     "features/logs",
     "features/nodes",
     "features/secrets",
-    "features/tasks",
     "features/volumes",
+    "main/task_runner",
     "node/runtime",
     "node/tasks",
     "workloads",
@@ -61,6 +61,9 @@ LENIENT_FUNCTIONS = {
     "os.path.ismount",
 }
 STRICT_PATHS = "swarmlet._util.strict_paths."
+
+WIRING_PACKAGES = ("agent", "features", "main")
+LATE_ASSIGNMENT_REASON = re.compile(r"Set later: \w+ \w+")
 
 
 def find_host_clock_uses(source: str) -> list[int]:
@@ -95,6 +98,29 @@ def find_lenient_path_checks(source: str) -> list[int]:
         if is_lenient and not name.startswith(STRICT_PATHS):
             lines.add(node.lineno)
     return select_unexplained(source, lines, LENIENT_CHECK_REASON)
+
+
+def find_late_assignments(source: str) -> list[int]:
+    """Return the lines on which a component's module assigns to another object's attribute, and gives no reason.
+
+    `configure` may pass settings to the component's own parts in that way.
+    """
+    tree = ast.parse(source)
+    if "swarmlet.agent.component.AgentComponent" not in read_imports(tree).values():
+        return []
+    configuring: set[ast.AST] = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef) and node.name == "configure":
+            configuring.update(ast.walk(node))
+
+    lines = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            owner = resolve_name(node.value, {})
+            is_setting = node in configuring and owner.startswith("self.")
+            if owner != "self" and not is_setting:
+                lines.add(node.lineno)
+    return select_unexplained(source, lines, LATE_ASSIGNMENT_REASON)
 
 
 def read_imports(tree: ast.Module) -> dict[str, str]:
@@ -219,3 +245,33 @@ def test_planted_lenient_path_check_is_found(source: str) -> None:
 )
 def test_strict_and_explained_path_checks_are_allowed(source: str) -> None:
     assert find_lenient_path_checks(source) == []
+
+
+def test_components_pass_dependencies_to_constructors() -> None:
+    places = []
+    for module in list_modules(WIRING_PACKAGES):
+        name = module.relative_to(PACKAGE)
+        places += [f"{name}:{line}" for line in find_late_assignments(module.read_text())]
+
+    assert not places, (
+        f"{', '.join(places)}: nothing notices if this assignment is missing. Pass the value to the constructor, "
+        "or explain the exception in a comment `# Set later: REASON`."
+    )
+
+
+@pytest.mark.parametrize(
+    ("source", "is_found"),
+    [
+        ("self._logs.read_secrets = secrets.read", True),
+        ("volumes.runner.writers = writers", True),
+        ("agent.get(Other).count = self.count", True),
+        ("def configure(self, config): other.size = config.size", True),
+        ("def configure(self, config): self._archive.size = config.size", False),
+        ("self._logs = logs", False),
+        ("joins.on_download = serve  # Set later: it refuses until then.", False),
+    ],
+)
+def test_planted_assignment_to_another_object_is_found(source: str, is_found: bool) -> None:
+    module = f"from swarmlet.agent.component import AgentComponent\n{source}"
+
+    assert find_late_assignments(module) == ([2] if is_found else [])

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import grimp
 
+from feature_contracts import find_interface_violations, find_upward_imports
 from swarmlet import features
 from swarmlet.main.features import FEATURES
 
@@ -21,9 +22,48 @@ def test_no_modules_import_each_other_even_for_types() -> None:
 def test_every_folder_of_features_is_in_the_list_once() -> None:
     folders = {file.parent.name for file in Path(features.__file__).parent.glob("*/*.py")}
 
-    listed = [feature.load.__module__ for feature in FEATURES]
+    listed = [feature.package for feature in FEATURES]
 
-    assert sorted(listed) == sorted(f"swarmlet.features.{folder}.feature" for folder in folders)
+    assert sorted(listed) == sorted(f"swarmlet.features.{folder}" for folder in folders)
+
+
+def a_graph(importer: str, imported: str) -> grimp.ImportGraph:
+    graph = grimp.ImportGraph()
+    for package in ("low", "high"):
+        graph.add_module(package)
+    graph.add_import(importer=importer, imported=imported)
+    return graph
+
+
+def test_a_planted_upward_import_by_a_command_is_found() -> None:
+    graph = a_graph("low.commands", "high.endpoints")
+
+    (violation,) = find_upward_imports(graph, ["low", "high"])
+
+    assert violation.startswith("low.commands imports high.endpoints")
+    assert find_upward_imports(graph, ["high", "low"]) == []
+
+
+def test_a_planted_import_of_a_private_module_is_found() -> None:
+    graph = a_graph("high.commands", "low.client_state")
+    graph.add_import(importer="high.commands", imported="low.client")
+
+    (violation,) = find_interface_violations(graph, {"low": ["client"]})
+
+    assert violation.startswith("high.commands imports low.client_state")
+
+
+def test_a_public_module_that_nothing_imports_is_found() -> None:
+    graph = a_graph("high.commands", "low.client")
+
+    (violation,) = find_interface_violations(graph, {"low": ["client", "views"]})
+
+    assert "its module views" in violation
+
+
+def test_no_feature_offers_its_handlers() -> None:
+    for feature in FEATURES:
+        assert [name for name in feature.public if "routes" in name.split(".")] == [], feature.package
 
 
 def test_only_the_redactor_has_patterns_for_credentials() -> None:

@@ -51,6 +51,7 @@ AREAS = {
     "cluster": "addresses formation gossip identity internet join machines nat recovery stolen_node wide_area",
     "compose": "applications compose docker_parity",
     "dataplane": "datagrams distance egress ingress ipv6 isolation mtu names names_quorum ports reach traffic",
+    "main": "run setup_command",
     "network": "distance egress isolation names names_quorum ports reach vip",
     "node": "boot containers devices disks faults pods processes",
     "outbound": "alerts git upstream_parity volume_backups",
@@ -80,7 +81,6 @@ AREAS = {
     "secrets": "sealed_backups secrets worker_disk",
     "sessions": "sessions",
     "stacks": "applications benchmarks ci_examples message_queue observation plan project_commands rollouts",
-    "tasks": "run setup_command",
     "volumes": "data host_paths volume_commands volume_faults volume_operations volume_safety volume_soak",
 }
 """The modules in `tests/e2e` and `tests/system` that test each core package or feature.

@@ -10,6 +10,7 @@ import structlog
 import swarmlet
 from swarmlet._util.counters import flatten_counters
 from swarmlet._util.supervision import LoopSupervisor
+from swarmlet.agent.alert_readings import LatestAlertReadings
 from swarmlet.agent.component import AgentComponent, AgentParts, CounterGroups
 from swarmlet.agent.components.api import ApiComponent
 from swarmlet.agent.components.audit import AuditComponent
@@ -25,6 +26,7 @@ from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
 from swarmlet.cluster.raft.storage import DataDirectory
 from swarmlet.model.identity import NodeRole
 from swarmlet.node.config import Config
+from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
 
 log = structlog.get_logger()
@@ -62,6 +64,8 @@ class Agent:
         )
 
         context.provide(runtime, Runtime)
+        context.provide(LocalTaskTable())
+        context.provide(LatestAlertReadings())
         context.provide(audit.calls)
         context.provide(self._reachability.prober)
 

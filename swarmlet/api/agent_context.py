@@ -171,12 +171,12 @@ class AgentContext(Struct, frozen=True):
     audit: AuditLog
     outbound: OutboundRules
     """The rules for every connection to an address that a user has supplied."""
-    problems: Callable[[], list[str]] = list
+    problems: Callable[[], list[str]]
     """Returns this agent's current problems, one line each."""
-    gossiped_problems: Callable[[], list[str]] = list
+    gossiped_problems: Callable[[], list[str]]
     """Returns the part of `problems` that other nodes report too, such as loops and duties that keep failing."""
-    counters: Counters = dict
-    is_worker: Callable[[], bool] = bool
+    counters: Counters
+    is_worker: Callable[[], bool]
     """Returns True if this node may not write desired state itself."""
     services: dict[object, Any] = field(default_factory=dict)
     """Use `provide` and `get`."""
@@ -193,7 +193,7 @@ class AgentContext(Struct, frozen=True):
             LookupError: If there is none, because its feature is missing or comes later in the list.
         """
         if kind not in self.services:
-            raise LookupError(f"no earlier feature provides {kind.__name__}")
+            raise LookupError(f"{kind.__name__} is not built yet: its feature must come earlier in main/features.py")
         service: T = self.services[kind]
         return service
 

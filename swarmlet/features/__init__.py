@@ -23,3 +23,10 @@ class Feature(NamedTuple):
     """Its additions to other features' command groups: the module with their `app`, by the group's name."""
     remedies: Mapping[str, "Remedy"] = {}
     """The actions that the CLI takes before it retries a refused change, by the refusal's rule."""
+    public: tuple[str, ...] = ()
+    """The modules and packages, relative to its folder, that other code may import. Without any, it can be removed."""
+
+    @property
+    def package(self) -> str:
+        """The full name of its package."""
+        return self.load.__module__.removesuffix(".feature")

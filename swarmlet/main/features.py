@@ -1,4 +1,8 @@
-"""The list of features. Their components are built in this order, so each can use those above it."""
+"""The one order of the features. Each may use only those before it, in the agent and in its commands.
+
+Their components are built and started in this order, and stopped in reverse. `tools/feature_contracts.py` checks the
+imports against it.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -20,35 +24,40 @@ from swarmlet.features.metrics.feature import METRICS
 from swarmlet.features.nodes.feature import NODES
 from swarmlet.features.policies.feature import POLICIES
 from swarmlet.features.pools.feature import POOLS
+from swarmlet.features.projects.feature import PROJECTS
 from swarmlet.features.revisions.feature import REVISIONS
 from swarmlet.features.scanning.feature import SCANNING
 from swarmlet.features.secrets.feature import SECRETS
 from swarmlet.features.sessions.feature import SESSIONS
 from swarmlet.features.stacks.feature import STACKS
-from swarmlet.features.tasks.feature import TASKS
 from swarmlet.features.volumes.feature import VOLUMES
 
 if TYPE_CHECKING:
     from swarmlet.agent.component import AgentParts
     from swarmlet.api.routes import Routes
 
-FEATURES = (
-    SECRETS,
-    VOLUMES,
+TASK_RUNNER_FEATURES = (
     IMAGES,
+    VOLUMES,
+    SECRETS,
     LOGS,
-    TASKS,
-    STACKS,
+    INGRESS,
+)
+"""The features whose components the task runner uses. It is built after them, and the others can use it."""
+
+FEATURES = (
+    *TASK_RUNNER_FEATURES,
+    PROJECTS,
     NODES,
+    SESSIONS,
+    DIAGNOSIS,
+    STACKS,
     ACCESS,
     POLICIES,
-    SESSIONS,
-    INGRESS,
     BACKUPS,
     REVISIONS,
     CLONES,
     GIT,
-    DIAGNOSIS,
     METRICS,
     MACHINES,
     SCANNING,
@@ -62,8 +71,12 @@ FEATURES = (
 
 
 def load_features() -> list["AgentParts"]:
-    """Import the parts of all features that run in the agent."""
-    return [feature.load() for feature in FEATURES]
+    """Import the parts of all features that run in the agent, and the task runner's in their place among them."""
+    from swarmlet.main.task_runner.parts import TASK_RUNNER
+
+    parts = [feature.load() for feature in FEATURES]
+    parts.insert(len(TASK_RUNNER_FEATURES), TASK_RUNNER)
+    return parts
 
 
 def load_routes() -> list["Routes"]:

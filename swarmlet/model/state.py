@@ -57,9 +57,7 @@ class ClusterState:
     unreadable: dict[str, UnreadableObject]
     """Objects written by a newer release, by key. Their decodable parts are in the tables as usual."""
 
-    def __init__(self, local_node_name: str = "") -> None:
-        self.local_node_name = local_node_name
-        """The node that holds this copy. It is not replicated."""
+    def __init__(self) -> None:
         self.text_keys: TextKeys = NoTextKeys()
         self._load_text_keys: Callable[[ClusterState], TextKeys] = lambda _: NoTextKeys()
         self._undecrypted: dict[str, bytes] = {}
@@ -225,7 +223,7 @@ class ClusterState:
 
     def create_empty(self) -> "ClusterState":
         """Return a state of the same node, with its means to decrypt, but without objects."""
-        other = ClusterState(self.local_node_name)
+        other = ClusterState()
         other._load_text_keys = self._load_text_keys
         other.text_keys = self.text_keys
         return other

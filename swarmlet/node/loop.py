@@ -10,7 +10,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from types import MappingProxyType
 
@@ -18,22 +18,17 @@ import structlog
 from msgspec.structs import replace
 
 from swarmlet._util.supervision import LoopSupervisor
-from swarmlet._util.waiting import ChangeSignal
 from swarmlet.errors import SwarmletError
-from swarmlet.model.ids import NodeId, ServiceId, TaskId, VolumeId
+from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
-from swarmlet.model.spec import Probe, TaskTemplate
-from swarmlet.model.volume_claims import writes_to
-from swarmlet.node.active_containers import ActiveContainer
 from swarmlet.node.coalesced_calls import ContainerSnapshot, SharedContainerLister, SharedImagePuller
 from swarmlet.node.devices import DeviceAllocator, DeviceCatalog
 from swarmlet.node.engine_monitor import EngineMonitor
+from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import (
-    ENGINE_DEFAULT_NETWORK,
     ContainerEvent,
     ContainerId,
-    ContainerNetwork,
     ContainerRuntimeError,
     EventKind,
     LogLine,
@@ -42,24 +37,19 @@ from swarmlet.node.runtime.interface import (
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.events import (
     ContainerListed,
-    Event,
     HostShuttingDown,
     LeaseExtended,
     Restriction,
     RetryRequested,
     VolumesChanged,
 )
-from swarmlet.node.tasks.private_values import redact_message
-from swarmlet.node.tasks.runner import RunnerContext, TaskRunner, TaskVolumes
-from swarmlet.node.tasks.state import LocalTaskState
+from swarmlet.node.tasks.runner import RunnerContext, TaskHooks, TaskRunner
 
 log = structlog.get_logger()
 
-DEFAULTS = NodeSettings()
 SHUTDOWN_POLL_S = 0.1
 RESTART_ADVICE = "run 'systemctl restart podman' on this node, which leaves containers running"
 RETRYABLE_PHASES = (Phase.PENDING, Phase.BACKOFF)
-NO_DEVICES: DeviceCatalog = MappingProxyType({})
 NOTHING_UNREADABLE: Mapping[TaskId, str] = MappingProxyType({})
 
 
@@ -84,18 +74,6 @@ class NoContainerYet(SwarmletError):
         super().__init__(f"task {task} has no container yet" + (f": {message}" if message else ""))
 
 
-async def _plaintext_probe(_task: Task, probe: Probe) -> Probe:
-    return probe
-
-
-async def _plaintext_template(task: Task) -> TaskTemplate:
-    return task.template
-
-
-async def _no_files(_task: Task) -> str:
-    return ""
-
-
 class NodeReconciler:
     """Reconciler that keeps this node's containers in line with its assigned tasks."""
 
@@ -105,22 +83,13 @@ class NodeReconciler:
         node_name: str,
         runtime: Runtime,
         publish: Callable[[TaskId, TaskStatus | None], None],
+        table: LocalTaskTable,
+        hooks: TaskHooks,
+        settings: NodeSettings,
+        devices: DeviceCatalog,
         clock: Callable[[], float] = time.monotonic,
         wall: Callable[[], float] = time.time,
-        settings: NodeSettings = DEFAULTS,
-        devices: DeviceCatalog = NO_DEVICES,
-        network: Callable[[ServiceId], ContainerNetwork] = lambda _service: ENGINE_DEFAULT_NETWORK,
-        is_proven: Callable[[Task], bool] = lambda _task: False,
-        observation_s: Callable[[Task], float] = lambda _task: 0.0,
-        provide_files: Callable[[Task], Awaitable[str]] = _no_files,
-        provide_template: Callable[[Task], Awaitable[TaskTemplate]] = _plaintext_template,
-        provide_probe: Callable[[Task, Probe], Awaitable[Probe]] = _plaintext_probe,
-        stepped: Callable[[LocalTaskState, Event], None] = lambda _known, _event: None,
-        volumes: TaskVolumes | None = None,
-        redact: Callable[[str, Task], str] = lambda text, task: redact_message(text, task, task.template, ()),
-        before_removal: Callable[[ContainerId], Awaitable[None]] = lambda _container: asyncio.sleep(0),
     ) -> None:
-        """See `RunnerContext` for the callbacks from `network` onwards."""
         self._node_id = node_id
         self._runtime = runtime
         self._settings = settings
@@ -134,15 +103,13 @@ class NodeReconciler:
         self._desired_changed = asyncio.Event()
         self._listing_requested = asyncio.Event()
         self._loops = LoopSupervisor()
-        self._listed = False
         self._is_host_stopping = False
         self._listing_problem = ""
 
-        self._runners: dict[TaskId, TaskRunner] = {}
-        self._statuses: dict[TaskId, TaskStatus] = {}
-        self._leases: dict[TaskId, float] = {}
-        self.tasks_released = ChangeSignal()
-        """Signalled after the first listing, and when `local_tasks` loses an entry."""
+        self._table = table
+        self._runners = table.runners
+        self._statuses = table.statuses
+        self._leases = table.lease_ends
 
         inventory = SharedContainerLister(runtime, clock, settings.query_timeout_s)
         self.images = SharedImagePuller(runtime, clock)
@@ -160,16 +127,7 @@ class NodeReconciler:
             group=asyncio.TaskGroup(),
             publish=self._publish,
             finished=self._remove_runner,
-            network=network,
-            volumes=volumes,
-            is_proven=is_proven,
-            observation_s=observation_s,
-            provide_files=provide_files,
-            provide_template=provide_template,
-            provide_probe=provide_probe,
-            redact=redact,
-            before_removal=before_removal,
-            on_step=stepped,
+            hooks=hooks,
             unreadable=lambda task: self._unreadable.get(task, ""),
         )
         self._engine = EngineMonitor(runtime, lambda: bool(self._statuses), self._listing_requested.set, wall)
@@ -225,7 +183,7 @@ class NodeReconciler:
         self._is_host_stopping = True
         settings = self._settings
         longest_stop_s = 0.0
-        for task in self.local_tasks():
+        for task in self._table.local_tasks():
             drain_s = max(task.template.drain_s, settings.drain_s)
             longest_stop_s = max(longest_stop_s, drain_s + task.template.stop_grace_period_s)
         timeout_s = min(longest_stop_s + settings.query_timeout_s, settings.shutdown_timeout_s)
@@ -252,34 +210,6 @@ class NodeReconciler:
     def statuses(self) -> Mapping[TaskId, TaskStatus]:
         """Return a live, read-only view of the local task statuses."""
         return MappingProxyType(self._statuses)
-
-    def may_have_mounted(self, volume: VolumeId) -> bool:
-        """Return whether a container may be using a volume. One whose task is unknown may be using any."""
-        for task_id, runner in self._runners.items():
-            status = self._statuses.get(task_id)
-            task = runner.task
-            has_ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
-            if not has_ended and (task is None or any(ref.id == volume for ref in task.volumes.values())):
-                return True
-        return not self._listed
-
-    def find_writers(self, volumes: Collection[VolumeId]) -> list[TaskRunner] | None:
-        """Return the runners of the tasks that may write to any of the volumes, or None before the first listing.
-
-        A container whose task is unknown may write to any.
-        """
-        if not self._listed:
-            return None
-        writers = []
-        for _, runner in sorted(self._runners.items()):
-            task = runner.task_state.task
-            if task is None or any(writes_to(task, volume) for volume in volumes):
-                writers.append(runner)
-        return writers
-
-    def lease_end(self, task: TaskId) -> float:
-        """Return the monotonic time until which a task that needs a lease may run."""
-        return self._leases.get(task, 0.0)
 
     @property
     def engine_problem(self) -> str:
@@ -310,28 +240,16 @@ class NodeReconciler:
 
     def redact(self, text: str, task: Task) -> str:
         """Remove a task's private values from text that it or the engine has written."""
-        return self._context.redact(text, task)
+        return self._context.hooks.redact(text, task)
 
     def container_of(self, task: TaskId) -> ContainerId | None:
         """Return the id of a task's container, if it has one."""
         runner = self._runners.get(task)
         return runner.task_state.container if runner else None
 
-    def local_tasks(self) -> list[Task]:
-        """Return the assigned tasks, and the deleted ones whose container has not been removed yet."""
-        tasks = (runner.task_state.task for runner in self._runners.values())
-        return [task for task in tasks if task is not None]
-
     def tasks_awaiting_quorum(self) -> list[Task]:
         """Return the tasks that cannot start until a leader has confirmed this node's state."""
         return [runner.task for runner in self._runners.values() if runner.task and runner.task_state.awaits_quorum]
-
-    def active_containers(self) -> list[ActiveContainer] | None:
-        """Return the containers that may use their mounts, or None before the first listing."""
-        if not self._listed:
-            return None
-        states = (runner.task_state for runner in self._runners.values() if runner.task_state.is_active)
-        return [ActiveContainer(state.task_id, state.task, not state.wants_to_run) for state in states]
 
     def recheck_volumes(self) -> None:
         """Make the tasks that wait for a volume check it again, as after a change of its copy. Does not block."""
@@ -362,7 +280,7 @@ class NodeReconciler:
         while True:
             await self._desired_changed.wait()
             self._assign()
-            if not self._listed:
+            if not self._table.is_listed:
                 self._listing_requested.set()
 
     def _assign(self) -> None:
@@ -374,7 +292,7 @@ class NodeReconciler:
                 continue
             # After the first listing every container has a runner, so a task without a runner has no container.
             existing = self._runners.get(task_id)
-            runner = existing or self._spawn(task_id, absent=self._listed)
+            runner = existing or self._spawn(task_id, absent=self._table.is_listed)
             runner.assign(task, self._restriction_of(task_id))
             if existing is None and (until := self._leases.get(task_id)) is not None:
                 runner.handle_event(LeaseExtended(until))
@@ -418,7 +336,7 @@ class NodeReconciler:
     def _remove_runner(self, task_id: TaskId) -> None:
         del self._runners[task_id]
         self._leases.pop(task_id, None)
-        self.tasks_released.notify()
+        self._table.tasks_released.notify()
         # the task may have been reassigned meanwhile, or another task may be waiting for its port
         self._desired_changed.set()
 
@@ -459,9 +377,8 @@ class NodeReconciler:
                 log.info("orphan_found", task=task_id, container=container.id, state=container.state.value)
                 self._spawn(task_id, absent=False).assign(None, self._restriction_of(task_id))
 
-        if not self._listed:
-            self._listed = True
-            self.tasks_released.notify()
+        if not self._table.is_listed:
+            self._table.mark_listed()
             self.recheck_volumes()
 
         for task_id, runner in list(self._runners.items()):

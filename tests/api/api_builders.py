@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -29,6 +30,7 @@ from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.link_survey import ClusterProber
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.core.settings import RaftSettings
@@ -39,6 +41,7 @@ from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
 from swarmlet.features.images.services import ImageServices
+from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.features.ingress.certificates.imports import CertificateImporter
 from swarmlet.features.ingress.certificates.records import RaftCertificateStore
 from swarmlet.features.logs.component import LogsComponent
@@ -54,9 +57,11 @@ from swarmlet.model.observed import Address
 from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
 from swarmlet.network.routing.reports import DataPlaneReports
 from swarmlet.node.config.live import LiveConfig
-from swarmlet.node.runtime.interface import LogLine
+from swarmlet.node.runtime.interface import ImageUnavailable, LogLine
 from swarmlet.node.task_calls import TaskRpc
-from swarmlet.workloads.encryption.commits import enable_text_encryption
+from swarmlet.outbound.rules import OutboundRules
+from swarmlet.workloads.encryption.commits import encrypt_texts
+from tests.cluster.consensus_hooks import PLAIN_HOOKS
 from tests.node.config.config_builders import a_config
 
 NODE = NodeId("node-1")
@@ -105,15 +110,20 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
     now = asyncio.get_running_loop().time()
     datagrams = DatagramEndpoint(ANY_PORT, PairwiseCipher(signers))
     gossip = Gossip(Member(NODE, "node1", ANY_PORT, 1), "test", GossipSettings(), Random(1), now, signers)
+    hooks = PLAIN_HOOKS._replace(
+        encrypt_texts=partial(encrypt_texts, vault), load_text_keys=partial(StateKeyring.load, vault)
+    )
     with closing(RaftStorage.open(directory / "raft.db")) as storage:
-        consensus = Consensus(NODE, RaftSettings(), storage, network, Random(1), snapshot_every=1_000)
-        enable_text_encryption(consensus, vault)
+        consensus = Consensus(NODE, RaftSettings(), storage, network, Random(1), hooks, snapshot_every=1_000)
         async with network:
             audit = AuditLog(directory, "node1")
             running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)
             membership = Memberlist(gossip, datagrams, network)
             clocks = VoterClocks(consensus, network)
-            images = ImageServices(directory / "image-store", consensus, membership, network, clocks, vault)
+            registries = UpstreamRegistries(OutboundRules(), dict)
+            images = ImageServices(
+                directory / "image-store", consensus, membership, network, clocks, vault, registries, _lack_image
+            )
             history = MetricsHistory(directory, network)
             try:
                 agent = AgentContext(
@@ -130,6 +140,10 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                     vault=vault,
                     audit=audit,
                     outbound=LOOPBACK_RULES,
+                    problems=list,
+                    gossiped_problems=list,
+                    counters=dict,
+                    is_worker=lambda: False,
                     services=dict.fromkeys((TaskRpc, CrashReportService, LogsComponent), _IdleNode()),
                 )
                 for service in (
@@ -140,7 +154,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                     VolumeCalls(consensus, network),
                     CertificateImporter(RaftCertificateStore(consensus), vault),
                     AuditAggregator(audit, network),
-                    DataPlaneReports(lambda: None),
+                    DataPlaneReports(lambda: None, lambda _service: None, lambda _counts: None),
                 ):
                     agent.provide(service)
                 yield agent
@@ -161,3 +175,7 @@ async def an_api(agent: AgentContext) -> AsyncIterator[TestClient]:  # type: ign
 def cli_environment(api: TestClient) -> dict[str, str]:  # type: ignore[type-arg]
     """Return the environment variables that point the CLI at this API."""
     return {"SWARMLET_ADDR": f"127.0.0.1:{api.port}", "SWARMLET_TOKEN": TOKEN}
+
+
+async def _lack_image(name: str) -> None:
+    raise ImageUnavailable(name, "this node has no images")

@@ -29,6 +29,7 @@ from swarmlet.cluster.raft.storage.log_database import SIZE_BYTES_MAX
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.store import encode_transaction
 from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.model.exclusive import NO_LEASES
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.model.transaction import Put, Transaction, put
@@ -37,6 +38,7 @@ from swarmlet.workloads.leader.downtimes import NodeDowntimeTracker
 from swarmlet.workloads.leader.failure_quorum import FailureQuorum, HostProbes
 from swarmlet.workloads.leader.leadership import ServiceController
 from swarmlet.workloads.leader.members import MemberController
+from tests.cluster.consensus_hooks import PLAIN_HOOKS
 
 Disk = tuple[Path, int]
 """A directory and the maximum size of a Raft log in it."""
@@ -100,7 +102,9 @@ class Node:
         self.storage = RaftStorage.open(self.path, log_size_max)
         if founds and self.storage.lineage == NO_LINEAGE:
             self.storage.initialize(_first_state(self.id), new_lineage())
-        self.consensus = Consensus(self.id, RAFT, self.storage, self.network, random.Random(name), snapshot_every)
+        self.consensus = Consensus(
+            self.id, RAFT, self.storage, self.network, random.Random(name), PLAIN_HOOKS, snapshot_every
+        )
         transfer = StateTransfer(self.consensus, self.network)
         self.guard = StateDivergenceGuard(self.consensus, self.membership, transfer)
         self.refresh = StateRefresh(self.consensus, transfer)
@@ -111,7 +115,9 @@ class Node:
         self.downtimes = NodeDowntimeTracker(self.id)
         members = MemberController(self.consensus, self.membership, self.failure_quorum, self.downtimes)
         members.settings = voter_settings
-        services = ServiceController(self.consensus, self.membership, self.failure_quorum, self.hosts, self.downtimes)
+        services = ServiceController(
+            self.consensus, self.membership, self.failure_quorum, self.hosts, self.downtimes, lambda _now: NO_LEASES
+        )
         self.member_duty = DutyRunner(members.build_duty(), self.consensus, self.clocks)
         self.leadership = DutyRunner(services.build_duty(), self.consensus, self.clocks)
         self.controllers_stopped = asyncio.Event()

@@ -1,7 +1,12 @@
 """Task builders, and a bench that runs one `TaskStateMachine` against a scripted engine in virtual time."""
 
+import asyncio
+import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 
+from msgspec import structs
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
@@ -15,13 +20,17 @@ from swarmlet.model.spec import (
     RestartPolicy,
     TaskTemplate,
 )
+from swarmlet.node.local_tasks import LocalTaskTable
+from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.interface import (
+    ENGINE_DEFAULT_NETWORK,
     Container,
     ContainerEvent,
     ContainerId,
     ContainerRuntimeError,
     ContainerState,
     EventKind,
+    Runtime,
     target_ports,
 )
 from swarmlet.node.settings import NodeSettings
@@ -50,6 +59,8 @@ from swarmlet.node.tasks.events import (
 )
 from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.machine import TaskStateMachine
+from swarmlet.node.tasks.private_values import redact_message
+from swarmlet.node.tasks.runner import TaskHooks
 
 NODE = NodeId("node-1")
 SETTINGS = NodeSettings(steady_s=0.0, restart_jitter=0.0)
@@ -291,3 +302,36 @@ class TaskHarness:
 
 def serving(status: TaskStatus) -> bool:
     return status.phase is Phase.RUNNING and status.health is Health.HEALTHY
+
+
+def a_reconciler(
+    node: NodeId,
+    name: str,
+    runtime: Runtime,
+    publish: Callable[[TaskId, TaskStatus | None], None],
+    *,
+    settings: NodeSettings | None = None,
+    table: LocalTaskTable | None = None,
+    wall: Callable[[], float] = time.time,
+    **hooks: Any,
+) -> NodeReconciler:
+    """Build a reconciler for tasks without secrets or volumes, except as far as `hooks` supply them."""
+    plain = TaskHooks(
+        network=lambda _service: ENGINE_DEFAULT_NETWORK,
+        volumes=None,
+        is_proven=lambda _task: False,
+        observation_s=lambda _task: 0.0,
+        provide_template=lambda task: _return(task.template),
+        provide_probe=lambda _task, probe: _return(probe),
+        provide_files=lambda _task: _return(""),
+        redact=lambda text, task: redact_message(text, task, task.template, ()),
+        before_removal=lambda _container: asyncio.sleep(0),
+        on_step=lambda _known, _event: None,
+    )
+    table = table or LocalTaskTable()
+    settings = settings or NodeSettings()
+    return NodeReconciler(node, name, runtime, publish, table, structs.replace(plain, **hooks), settings, {}, wall=wall)
+
+
+async def _return(value: Any) -> Any:
+    return value

@@ -11,9 +11,9 @@ from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Delete, Transaction, put
 from swarmlet.node import exclusive_leases
 from swarmlet.node.exclusive_leases import ExclusiveLeases
-from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.lease_files import LeaseFiles, boot_clock_s
 from tests.cluster.in_process_nodes import Node, running_nodes, until
+from tests.node.node_builders import a_reconciler
 from tests.node.runtime.fake_runtime import FakeRuntime
 
 SPEC = ServiceSpec(name="only", template=TaskTemplate(image="x", exclusive=True))
@@ -29,7 +29,7 @@ def a_task(node: NodeId) -> Task:
 
 def leases_of(node: Node, files: LeaseFiles, runtime: FakeRuntime | None = None) -> ExclusiveLeases:
     runtime = runtime or FakeRuntime(node_id=node.id)
-    loop = NodeReconciler(node.id, "a", runtime, lambda _task, _status: None)
+    loop = a_reconciler(node.id, "a", runtime, lambda _task, _status: None)
     return ExclusiveLeases(node.consensus, node.network, loop, runtime, files)
 
 

@@ -23,7 +23,7 @@ from swarmlet.node.settings import Backoff, NodeSettings
 from swarmlet.node.tasks.events import ContainerCreated, Effect, Event
 from swarmlet.node.tasks.machine import TaskStateMachine
 from tests.network.network_builders import until
-from tests.node.node_builders import NODE, a_task, stopped
+from tests.node.node_builders import NODE, a_reconciler, a_task, stopped
 from tests.node.runtime.fake_runtime import FakeRuntime
 
 DEADLINE_S = 30.0
@@ -96,7 +96,7 @@ async def a_node(
         published.append((task, status))
         changed.set()
 
-    loop = NodeReconciler(NODE, "alpha", engine, publish, settings=replace(settings, drain_s=drain_s))
+    loop = a_reconciler(NODE, "alpha", engine, publish, settings=replace(settings, drain_s=drain_s))
     running = asyncio.create_task(loop.run())
     try:
         yield Node(engine, loop, published, changed)
@@ -696,7 +696,7 @@ async def test_changed_at_advances_only_with_phase_or_health() -> None:
         if status.ready:
             done.set()
 
-    loop = NodeReconciler(NODE, "alpha", runtime, publish, wall=lambda: float(next(times)), settings=QUICK)
+    loop = a_reconciler(NODE, "alpha", runtime, publish, wall=lambda: float(next(times)), settings=QUICK)
     running = asyncio.create_task(loop.run())
     loop.set_desired_tasks([a_task()])
     async with asyncio.timeout(DEADLINE_S):
@@ -763,7 +763,7 @@ async def test_task_whose_clean_up_always_fails_does_not_end_the_loop() -> None:
         if task == T1 and (status is None or status.phase is Phase.STOPPED):
             raise RecursionError("its files are too deep")
 
-    loop = NodeReconciler(NODE, "alpha", runtime, publish, settings=QUICK)
+    loop = a_reconciler(NODE, "alpha", runtime, publish, settings=QUICK)
     node, running = Node(runtime, loop, [], changed), asyncio.create_task(loop.run())
     loop.set_desired_tasks([stopped(a_task())])
     await node.until(lambda: T1 in loop.statuses() and "RecursionError" in node.status().message)

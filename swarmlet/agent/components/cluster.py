@@ -18,6 +18,7 @@ from swarmlet.agent.from_config import (
     gossip_settings,
     raft_settings,
 )
+from swarmlet.agent.peer_authorization import AppliedTrust
 from swarmlet.agent.peers import KnownPeers
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
@@ -29,8 +30,9 @@ from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.consensus import Consensus, ConsensusHooks
 from swarmlet.cluster.raft.state_guard import StateDivergenceGuard
 from swarmlet.cluster.raft.state_refresh import StateRefresh
 from swarmlet.cluster.raft.state_transfer import StateTransfer
@@ -43,7 +45,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.node.config import Config, advertised_address
 from swarmlet.node.config.live import LiveConfig
 from swarmlet.workloads.controllers.nodes import feature_level
-from swarmlet.workloads.encryption.commits import enable_text_encryption
+from swarmlet.workloads.encryption.commits import encrypt_texts
 
 HANDOVER_S = 1.0
 """How long a stopping leader waits for another voter to take over."""
@@ -79,20 +81,24 @@ class ClusterComponent(AgentComponent):
 
         finish_log_archiving(data.raft_log)
         self.storage = RaftStorage.open(data.raft_log)
+        self.applied_trust = AppliedTrust(self.trust, self.network)
+        hooks = ConsensusHooks(
+            on_follower_silent=self.membership.probe_now,
+            round_trip_to=self.membership.response_time_s,
+            may_lead=self.applied_trust.may_lead,
+            encrypt_texts=partial(encrypt_texts, self.vault),
+            load_text_keys=partial(StateKeyring.load, self.vault),
+        )
         self.consensus = Consensus(
             self.node_id,
             raft_settings(config),
             self.storage,
             self.network,
             SystemRandom(),
+            hooks,
         )
 
-        enable_text_encryption(self.consensus, self.vault)
         self.settings = LiveConfig(config, self.consensus.replica, lambda: self.storage.lineage)
-        self.consensus.replica.state.local_node_name = config.name
-        self.consensus.on_follower_silent = self.membership.probe_now
-        self.consensus.round_trip_to = self.membership.response_time_s
-
         self.clocks = VoterClocks(self.consensus, self.network)
         transfer = StateTransfer(self.consensus, self.network)
         self._state_guard = StateDivergenceGuard(self.consensus, self.membership, transfer)

@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import Callable
 from random import SystemRandom
 
 import structlog
@@ -50,7 +49,8 @@ class ReachabilityComponent(AgentComponent):
         self._routes = RouteFinder(cluster.network, cluster.membership, self._is_voter)
         self._dial_back = DialBackRpc(cluster.network)
         self.prober = ClusterProber(cluster.network, cluster.membership)
-        self.count_relay_processes: Callable[[], int] = lambda: 0
+        self.data_plane_needed = asyncio.Event()
+        """Set once this node runs a data plane, whose processes accept relays."""
         self._home = self._local = cluster.local_member.address
         """The configured or detected address, at the start and now."""
         self._public = cluster.data.load_public_address()
@@ -115,10 +115,11 @@ class ReachabilityComponent(AgentComponent):
 
     def _publish(self) -> None:
         primary, *others = self._list_addresses()
+        cores = self._cluster.settings.current.proxy.cores
         record = NodeConnectivity(
             other_addresses=tuple(others),
             is_outbound_only=self._public == NO_ADDRESS,
-            relay_processes=self.count_relay_processes(),
+            relay_processes=cores if self.data_plane_needed.is_set() else 0,
             lacks_log=self._lacks_log(),
         )
         if record != self._published:

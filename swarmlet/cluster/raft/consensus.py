@@ -18,13 +18,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
+from typing import NamedTuple
 
 import structlog
 
 from swarmlet._util.waiting import AwaitableCounter, ChangeSignal, DeadlineTimer
 from swarmlet.cluster.raft.core import events
 from swarmlet.cluster.raft.core.codec import UnsupportedMessageVersion
-from swarmlet.cluster.raft.core.durable import Entry, RestoredState
+from swarmlet.cluster.raft.core.durable import Entry, Membership, RestoredState
 from swarmlet.cluster.raft.core.messages import Heartbeat, HeartbeatResponse
 from swarmlet.cluster.raft.core.raft import Raft
 from swarmlet.cluster.raft.core.settings import RaftSettings
@@ -41,6 +42,8 @@ from swarmlet.cluster.store.codec import decode_result, decode_transaction, enco
 from swarmlet.cluster.transport import EMPTY, Notification, PeerNetwork, RemoteError, Rpc, TrustLevel
 from swarmlet.cluster.transport.mux import StreamPriority
 from swarmlet.model.ids import NodeId
+from swarmlet.model.state import ClusterState
+from swarmlet.model.stored_texts import TextKeys
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.voting import MembershipChange
 
@@ -59,6 +62,21 @@ READ_INDEX = Rpc("store.read_index", EMPTY, int, TrustLevel.MEMBER, timeout_s=5.
 log = structlog.get_logger()
 
 
+class ConsensusHooks(NamedTuple):
+    """The functions through which consensus uses this node's gossip, trust and keys."""
+
+    on_follower_silent: Callable[[NodeId], object]
+    """Called on the leader with a follower that has just stopped responding."""
+    round_trip_to: Callable[[NodeId], float]
+    """Returns the seconds within which a peer usually responds. Election timeouts follow it."""
+    may_lead: Callable[[NodeId, Membership], bool]
+    """Returns whether a node may lead, campaign and vote, given Raft's current members."""
+    encrypt_texts: Callable[["Consensus", Transaction], Awaitable[Transaction]]
+    """Returns the stored form of a submitted transaction."""
+    load_text_keys: Callable[[ClusterState], TextKeys]
+    """Returns the keys with which the replica decrypts stored texts."""
+
+
 class Consensus:
     """This node's Raft service: submits writes, provides linearizable reads and applies the log to the store."""
 
@@ -69,18 +87,13 @@ class Consensus:
         storage: RaftStorage,
         network: PeerNetwork,
         rng: Random,
+        hooks: ConsensusHooks,
         snapshot_every: int = 50_000,
     ) -> None:
         self.node_id = node_id
         self.role_changed = ChangeSignal()
-        self.on_follower_silent: Callable[[NodeId], object] = lambda _: None
-        """Called on the leader with a follower that has just stopped responding."""
-        self.round_trip_to: Callable[[NodeId], float] = lambda _: 0.0
-        """Returns the seconds within which a peer usually responds. Election timeouts follow it."""
+        self.hooks = hooks
         self._round_trip_due_at = 0.0
-        self.may_lead: Callable[[NodeId], bool] = lambda _: True
-        self.encrypt_texts: Callable[[Transaction], Awaitable[Transaction]] | None = None
-        """Returns the stored form of each submitted transaction. An agent sets it (`workloads.encryption.commits`)."""
         self.quota = StoreQuota()
         self._settings = settings
         self._storage = storage
@@ -106,6 +119,7 @@ class Consensus:
         self.machine = StateMachine(restored.snapshot, self._requests.on_applied)
         self.machine.apply(entry for entry in restored.entries if entry.index <= restored.commit_index)
         self.replica = self.machine.replica
+        self.replica.state.use_text_keys(hooks.load_text_keys)
         self.applied = self.machine.applied
         self.snapshots = SnapshotManager(self.machine, snapshot_every, self._stage, self._compact)
         self.leader_calls = LeaderClient(node_id, network, lambda: self.leader_id)
@@ -116,6 +130,10 @@ class Consensus:
         network.serve(READ_INDEX, lambda _sender, _request: self._read_index())
 
     # Public interface
+
+    def may_lead(self, node: NodeId) -> bool:
+        """Return whether a node may lead, campaign and vote."""
+        return self.hooks.may_lead(node, self.raft.membership)
 
     @property
     def store(self) -> Store:
@@ -284,8 +302,7 @@ class Consensus:
 
         began = time.monotonic()
         transaction = prepare_transaction(transaction, self.replica.state, self.store)
-        if self.encrypt_texts is not None:
-            transaction = await self.encrypt_texts(transaction)
+        transaction = await self.hooks.encrypt_texts(self, transaction)
 
         if transaction.request is not None:
             result = await self._submit(transaction, timeout_s, fence)
@@ -421,7 +438,7 @@ class Consensus:
             now = time.monotonic()
             if now >= self._round_trip_due_at:
                 self._round_trip_due_at = now + ROUND_TRIP_REFRESH_S
-                slowest_s = max(map(self.round_trip_to, self.raft.membership.voters), default=0.0)
+                slowest_s = max(map(self.hooks.round_trip_to, self.raft.membership.voters), default=0.0)
                 posted.insert(0, events.RoundTripMeasured(slowest_s))
 
             had_lost_tail = self.raft.lost_tail is not None
@@ -458,7 +475,7 @@ class Consensus:
             case events.ReadReady(request, index):
                 self._requests.read_ready(request, index)
             case events.FollowerUnresponsive(node_id):
-                self.on_follower_silent(node_id)
+                self.hooks.on_follower_silent(node_id)
             case events.RoleChanged(role, term, leader_id):
                 log.info("raft_role_changed", role=role, term=term, leader=leader_id)
                 self._notify_role_change()

@@ -18,4 +18,5 @@ def _load() -> "AgentParts":
 ACCESS = Feature(
     _load,
     commands={"auth": "swarmlet.features.access.commands", "context": "swarmlet.features.access.commands.context"},
+    public=("endpoints", "schema"),
 )

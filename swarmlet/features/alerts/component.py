@@ -7,6 +7,7 @@ from typing_extensions import override
 
 from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import sleep_until_next_interval
+from swarmlet.agent.alert_readings import LatestAlertReadings
 from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
@@ -16,7 +17,6 @@ from swarmlet.features.alerts.evaluator import AlertEvaluator
 from swarmlet.features.alerts.gauges import NodeGauges
 from swarmlet.features.alerts.receiver_cache import AlertReceiverCache
 from swarmlet.features.diagnosis.summary import summarize_diagnosis
-from swarmlet.features.tasks.problems_component import NodeProblemsComponent
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import Runtime
 
@@ -46,7 +46,7 @@ class AlertsComponent(AgentComponent):
             config.cluster,
             grace_s,
         )
-        agent.get(NodeProblemsComponent).readings = lambda: self._gauges.readings
+        self._readings = agent.get(LatestAlertReadings)
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:
@@ -73,6 +73,7 @@ class AlertsComponent(AgentComponent):
         while True:
             await sleep_until_next_interval(SAMPLE_EVERY_S)
             await self._gauges.sample()
+            self._readings.update(self._gauges.readings)
 
     async def _save_receivers(self) -> None:
         while True:

@@ -55,6 +55,7 @@ class BackupsComponent(AgentComponent):
         serve(GRANT_RPC, lambda caller, request: self._controller.grant(caller, request))  # noqa: PLW0108
         serve(RESULT_RPC, lambda caller, result: self._controller.record_result(caller, result))  # noqa: PLW0108
         serve(REPOSITORY_RPC, lambda caller, call: self._server.serve(caller, call))  # noqa: PLW0108
+        # Set later: the volumes are built first, and refuse to restore a backup until then.
         volumes.runner.restore_backup = self._restore
 
     @override
@@ -118,6 +119,7 @@ class BackupsComponent(AgentComponent):
         cluster = self._cluster
         return BackupController(
             cluster.config.cluster,
+            cluster.config.name,
             cluster.consensus,
             cluster.membership,
             cluster.clocks,

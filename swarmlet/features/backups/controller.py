@@ -61,6 +61,7 @@ class BackupController:
     def __init__(
         self,
         cluster: str,
+        node_name: str,
         consensus: Consensus,
         membership: Memberlist,
         clocks: VoterClocks,
@@ -71,6 +72,7 @@ class BackupController:
         images: Distributor,
     ) -> None:
         self._cluster = cluster
+        self._node_name = node_name
         self._consensus = consensus
         self._membership = membership
         self._network = network
@@ -202,7 +204,7 @@ class BackupController:
         stacks = sorted(stack for stack in state.stacks if not state.is_copy(stack))
         head = BackupHeader(
             cluster=self._cluster,
-            node=state.local_node_name,
+            node=self._node_name,
             revision=view.revision,
             index=consensus.applied_index,
             term=consensus.raft.term,

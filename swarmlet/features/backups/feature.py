@@ -23,4 +23,5 @@ BACKUPS = Feature(
         "cluster": "swarmlet.features.backups.commands.cluster",
         "stack": "swarmlet.features.backups.commands.stack",
     },
+    public=("commands.repository_options", "stack_copies"),
 )

@@ -6,7 +6,7 @@ from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.features.backups.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.requests import plan_clone
-from swarmlet.features.stacks.routes.one_off import build_overrides
+from swarmlet.features.stacks.overrides import build_overrides
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.access import Principal
 from swarmlet.model.clones import Sanitizer

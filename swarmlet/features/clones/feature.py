@@ -16,4 +16,8 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[routes], components=[ClonesComponent])
 
 
-CLONES = Feature(_load, subcommands={"stack": "swarmlet.features.clones.commands.clone"})
+CLONES = Feature(
+    _load,
+    subcommands={"stack": "swarmlet.features.clones.commands.clone"},
+    public=("commands.clone", "commands.rehearsal", "creation", "endpoints"),
+)

@@ -22,7 +22,7 @@ from swarmlet.features.clones.endpoints import CloneLifetime, CloneRequest, Clon
 from swarmlet.features.clones.lifecycle import describe_clone_progress
 from swarmlet.features.clones.rehearsal_runs import RehearsalRuns
 from swarmlet.features.clones.requests import compute_expiry, refuse
-from swarmlet.features.stacks.routes.stacks import load_deployment
+from swarmlet.features.stacks.deploy.loading import load_deployment
 from swarmlet.model.access import Permission
 from swarmlet.model.clones import CLONES, Clone, CloneStep
 from swarmlet.model.frozen import decode

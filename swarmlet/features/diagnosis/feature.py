@@ -15,4 +15,8 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[crashes.routes, diagnose.routes])
 
 
-DIAGNOSIS = Feature(_load, commands={"diagnose": "swarmlet.features.diagnosis.commands.diagnose"})
+DIAGNOSIS = Feature(
+    _load,
+    commands={"diagnose": "swarmlet.features.diagnosis.commands.diagnose"},
+    public=("commands.crash_records", "commands.failed_rollouts", "crashes.service", "endpoints", "schema", "summary"),
+)

@@ -1,5 +1,6 @@
 """This node's part of the cluster's image registry."""
 
+from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -15,6 +16,7 @@ from swarmlet.features.images.collector import build_collection_duty
 from swarmlet.features.images.distribution.repair import build_repair_duty
 from swarmlet.features.images.routes.builds import BUILD_RPC, serve_build
 from swarmlet.features.images.services import ImageServices
+from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.model.observed import PULLS_KEY
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import Runtime
@@ -27,6 +29,7 @@ class ImagesComponent(AgentComponent):
         cluster = agent.get(ClusterComponent)
         config = cluster.config
         runtime = agent.get(Runtime)
+        registries = UpstreamRegistries(agent.outbound, partial(_read_engine_environment, runtime))
         self.services = ImageServices(
             config.images.dir,
             cluster.consensus,
@@ -34,11 +37,11 @@ class ImagesComponent(AgentComponent):
             cluster.network,
             cluster.clocks,
             cluster.vault,
+            registries,
+            runtime.describe_image,
             config.images.min_free,
         )
         agent.provide(self.services)
-        self.services.resolver.cache.registries.outbound = agent.outbound
-        self.services.preloaded.inspect_local = runtime.describe_image
         builder = _connect_to_podman(config, runtime, self.services) if runtime.name == "podman" else None
         cluster.network.serve(BUILD_RPC, partial(serve_build, agent, builder))
         self._publish_pulls = partial(cluster.membership.publish, PULLS_KEY)
@@ -65,12 +68,22 @@ class ImagesComponent(AgentComponent):
         return {"image_blobs": self.services.store.counters | self.services.distributor.counters}
 
 
+def _read_engine_environment(runtime: Runtime) -> Mapping[str, str]:
+    """Return the variables of Podman's service. The process runtime has none."""
+    if runtime.name != "podman":
+        return {}
+    from swarmlet.node.runtime.podman.runtime import PodmanRuntime
+
+    assert isinstance(runtime, PodmanRuntime)
+    return runtime.puller.read_engine_environment()
+
+
 def _connect_to_podman(config: Config, runtime: Runtime, images: ImageServices) -> ImageBuilder:
     """Make Podman pull through this agent, and return its builder. The process runtime does not load this code."""
     from swarmlet.features.images.pulling.source import ImageSource
     from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 
     assert isinstance(runtime, PodmanRuntime)
+    # Set later: the core opens the runtime before any feature, and the registry asks it for local images.
     runtime.puller.source = ImageSource(images)
-    images.resolver.cache.registries.read_engine_environment = runtime.puller.read_engine_environment
     return ImageBuilder(config, images.distributor, runtime.build_inputs)

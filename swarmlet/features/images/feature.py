@@ -19,4 +19,27 @@ def _load() -> "AgentParts":
     )
 
 
-IMAGES = Feature(_load, commands={"image": "swarmlet.features.images.commands"})
+IMAGES = Feature(
+    _load,
+    commands={"image": "swarmlet.features.images.commands"},
+    public=(
+        "artifacts",
+        "backup",
+        "building",
+        "bundles",
+        "catalog",
+        "client",
+        "commands.progress",
+        "distribution.distributor",
+        "distribution.placement",
+        "endpoints",
+        "inspection",
+        "pinning",
+        "recording",
+        "schema",
+        "services",
+        "signing.signatures",
+        "store",
+        "views",
+    ),
+)

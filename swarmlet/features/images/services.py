@@ -1,5 +1,6 @@
 """The image subsystems of one agent, as the API and the other components use them."""
 
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,7 @@ from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.features.images.distribution.maintenance import BlobMaintenance
 from swarmlet.features.images.pull_meter import PullMeter
 from swarmlet.features.images.store import BlobStore
+from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.features.images.upstream.preloaded import PreloadedImages
 from swarmlet.features.images.upstream.resolver import ImageResolver
 
@@ -31,13 +33,15 @@ class ImageServices:
         network: PeerNetwork,
         clocks: VoterClocks,
         vault: Vault,
+        registries: UpstreamRegistries,
+        inspect_local: Callable[[str], Awaitable[object]],
         min_free_bytes: int = 0,
     ) -> None:
         self.store = BlobStore(directory, min_free_bytes)
         self.distributor = Distributor(self.store, consensus, membership, network, clocks)
         self.bundles = BundleReader(self.distributor)
-        self.resolver = ImageResolver(self.distributor, vault)
-        self.preloaded = PreloadedImages(self.distributor.calls)
+        self.resolver = ImageResolver(self.distributor, vault, registries)
+        self.preloaded = PreloadedImages(self.distributor.calls, inspect_local)
         self.maintenance = BlobMaintenance(self.distributor)
         self.pulls = PullMeter()
         self.inspected: dict[tuple[str, ...], ImageFacts] = {}

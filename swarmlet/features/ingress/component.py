@@ -8,6 +8,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from typing_extensions import override
 
 from swarmlet._util.supervision import Loop
+from swarmlet._util.waiting import ChangeSignal
 from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
@@ -25,7 +26,6 @@ from swarmlet.features.ingress.certificates.leader import CertificateController
 from swarmlet.features.ingress.certificates.ordering import AcmeOrderManager
 from swarmlet.features.ingress.certificates.records import CertificateStore, RaftCertificateStore
 from swarmlet.features.secrets.component import SecretsComponent
-from swarmlet.network.routing.controller import DataPlaneController
 from swarmlet.node.config import Config
 from swarmlet.node.config.settings import AcmeSettings
 from swarmlet.outbound.rules import OutboundRules
@@ -41,7 +41,9 @@ class CertificatesComponent(AgentComponent):
         consensus = cluster.consensus
         vault = cluster.vault
         self._cluster = cluster
-        self._data_plane = agent.get(DataPlaneController)
+        self._serves_ingress = config.serves_ingress
+        self.fetched = ChangeSignal()
+        """Signalled when certificates have arrived from a voter."""
         self._controller = CertificateController(vault, config.cluster)
         self._acme = AcmeSettings()
         self._outbound = agent.outbound
@@ -51,10 +53,14 @@ class CertificatesComponent(AgentComponent):
         importer = agent.provide(CertificateImporter(RaftCertificateStore(consensus), vault))
         self._files = CertificateFileWatcher([(pair.cert, pair.key) for pair in config.ingress.certificates], importer)
 
+    def get_feed(self) -> IngressCertificates | None:
+        """Return the certificates for the data plane, or None while this node serves no ingress."""
+        return self._served if self._serves_ingress else None
+
     @override
     def configure(self, config: Config) -> None:
         self._key_calls.ingress_nodes = config.ingress.nodes
-        self._data_plane.certificates = self._served if config.serves_ingress else None
+        self._serves_ingress = config.serves_ingress
         if config.ingress.acme != self._acme:
             self._acme = config.ingress.acme
             ordering = acme_ordering_factory(config, self._outbound, self._cluster.vault, self._cluster.clocks.now)
@@ -64,7 +70,7 @@ class CertificatesComponent(AgentComponent):
     def loops(self) -> list[Loop]:
         return [
             self._files.run,
-            partial(self._served.run_fetch_loop, self._key_calls.fetch, self._data_plane.request_reconcile),
+            partial(self._served.run_fetch_loop, self._key_calls.fetch, self.fetched.notify),
         ]
 
     @override

@@ -16,4 +16,15 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[certificates.routes, ingress.routes], components=[CertificatesComponent])
 
 
-INGRESS = Feature(_load, subcommands={"network": "swarmlet.features.ingress.commands"})
+INGRESS = Feature(
+    _load,
+    subcommands={"network": "swarmlet.features.ingress.commands"},
+    public=(
+        "certificates.core.planning",
+        "certificates.core.problems",
+        "certificates.imports",
+        "commands.dns_records",
+        "component",
+        "endpoints",
+    ),
+)

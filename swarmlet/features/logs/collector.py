@@ -33,12 +33,17 @@ BYTES_PER_S_MAX = 8 << 20
 class LogCollector:
     """Runs a reader for each of this node's containers, and writes their lines to the archive in batches."""
 
-    def __init__(self, archive: LogArchive, runtime: Runtime, state: Callable[[], ClusterState]) -> None:
+    def __init__(
+        self,
+        archive: LogArchive,
+        runtime: Runtime,
+        state: Callable[[], ClusterState],
+        read_secrets: Callable[[Task], list[bytes] | None],
+    ) -> None:
         self._archive = archive
         self._runtime = runtime
         self._state = state
-        self.read_secrets: Callable[[Task], list[bytes] | None] = lambda _task: None
-        """Set by the tasks feature."""
+        self.read_secrets = read_secrets
         self.changed = ChangeSignal()
         self.written = ChangeSignal()
         self.problem = ""

@@ -49,9 +49,12 @@ class LogsComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
         self._cluster = cluster = agent.get(ClusterComponent)
-        self._voters = agent.get(SecretsComponent).voter_calls
+        secrets = agent.get(SecretsComponent)
+        self._voters = secrets.voter_calls
         self._archive = LogArchive(cluster.data.path / "task-logs")
-        self.collector = LogCollector(self._archive, agent.get(Runtime), lambda: cluster.state)
+        self.collector = LogCollector(
+            self._archive, agent.get(Runtime), lambda: cluster.state, secrets.delivery.plaintext_secrets
+        )
         self.shipper = LogShipper(self._archive, agent.outbound, cluster.config.name, self._get_headers)
         self._searches = asyncio.Semaphore(SEARCHES_MAX)
         self._secret = ""

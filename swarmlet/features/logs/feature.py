@@ -16,4 +16,4 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[routes], components=[LogsComponent])
 
 
-LOGS = Feature(_load)
+LOGS = Feature(_load, public=("component", "endpoints"))

@@ -29,4 +29,17 @@ MACHINES = Feature(
         "uninstall": "swarmlet.features.machines.commands.uninstall",
     },
     subcommands={"cluster": "swarmlet.features.machines.commands.upgrade"},
+    public=(
+        "bootstrap.releases",
+        "bootstrap.script",
+        "commands.installation",
+        "commands.provisioning.pools",
+        "doctor.host.basics",
+        "endpoints",
+        "install.joining",
+        "providers",
+        "release",
+        "schema",
+        "ssh.declaration",
+    ),
 )

@@ -33,4 +33,5 @@ NODES = Feature(
         "node": "swarmlet.features.nodes.commands.node",
         "cluster": "swarmlet.features.nodes.commands.cluster",
     },
+    public=("commands.draining", "endpoints", "schema", "views"),
 )

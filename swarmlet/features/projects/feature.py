@@ -14,4 +14,4 @@ def _load() -> "AgentParts":
     return AgentParts()
 
 
-PROJECTS = Feature(_load)
+PROJECTS = Feature(_load, public=("commands",))

@@ -16,4 +16,8 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[routes], components=[RevisionsComponent])
 
 
-REVISIONS = Feature(_load, subcommands={"stack": "swarmlet.features.revisions.commands"})
+REVISIONS = Feature(
+    _load,
+    subcommands={"stack": "swarmlet.features.revisions.commands"},
+    public=("commands", "core.saved_data", "endpoints"),
+)

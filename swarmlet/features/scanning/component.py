@@ -38,9 +38,8 @@ class ScanningComponent(AgentComponent):
         settings = config.scanning
         if self._scanner is not None:
             self._scanner.url = settings.database_url
-            tools = self._scanner.tools
-            tools.syft_image = settings.syft_image
-            tools.grype_image = settings.grype_image
+            self._scanner.tools.syft_image = settings.syft_image
+            self._scanner.tools.grype_image = settings.grype_image
 
     @override
     def loops(self) -> list[Loop]:

@@ -10,8 +10,14 @@ from swarmlet.cluster.duty import LeaderDuty
 from swarmlet.cluster.pki.key_cache import KeyCache
 from swarmlet.features.secrets.calls import TaskKeyProvider, VoterKeyRpc
 from swarmlet.features.secrets.controller import SecretController
+from swarmlet.features.secrets.delivery import SecretDelivery
+from swarmlet.features.secrets.template_delivery import DecryptedTemplateCache
 from swarmlet.features.secrets.texts import TextDecryptor
+from swarmlet.features.volumes.bundle_cache import BundleCache
+from swarmlet.model.objects import Task
 from swarmlet.node.config import Config
+from swarmlet.node.runtime.secret_files import SecretFiles, secrets_tmpfs_dir
+from swarmlet.node.tasks.private_values import redact_message
 
 
 class SecretsComponent(AgentComponent):
@@ -27,6 +33,15 @@ class SecretsComponent(AgentComponent):
         texts = KeyCache(cluster.data.path / "texts.cache", cluster.key)
         self.texts = TextDecryptor(self.voter_calls, cluster.vault, texts)
         self._controller = SecretController(cluster.consensus, cluster.vault)
+
+        for_processes = cluster.config.runtime.kind != "podman"
+        files = SecretFiles(secrets_tmpfs_dir(cluster.node_id, for_processes), for_processes)
+        self.delivery = SecretDelivery(files, agent.get(BundleCache), lambda: cluster.state, self.keys.value_keys)
+        self.templates = DecryptedTemplateCache(self.keys.decrypt_field, self.texts)
+
+    def redact(self, text: str, task: Task) -> str:
+        """Remove a task's private values from text that it or the engine has written."""
+        return redact_message(text, task, self.templates.cached_template(task), self.delivery.plaintext_secrets(task))
 
     @override
     def configure(self, config: Config) -> None:

@@ -22,4 +22,5 @@ SECRETS = Feature(
         "secret": "swarmlet.features.secrets.commands.secret",
         "config": "swarmlet.features.secrets.commands.config",
     },
+    public=("calls", "changes", "client", "component", "delivery", "endpoints", "schema"),
 )

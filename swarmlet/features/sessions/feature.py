@@ -15,4 +15,8 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[routes])
 
 
-SESSIONS = Feature(_load, commands={"exec": "swarmlet.features.sessions.commands.exec"})
+SESSIONS = Feature(
+    _load,
+    commands={"exec": "swarmlet.features.sessions.commands.exec"},
+    public=("client", "commands.relay", "commands.terminal", "node_sessions"),
+)

@@ -41,4 +41,18 @@ STACKS = Feature(
         "network": "swarmlet.features.stacks.commands.network",
     },
     subcommands={"image": "swarmlet.features.stacks.commands.images.build"},
+    public=(
+        "commands.deploy",
+        "commands.deploy_output",
+        "commands.images.build_step",
+        "commands.one_off",
+        "commands.sent_paths",
+        "commands.task_tables",
+        "commands.variables",
+        "deploy.loading",
+        "deploy.workflow",
+        "endpoints",
+        "overrides",
+        "schema",
+    ),
 )

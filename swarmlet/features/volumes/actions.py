@@ -50,15 +50,15 @@ async def _refuse_backup(_operation: VolumeOperation, _ref: VolumeRef, _progress
 class ActionRunner:
     """Runs actions on this node's copies. Every action can be cancelled and repeated."""
 
-    def __init__(self, store: VolumeStore, calls: VolumeCalls) -> None:
+    def __init__(self, store: VolumeStore, calls: VolumeCalls, writers: Writers) -> None:
         self._store = store
         self._calls = calls
         self._bulk_transfers = asyncio.Semaphore(BULK_TRANSFERS_MAX)
         self._stack_transfers: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._origin_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.restore_backup: BackupRestorer = _refuse_backup
-        self.writers: Writers
-        """Set it before the first action."""
+        """The backups feature, which is built on this one, registers its handler here."""
+        self.writers = writers
 
     async def run(self, action: Action, assignment: Assignment, progress: Progress) -> None:
         """Run an action on a volume that the cluster knows. Raises `SwarmletError`."""

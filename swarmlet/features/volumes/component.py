@@ -1,6 +1,7 @@
 """This node's copies of volumes: their storage, transfers and reports."""
 
 import os
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
 
 from typing_extensions import override
@@ -9,12 +10,22 @@ from swarmlet._util.supervision import Loop
 from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
+from swarmlet.features.images.services import ImageServices
 from swarmlet.features.volumes.actions import ActionRunner
+from swarmlet.features.volumes.bundle_cache import BundleCache
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.local_copies import LocalCopies
+from swarmlet.features.volumes.mounts.mounter import VolumeMounter
+from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
+from swarmlet.features.volumes.mounts.seeds import SeedMerger
+from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.server import VolumeServer
 from swarmlet.features.volumes.snapshot_keeper import SnapshotKeeper
 from swarmlet.features.volumes.storage.store import VolumeStore
+from swarmlet.features.volumes.task_writers import VolumeWriters
+from swarmlet.model.ids import TaskId
+from swarmlet.node.local_tasks import LocalTaskTable
+from swarmlet.node.runtime.interface import Runtime
 
 
 class VolumesComponent(AgentComponent):
@@ -29,13 +40,35 @@ class VolumesComponent(AgentComponent):
             is_rootless_podman=config.runtime.kind == "podman" and os.geteuid() != 0,
         )
         self.calls = agent.provide(VolumeCalls(cluster.consensus, cluster.network))
-        self.runner = ActionRunner(self.store, self.calls)
-        """Other components set its `writers` and `restore_backup`."""
-        self.copies = LocalCopies(cluster.consensus, cluster.membership, self.store, self.runner)
+        self._cluster = cluster
+        self._runtime = agent.get(Runtime)
+        self._tasks = agent.get(LocalTaskTable)
+        self._bundles = agent.get(ImageServices).bundles
+        agent.provide(BundleCache(cluster.data.path / "bundles", self._bundles))
+        has_containers = config.runtime.kind == "podman"
+        self._stager = agent.provide(HostPathStager(lambda: cluster.state, self.store, has_containers=has_containers))
+
+        writers = VolumeWriters(self._tasks, self._runtime, self.store.freezer)
+        self.runner = ActionRunner(self.store, self.calls, writers)
+        self.copies = LocalCopies(cluster.consensus, cluster.membership, self.store, self.runner, self._tasks)
         self.changed = self.copies.context.changed
         """Set after a copy has changed on disk, such as when it has become the primary and can be mounted."""
         self._keeper = SnapshotKeeper(cluster.consensus, self.copies)
         VolumeServer(cluster.consensus, cluster.network, self.copies)
+
+    def build_mounter(self, value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]]) -> VolumeMounter:
+        """Build the task runner's source of volumes. `value_keys` returns the keys to a task's encrypted files."""
+        cluster = self._cluster
+        return VolumeMounter(
+            cluster.config.name,
+            lambda: cluster.state,
+            self._tasks,
+            self.store,
+            self._runtime,
+            ProvisioningRpc(cluster.consensus, cluster.network, cluster.clocks),
+            SeedMerger(lambda: cluster.state, self.store, self._bundles, value_keys),
+            self._stager,
+        )
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:

@@ -48,7 +48,7 @@ class WorkerContext(Struct):
     publish: Callable[[VolumeId, CopyReport | None], None]
     refresh: Callable[[VolumeId], None]
     """Makes a volume's worker read its disk again."""
-    is_mounted: Callable[[VolumeId], bool] = lambda _volume: True
+    is_mounted: Callable[[VolumeId], bool]
     changed: ChangeSignal = field(default_factory=ChangeSignal)
     """Set after a copy has changed on disk."""
     counters: Counter[str] = field(default_factory=Counter)

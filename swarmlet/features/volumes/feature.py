@@ -16,4 +16,33 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[transfers.routes, volumes.routes], components=[VolumesComponent])
 
 
-VOLUMES = Feature(_load, commands={"volume": "swarmlet.features.volumes.commands"})
+VOLUMES = Feature(
+    _load,
+    commands={"volume": "swarmlet.features.volumes.commands"},
+    public=(
+        "backup_schema",
+        "bundle_cache",
+        "commands.operations",
+        "commands.transfers",
+        "component",
+        "controller",
+        "core.cluster",
+        "core.forecast",
+        "core.health",
+        "core.operations",
+        "core.progress",
+        "core.requests",
+        "core.retained",
+        "database_scripts",
+        "endpoints",
+        "mounts.staging",
+        "protection",
+        "schema",
+        "storage.errors",
+        "storage.helper",
+        "storage.rsync",
+        "storage.space",
+        "storage.store",
+        "views",
+    ),
+)

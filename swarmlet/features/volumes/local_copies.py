@@ -16,6 +16,7 @@ from swarmlet.features.volumes.core.operations import are_volumes_readable
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.observed import VOLUME_KEY_PREFIX
+from swarmlet.node.local_tasks import LocalTaskTable
 
 RETRY_S = 0.5
 
@@ -25,11 +26,22 @@ LISTING_RETRY_S = 10.0
 class LocalCopies:
     """Runs a worker for each volume that this node has or should have. Without any, it only watches the state."""
 
-    def __init__(self, consensus: Consensus, membership: Memberlist, store: VolumeStore, runner: ActionRunner) -> None:
+    def __init__(
+        self,
+        consensus: Consensus,
+        membership: Memberlist,
+        store: VolumeStore,
+        runner: ActionRunner,
+        tasks: LocalTaskTable,
+    ) -> None:
         self._consensus = consensus
         self._membership = membership
         self.context = WorkerContext(
-            store, runner, lambda id_, new: membership.publish(VOLUME_KEY_PREFIX + id_, new), self.refresh
+            store,
+            runner,
+            lambda id_, new: membership.publish(VOLUME_KEY_PREFIX + id_, new),
+            self.refresh,
+            tasks.may_have_mounted,
         )
         self.workers: dict[VolumeId, CopyWorker] = {}
         self.is_current = asyncio.Event()

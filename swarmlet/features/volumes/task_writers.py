@@ -5,7 +5,7 @@ Nothing keeps a container from starting during a freeze. Instead the work counts
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -18,8 +18,7 @@ from swarmlet.model.databases import DatabaseKind, identify_program, identify_se
 from swarmlet.model.ids import TaskId, VolumeId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase
-from swarmlet.model.spec import TaskTemplate
-from swarmlet.node.loop import NodeReconciler
+from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import ContainerId, ContainerState, ExecResult, Runtime
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.runner import TaskRunner
@@ -37,17 +36,10 @@ WARNING_CHARACTERS_MAX = 300
 class VolumeWriters:
     """The `features.volumes.writers.Writers` of a node."""
 
-    def __init__(
-        self,
-        tasks: NodeReconciler,
-        runtime: Runtime,
-        freezer: Freezer,
-        decrypt_template: Callable[[Task], Awaitable[TaskTemplate]],
-    ) -> None:
+    def __init__(self, tasks: LocalTaskTable, runtime: Runtime, freezer: Freezer) -> None:
         self._tasks = tasks
         self._runtime = runtime
         self._freezer = freezer
-        self._decrypt_template = decrypt_template
         self._locks: WeakValueDictionary[TaskId, asyncio.Lock] = WeakValueDictionary()
 
     async def flush(self, volumes: Collection[VolumeId]) -> str:
@@ -56,8 +48,8 @@ class VolumeWriters:
         for runner in await self._wait_until_settled(volumes):
             task = runner.task_state.task
             container = _running_container(runner)
-            if task and container and not task.run and (cause := await self._flush(task, container)):
-                cause = " ".join(self._tasks.redact(cause, task).split())[-WARNING_CHARACTERS_MAX:]
+            if task and container and not task.run and (cause := await self._flush(runner, task, container)):
+                cause = " ".join(runner.hooks.redact(cause, task).split())[-WARNING_CHARACTERS_MAX:]
                 warnings.append(f"it may lack data of {task.service} ({escape_unprintable(cause)})")
         return "; ".join(warnings)
 
@@ -94,7 +86,7 @@ class VolumeWriters:
 
     async def have_started(self, volume: VolumeId) -> bool:
         """Return whether a volume has writers, and all have finished their start."""
-        statuses = self._tasks.statuses()
+        statuses = self._tasks.statuses
         is_served = False
         for runner in self._tasks.find_writers([volume]) or ():
             task = runner.task_state.task
@@ -109,11 +101,11 @@ class VolumeWriters:
             is_served = True
         return is_served
 
-    async def _flush(self, task: Task, container: ContainerId) -> str:
+    async def _flush(self, runner: TaskRunner, task: Task, container: ContainerId) -> str:
         """Flush a container if it runs a known database, and return why that failed."""
         try:
-            script = scripts.FLUSH.get(await self._identify(task, container))
-            result = await self._run_script(task, container, script, FLUSH_TIMEOUT_S) if script else None
+            script = scripts.FLUSH.get(await self._identify(runner, task, container))
+            result = await self._run_script(runner, task, container, script, FLUSH_TIMEOUT_S) if script else None
         except SwarmletError as error:
             return str(error)
         return (result.output.strip() or "no message") if result and result.exit_code else ""
@@ -123,21 +115,23 @@ class VolumeWriters:
         if time.monotonic() - runner.task_state.run.started_at > FIRST_START_MAX_S:
             return True
         with suppress(SwarmletError):
-            script = scripts.HAS_STARTED.get(await self._identify(task, container))
-            result = await self._run_script(task, container, script, CHECK_TIMEOUT_S) if script else None
+            script = scripts.HAS_STARTED.get(await self._identify(runner, task, container))
+            result = await self._run_script(runner, task, container, script, CHECK_TIMEOUT_S) if script else None
             return result is None or result.exit_code != scripts.NOT_YET
         return False
 
-    async def _identify(self, task: Task, container: ContainerId) -> DatabaseKind | None:
+    async def _identify(self, runner: TaskRunner, task: Task, container: ContainerId) -> DatabaseKind | None:
         """Recognize a database by its image's name, or by its process if the image was built from another."""
-        if kind := identify_server(await self._decrypt_template(task)):
+        if kind := identify_server(await runner.hooks.provide_template(task)):
             return kind
         cgroup = await self._runtime.find_freezer_cgroup(container)
         programs = await asyncio.to_thread(_list_programs, cgroup) if cgroup else []
         return next(filter(None, map(identify_program, programs)), None)
 
-    async def _run_script(self, task: Task, container: ContainerId, script: str, timeout_s: float) -> ExecResult:
-        argv = scripts.build_argv(script, await self._decrypt_template(task))
+    async def _run_script(
+        self, runner: TaskRunner, task: Task, container: ContainerId, script: str, timeout_s: float
+    ) -> ExecResult:
+        argv = scripts.build_argv(script, await runner.hooks.provide_template(task))
         return await self._runtime.execute(container, argv, timeout_s)
 
     async def _wait_until_settled(self, volumes: Collection[VolumeId]) -> list[TaskRunner]:

@@ -18,18 +18,18 @@ from swarmlet.workloads.controllers.services.canary_analysis import active_canar
 
 POLL_EVERY_S = 1.0
 
+Poll = Callable[[Mapping[TaskId, float]], None]
+"""Requests the counts of tasks, given their latency limits. The responses must be passed to `add_counts`."""
+
 
 class CanaryReporter:
     """Collector of this node's request counts for canary tasks, which it publishes by gossip."""
 
     def __init__(
         self,
-        poll: Callable[[Mapping[TaskId, float]], None],
         publish: Callable[[ServiceId, CanaryCounts | None], None],
         nodes: Callable[[], int],
     ) -> None:
-        """`poll` receives the tasks with their latency limits. The responses must be passed to `add_counts`."""
-        self._poll = poll
         self._publish = publish
         self._nodes = nodes
         self._tasks: dict[TaskId, ServiceId] = {}
@@ -37,12 +37,12 @@ class CanaryReporter:
         self._unpublished: set[ServiceId] = set()
         self._budget = GossipBudget()
 
-    async def run(self, state: Callable[[], ClusterState], changed: ChangeSignal) -> None:
+    async def run(self, poll: Poll, state: Callable[[], ClusterState], changed: ChangeSignal) -> None:
         """Poll every second while an analysis is running, until cancelled."""
         with subscribe_to_signals(changed) as woken:
             while True:
                 woken.clear()
-                self.poll_and_publish(state(), time.monotonic())
+                self.poll_and_publish(poll, state(), time.monotonic())
                 await asyncio.sleep(POLL_EVERY_S)
                 if not self._counts:
                     await woken.wait()
@@ -54,7 +54,7 @@ class CanaryReporter:
                 self._counts[service] = self._counts[service].plus(*counts)
                 self._unpublished.add(service)
 
-    def poll_and_publish(self, state: ClusterState, now: float) -> None:
+    def poll_and_publish(self, poll: Poll, state: ClusterState, now: float) -> None:
         """Drop finished analyses, poll for new counts, and publish changed totals within the gossip budget."""
         runs = active_canary_analyses(state)
         if not runs and not self._counts:
@@ -73,7 +73,7 @@ class CanaryReporter:
         for service, run in runs.items():
             service_by_task.update(dict.fromkeys(run.new_tasks(state), service))
         self._tasks = service_by_task
-        self._poll({task: runs[service].limits.latency_s_max for task, service in self._tasks.items()})
+        poll({task: runs[service].limits.latency_s_max for task, service in self._tasks.items()})
 
         if self._budget.has_capacity(now):
             for service in self._unpublished:

@@ -14,13 +14,14 @@ from swarmlet._util.supervision import LoopSupervisor
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
+from swarmlet.dataplane.ingress.canary_counter import CountsByTask
 from swarmlet.dataplane.protocol.messages import (
     ControlKind,
     DataPlaneConfig,
 )
 from swarmlet.dataplane.protocol.table import LOCAL_TASKS_KEY, PublishedAddress, StateVersion
 from swarmlet.model.encrypted_fields import TextSource
-from swarmlet.model.ids import TaskId
+from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.observed import ObservedState, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.network.routing.egress_policy import EgressPolicyBuilder
@@ -56,12 +57,23 @@ class DataPlaneController:
         contexts: PeerTlsContexts,
         lineage: Callable[[], tuple[str, int, str]],
         texts: TextSource,
+        *,
+        needed: asyncio.Event,
+        get_certificates: Callable[[], CertificateFeed | None],
+        on_use: Callable[[ServiceId], None],
+        on_canary_counts: Callable[[CountsByTask], None],
     ) -> None:
-        """`directory` is the node's data directory. `lineage` identifies the Raft log that the state comes from."""
-        self.supervisor = DataPlaneSupervisor(directory, setup, contexts, self)
-        self.reports = DataPlaneReports(lambda: self.supervisor.writer)
-        self.certificates: CertificateFeed | None = None
-        """The source of TLS certificates for the ingress."""
+        """Prepare the controller, which starts no process yet. `DataPlaneReports` describes the two callbacks.
+
+        Args:
+            directory: The node's data directory.
+            lineage: Identifies the Raft log that the state comes from.
+            needed: The controller sets it once this node needs the process.
+            get_certificates: Returns the source of TLS certificates, or None while this node serves no ingress.
+        """
+        self.supervisor = DataPlaneSupervisor(directory, setup, contexts, self, needed)
+        self.reports = DataPlaneReports(lambda: self.supervisor.writer, on_use, on_canary_counts)
+        self._get_certificates = get_certificates
         self.ingress_ports: tuple[int, ...] = ()
         """The cluster's ingress ports, even if this node does not serve them."""
         self._setup = setup
@@ -121,14 +133,6 @@ class DataPlaneController:
         """
         await wait_for_event(self.reports.rules_installed, RULES_WAIT_S)
 
-    def count_processes(self) -> int:
-        """Return the number of data plane processes that should be running."""
-        return self._setup.cores if self.supervisor.needed.is_set() else 0
-
-    def request_reconcile(self) -> None:
-        """Trigger a reconcile pass."""
-        self._needs_pass.notify()
-
     def renew_certificates(self) -> None:
         """Send the node's current mTLS certificates to the data plane."""
         if self._feeder is not None:
@@ -140,7 +144,7 @@ class DataPlaneController:
             self._feeder.send_if_changed(ControlKind.AUTHORIZED_PEERS, *gate)
 
     def poll_canaries(self, limits_s: Mapping[TaskId, float]) -> None:
-        """Request the canaries' counts, which arrive at `reports.on_canary_counts`."""
+        """Request the canaries' counts, which arrive at `on_canary_counts`."""
         if self._feeder is not None:
             self._feeder.send(ControlKind.CANARY_COUNTS_REQUEST, limits_s)
 
@@ -181,8 +185,8 @@ class DataPlaneController:
         self._feeder = RoutingTableSender(writer, self._setup.node)
         self.renew_certificates()
         self.send_authorized_peers(self._contexts.gate)
-        if self.certificates is not None:
-            self.certificates.reset_sent_state()
+        if (feed := self._get_certificates()) is not None:
+            feed.reset_sent_state()
         self._needs_pass.notify()
 
     def on_message(self, kind: str, fields: tuple[Any, ...]) -> None:
@@ -240,10 +244,11 @@ class DataPlaneController:
     def _send_ingress(self, feeder: RoutingTableSender, stamp: StateVersion, state: ClusterState) -> None:
         table = self._routes.table
         certificates = []
-        if self.certificates is not None and table.rules:
+        feed = self._get_certificates()
+        if feed is not None and table.rules:
             # Sign first, which takes a while: the rules open the port, and handshakes fail without certificates.
             hosts = {rule.host for rule in table.rules}
-            certificates = list(self.certificates.pending_updates(state, hosts, self._is_caught_up))
+            certificates = list(feed.pending_updates(state, hosts, self._is_caught_up))
 
         # A node that does not serve the ingress may not have the headers.
         rules = self._headers.decrypt(table.rules if self._setup.http_port or self._setup.https_port else ())

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from swarmlet._util.waiting import ChangeSignal
 from swarmlet.dataplane.ingress.canary_counter import CountsByTask
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
 from swarmlet.dataplane.protocol.messages import (
@@ -31,8 +32,19 @@ class DataPlaneUnavailable(SwarmletError):
 class DataPlaneReports:
     """The latest counters, problems and metrics received from the data plane process."""
 
-    def __init__(self, writer: Callable[[], asyncio.StreamWriter | None]) -> None:
-        """`writer` returns the current connection to the process."""
+    def __init__(
+        self,
+        writer: Callable[[], asyncio.StreamWriter | None],
+        on_use: Callable[[ServiceId], None],
+        on_canary_counts: Callable[[CountsByTask], None],
+    ) -> None:
+        """Start without any report.
+
+        Args:
+            writer: Returns the current connection to the process.
+            on_use: Called every second while a service that can scale to zero is in use.
+            on_canary_counts: Called with each response to `DataPlaneController.poll_canaries`.
+        """
         self.counters: dict[str, int] = {}
         self.problems: tuple[str, ...] = ()
         self.firewall_problems: tuple[str, ...] = ()
@@ -44,10 +56,10 @@ class DataPlaneReports:
         self.rules_installed = asyncio.Event()
         """Set once the kernel has the firewall rules for this node's containers."""
         self.notes = TaskNetworkLogClient(writer)
-        self.on_use: Callable[[ServiceId], None] = lambda _service: None
-        """Called every second while a service that can scale to zero is in use."""
-        self.on_rules_repaired: Callable[[], None] = lambda: None
-        self.on_canary_counts: Callable[[CountsByTask], None] = lambda _counts: None
+        self.rules_repaired = ChangeSignal()
+        """Signalled when the process has restored firewall rules that another program had removed."""
+        self._on_use = on_use
+        self._on_canary_counts = on_canary_counts
         self._port_requests: list[asyncio.Future[ShownPorts]] = []
 
     async def request_ports(self, writer: asyncio.StreamWriter) -> ShownPorts:
@@ -75,9 +87,9 @@ class DataPlaneReports:
                 self.ingress_metrics = tuple(RouteMetrics(*route) for route in fields[0])
                 self.recent_requests.record(self.ingress_metrics, time.monotonic())
             case ControlKind.SERVICE_USED:
-                self.on_use(*fields)
+                self._on_use(*fields)
             case ControlKind.CANARY_COUNTS:
-                self.on_canary_counts(*fields)
+                self._on_canary_counts(*fields)
             case ControlKind.PORT_STATS:
                 self._on_ports(fields[0])
             case ControlKind.CALL_LOG:
@@ -88,7 +100,7 @@ class DataPlaneReports:
     def _on_log(self, level: str, event: str, fields: dict[str, str]) -> None:
         log_forwarded_event(level, event, fields)
         if event == RULES_RESTORED_EVENT:
-            self.on_rules_repaired()
+            self.rules_repaired.notify()
 
     def _on_ports(self, ports: ShownPorts) -> None:
         requests, self._port_requests = self._port_requests, []

@@ -67,9 +67,14 @@ class DataPlaneSupervisor:
     """Supervisor that starts, restarts and upgrades the node's data plane process."""
 
     def __init__(
-        self, directory: Path, setup: DataPlaneConfig, contexts: PeerTlsContexts, listener: ConnectionListener
+        self,
+        directory: Path,
+        setup: DataPlaneConfig,
+        contexts: PeerTlsContexts,
+        listener: ConnectionListener,
+        needed: asyncio.Event,
     ) -> None:
-        self.needed = asyncio.Event()
+        self.needed = needed
         """No process is started until this is set."""
         self.writer: asyncio.StreamWriter | None = None
         """The connection to a process that understands this agent's messages."""

@@ -67,6 +67,30 @@ class TaskVolumes(Protocol):
         """Stage a task's confined host paths while its container is created or started, and yield them by target."""
 
 
+class TaskHooks(Struct, frozen=True):
+    """The parts of running a task that depend on the cluster's state or on a feature."""
+
+    network: Callable[[ServiceId], ContainerNetwork]
+    """Returns the network settings for a service's new containers."""
+    volumes: TaskVolumes | None
+    is_proven: Callable[[Task], bool]
+    """Returns whether a new task's workload has served before."""
+    observation_s: Callable[[Task], float]
+    """Returns the length of a task's observation window."""
+    provide_template: Callable[[Task], Awaitable[TaskTemplate]]
+    """Returns a task's template with its encrypted fields decrypted."""
+    provide_probe: Callable[[Task, Probe], Awaitable[Probe]]
+    """Returns a task's probe with its texts decrypted."""
+    provide_files: Callable[[Task], Awaitable[str]]
+    """Writes a task's secrets and configs and returns their directory."""
+    redact: Callable[[str, Task], str]
+    """Removes a task's private values from text."""
+    before_removal: Callable[[ContainerId], Awaitable[None]]
+    """Saves a container's log, within a deadline of its own."""
+    on_step: Callable[[LocalTaskState, events.Event], None]
+    """Called after a machine has processed an event, before the effects are executed."""
+
+
 class RunnerContext(Struct, frozen=True):
     """Dependencies shared by all task runners of a node."""
 
@@ -82,27 +106,9 @@ class RunnerContext(Struct, frozen=True):
     publish: Callable[[TaskId, TaskStatus | None], None]
     """Must not feed a runner from inside the call."""
     finished: Callable[[TaskId], None]
-    network: Callable[[ServiceId], ContainerNetwork]
-    """Returns the network settings for a service's new containers."""
-    volumes: TaskVolumes | None
-    is_proven: Callable[[Task], bool]
-    """Returns whether a new task's workload has served before."""
-    observation_s: Callable[[Task], float]
-    """Returns the length of a task's observation window."""
     unreadable: Callable[[TaskId], str]
     """Returns the part of a task, written by a newer agent, that this version cannot read, or ""."""
-    provide_template: Callable[[Task], Awaitable[TaskTemplate]]
-    """Returns a task's template with its encrypted fields decrypted."""
-    provide_probe: Callable[[Task, Probe], Awaitable[Probe]]
-    """Returns a task's probe with its texts decrypted."""
-    provide_files: Callable[[Task], Awaitable[str]]
-    """Writes a task's secrets and configs and returns their directory."""
-    redact: Callable[[str, Task], str]
-    """Removes a task's private values from text."""
-    before_removal: Callable[[ContainerId], Awaitable[None]]
-    """Saves a container's log, within a deadline of its own."""
-    on_step: Callable[[LocalTaskState, events.Event], None]
-    """Called after a machine has processed an event, before the effects are executed."""
+    hooks: TaskHooks
 
 
 class TaskRunner:
@@ -136,6 +142,11 @@ class TaskRunner:
         """The task's desired and observed state."""
         return self._machine.known
 
+    @property
+    def hooks(self) -> TaskHooks:
+        """The functions with which the task's template is decrypted and its output is redacted."""
+        return self._context.hooks
+
     def set_context(self, context: RunnerContext) -> None:
         """Continue with other settings."""
         self._context = context
@@ -154,8 +165,8 @@ class TaskRunner:
         if task is None:
             self.handle_event(events.TaskAssigned(None, restriction=self._restriction))
         else:
-            is_proven = context.is_proven(task)
-            observation_s = context.observation_s(task)
+            is_proven = context.hooks.is_proven(task)
+            observation_s = context.hooks.observation_s(task)
             self.handle_event(events.TaskAssigned(task, is_proven, observation_s, self._restriction))
 
     def set_blocked_by(self, by: TaskId | None) -> None:
@@ -176,7 +187,7 @@ class TaskRunner:
         try:
             event = redact_event(event, self._redact)
             effects = self._machine.step(event, self._context.clock())
-            self._context.on_step(self.task_state, event)
+            self._context.hooks.on_step(self.task_state, event)
             for effect in effects:
                 self._execute_effect(effect)
             if self._machine.finished:
@@ -210,7 +221,7 @@ class TaskRunner:
         if task is not None and text not in self._redacted:
             if len(self._redacted) >= REDACTED_TEXTS_MAX:
                 self._redacted.clear()
-            self._redacted[text] = self._context.redact(text, task)
+            self._redacted[text] = self._context.hooks.redact(text, task)
         return self._redacted.get(text, text)
 
     def _pause(self, fault: Exception) -> None:
@@ -276,7 +287,7 @@ class TaskRunner:
         frozen_before_s = self.frozen_time.total_s
         try:
             if self.task is not None:
-                request = replace(request, probe=await self._context.provide_probe(self.task, request.probe))
+                request = replace(request, probe=await self._context.hooks.provide_probe(self.task, request.probe))
             result = await run_probe(request, self._context.runtime, self._context.settings.query_timeout_s)
             # Not every overlap excuses a failure, or a service that is frozen every few seconds could hang unnoticed.
             frozen_s = self.frozen_time.total_s - frozen_before_s
@@ -341,15 +352,15 @@ class TaskRunner:
                 return await self._create(operation.task)
             case events.StartContainer():
                 if self.task is not None:
-                    await self._context.provide_files(self.task)
-                    if self._context.volumes is not None:
-                        await self._context.volumes.check(self.task)
+                    await self._context.hooks.provide_files(self.task)
+                    if self._context.hooks.volumes is not None:
+                        await self._context.hooks.volumes.check(self.task)
                 async with self._stage_host_paths(self.task) as staged_paths:
                     await runtime.start(operation.container, staged_paths.keys())
             case events.StopContainer():
                 await runtime.stop(operation.container, operation.grace_s)
             case events.RemoveContainer():
-                await self._context.before_removal(operation.container)
+                await self._context.hooks.before_removal(operation.container)
                 await runtime.remove(operation.container)
             case events.InspectContainer():
                 listing = await self._context.inventory.list_containers()
@@ -361,7 +372,7 @@ class TaskRunner:
     async def _create(self, task: Task) -> events.ContainerCreated:
         context = self._context
         image = self._image or task.template.image
-        template = await context.provide_template(task)
+        template = await context.hooks.provide_template(task)
         image_details = await context.images.describe(image, task.revision, context.settings.call_timeout_s)
         uses_image_check = template.health_check is None and template.image_health_check.enabled
         check = image_details.health_check if uses_image_check else None
@@ -381,25 +392,25 @@ class TaskRunner:
             pod=_pod_name(task),
             environment=variables,
             image_check=check,
-            network=context.network(task.service),
-            files_dir=await context.provide_files(task),
+            network=context.hooks.network(task.service),
+            files_dir=await context.hooks.provide_files(task),
         )
         # Tasks without data may overlap with their successors, and so must not share a name with them.
         if (template.writes_data or image_details.volumes) and not task.run:
             name = replica_host_name(task.service.partition(".")[2], task.slot, context.node_name)
             spec = replace(spec, replica_host_name=name)
 
-        if context.volumes is not None:
-            spec = await context.volumes.prepare(task, spec, image_details.volumes)
+        if context.hooks.volumes is not None:
+            spec = await context.hooks.volumes.prepare(task, spec, image_details.volumes)
         async with self._stage_host_paths(task) as staged_paths:
             spec = replace(spec, staged_paths=staged_paths)
             container = await context.devices.create(spec, task.devices)
         return events.ContainerCreated(container, check)
 
     def _stage_host_paths(self, task: Task | None) -> AbstractAsyncContextManager[Mapping[str, StagedPath]]:
-        if task is None or self._context.volumes is None:
+        if task is None or self._context.hooks.volumes is None:
             return nullcontext({})
-        return self._context.volumes.stage_host_paths(task)
+        return self._context.hooks.volumes.stage_host_paths(task)
 
     def _timeout_s(self, operation: events.OperationEffect) -> float | None:
         settings = self._context.settings

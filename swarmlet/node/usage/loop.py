@@ -33,8 +33,8 @@ class UsageLoop:
         watched: Callable[[], AutoscaledTasks],
         nodes: Callable[[], int],
         publish: Callable[[NodeUsage], None],
+        texts: TextSource,
         clock: Callable[[], float] = time.monotonic,
-        texts: TextSource | None = None,
     ) -> None:
         self._runtime = runtime
         self._statuses = statuses

@@ -1,21 +1,14 @@
-"""Makes a node encrypt the declared texts (`model.texts`) of all its writes, and decrypt them in its replica."""
+"""Encrypts the declared texts (`model.texts`) of all of a node's writes."""
 
-from functools import partial
-
-from swarmlet.cluster.pki.text_keys import StateKeyring, TransactionTexts
+from swarmlet.cluster.pki.text_keys import TransactionTexts
 from swarmlet.cluster.pki.vault import NoDataKey, Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.encryption.templates import ensure_state_key
 
 
-def enable_text_encryption(consensus: Consensus, vault: Vault) -> None:
-    """Connect a node's keys to its replica and to its writes. Call this before anything reads or writes."""
-    consensus.replica.state.use_text_keys(partial(StateKeyring.load, vault))
-    consensus.encrypt_texts = partial(_encrypt_texts, consensus, vault)
-
-
-async def _encrypt_texts(consensus: Consensus, vault: Vault, transaction: Transaction) -> Transaction:
+async def encrypt_texts(vault: Vault, consensus: Consensus, transaction: Transaction) -> Transaction:
+    """Return the stored form of a transaction. Raises `NoDataKey` if this node still waits for a key."""
     texts = TransactionTexts(transaction)
     if texts.needs_key:
         # A voter that still waits for a key has read placeholders, and must not write them over the texts.

@@ -19,7 +19,7 @@ from swarmlet.cluster.duty import AT_ONCE, INTERRUPTED, LeaderDuty, StepResult, 
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
-from swarmlet.model.exclusive import NO_LEASES, ExclusiveTaskLeases
+from swarmlet.model.exclusive import ExclusiveTaskLeases
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.observed import ServiceProblem
 from swarmlet.model.transaction import Transaction
@@ -64,7 +64,7 @@ class ServiceController:
         failures: FailureQuorum,
         hosts: HostProbes,
         downtimes: NodeDowntimeTracker,
-        leases: Callable[[float], ExclusiveTaskLeases] = lambda _now: NO_LEASES,
+        leases: Callable[[float], ExclusiveTaskLeases],
     ) -> None:
         """`leases` returns the lease expiries of exclusive tasks, given the current wall-clock time."""
         self._consensus = consensus

@@ -73,7 +73,8 @@ async def test_a_restart_without_a_quorum_restores_committed_changes_and_no_othe
         await leader.consensus.submit(claim_by("shop.committed"))
         followers = [node for node in nodes if node is not leader]
         for follower in followers:
-            follower.consensus.may_lead = lambda _: False  # drops the leader's messages
+            # It drops the leader's messages.
+            follower.consensus.hooks = follower.consensus.hooks._replace(may_lead=lambda *_: False)
         with pytest.raises(NoLeader):
             await leader.consensus.submit(claim_by("shop.uncommitted"), timeout_s=1.0)
         for stopped in list(nodes.by_name):

@@ -17,9 +17,8 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.node.loop import NodeReconciler
 from tests.features.logs.log_builders import search, texts_of
-from tests.node.node_builders import a_task, stopped
+from tests.node.node_builders import a_reconciler, a_task, stopped
 from tests.node.runtime.conftest import podman, podman_engine, processes  # noqa: F401
 from tests.node.runtime.runtime_builders import RuntimeHarness, shell
 
@@ -40,14 +39,13 @@ def a_script(host: RuntimeHarness, script: str, **fields: Any) -> Task:
 class Node:
     def __init__(self, host: RuntimeHarness, archive: LogArchive) -> None:
         self.archive, self.secrets = archive, list[bytes]()
-        self.collector = LogCollector(archive, host.runtime, ClusterState)
-        self.collector.read_secrets = lambda _task: self.secrets
-        self.loop = NodeReconciler(
+        self.collector = LogCollector(archive, host.runtime, ClusterState, lambda _task: self.secrets)
+        self.loop = a_reconciler(
             a_task().node,
             "node1",
             host.runtime,
             lambda _task, _status: None,
-            stepped=lambda known, _event: self.collector.on_task_step(known),
+            on_step=lambda known, _event: self.collector.on_task_step(known),
             before_removal=self.collector.finish,
         )
         self.loop.set_drain_time(0.0)

@@ -21,15 +21,13 @@ class Node:
             self.cluster.settle()
         self.polls: list[Mapping[TaskId, float]] = []
         self.published: list[CanaryCounts | None] = []
-        self.reporter = CanaryReporter(
-            self.polls.append, lambda _, counts: self.published.append(counts), lambda: nodes
-        )
-        self.reporter.poll_and_publish(self.cluster.state, 0.0)
+        self.reporter = CanaryReporter(lambda _, counts: self.published.append(counts), lambda: nodes)
+        self.reporter.poll_and_publish(self.polls.append, self.cluster.state, 0.0)
 
     def serve(self, now: float) -> None:
         """Record ten requests for each task."""
         self.reporter.add_counts({task.id: (10, 0, 0) for task in self.cluster.running()})
-        self.reporter.poll_and_publish(self.cluster.state, now)
+        self.reporter.poll_and_publish(self.polls.append, self.cluster.state, now)
 
     @property
     def requests(self) -> list[int | None]:

@@ -5,14 +5,16 @@ import http.client
 import os
 import signal
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 from lab.certificates import CA
 from lab.ports import a_free_port
 from swarmlet._util.waiting import ChangeSignal
+from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
 from swarmlet.dataplane.launch import launch_process
-from swarmlet.dataplane.protocol.messages import ControlKind
+from swarmlet.dataplane.protocol.messages import ControlKind, DataPlaneConfig
 from swarmlet.model.frozen import encode
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
@@ -21,6 +23,20 @@ from swarmlet.network.routing import controller, supervisor
 from tests.dataplane.dataplane_host import DataPlaneHost
 from tests.network.network_builders import ALICE, a_service, a_state, a_template, until
 from tests.network.routing.test_encrypted_headers import KnownTexts
+
+
+def a_controller(directory: Path, setup: DataPlaneConfig, contexts: PeerTlsContexts) -> controller.DataPlaneController:
+    return controller.DataPlaneController(
+        directory,
+        setup,
+        contexts,
+        lambda: ("log", 1, ""),
+        KnownTexts(),
+        needed=asyncio.Event(),
+        get_certificates=lambda: None,
+        on_use=lambda _service: None,
+        on_canary_counts=lambda _counts: None,
+    )
 
 
 async def test_hung_data_plane_is_killed_and_restarted(host: DataPlaneHost, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,9 +49,7 @@ async def test_hung_data_plane_is_killed_and_restarted(host: DataPlaneHost, monk
         lambda *arguments: host.started.append(launch_process(*arguments)) or host.started[-1],
     )
     contexts = CA.credentials(ALICE)
-    data_plane = controller.DataPlaneController(
-        host.directory, host.setup, contexts, lambda: ("log", 1, ""), KnownTexts()
-    )
+    data_plane = a_controller(host.directory, host.setup, contexts)
     data_plane.supervisor.needed.set()
     running = asyncio.create_task(data_plane.run(ClusterState, ObservedState, dict))
     try:
@@ -61,7 +75,7 @@ async def test_ingress_port_is_open_only_while_a_service_has_routes(
     )
     setup = host.setup._replace(http_port=a_free_port())
     contexts = CA.credentials(ALICE)
-    data_plane = controller.DataPlaneController(host.directory, setup, contexts, lambda: ("log", 1, ""), KnownTexts())
+    data_plane = a_controller(host.directory, setup, contexts)
     away = HttpRoute(host="a.example.org", port=80, policy=HttpPolicy(redirect="https://b.example.org"))
     service, changed = a_service("web", a_template()), ChangeSignal()
     answering = service.model_copy(update={"spec": service.spec.model_copy(update={"ingress": (away,)})})
@@ -87,9 +101,7 @@ async def test_tasks_wait_for_firewall_rules_with_a_timeout(
     host: DataPlaneHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     contexts = CA.credentials(ALICE)
-    data_plane = controller.DataPlaneController(
-        host.directory, host.setup, contexts, lambda: ("log", 1, ""), KnownTexts()
-    )
+    data_plane = a_controller(host.directory, host.setup, contexts)
     monkeypatch.setattr(controller, "RULES_WAIT_S", 0.0)
     await data_plane.wait_for_firewall_rules()
 

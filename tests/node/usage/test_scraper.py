@@ -150,7 +150,7 @@ async def test_sampling_publishes_the_metrics_of_watched_tasks(served: Served) -
         health=Health.HEALTHY,
         endpoints=(served.endpoint(),),
     )
-    loop = UsageLoop(runtime, lambda: {ONE: status}, dict, lambda: 3, published.append, lambda: now[0])
+    loop = UsageLoop(runtime, lambda: {ONE: status}, dict, lambda: 3, published.append, KnownTexts(), lambda: now[0])
 
     for at in (0, 5):
         now[0] = at

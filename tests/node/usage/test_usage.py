@@ -11,6 +11,7 @@ from swarmlet.node.runtime.interface import ContainerSpec, ContainerUsage
 from swarmlet.node.usage.loop import UsageLoop
 from swarmlet.node.usage.meter import UsageMeter
 from swarmlet.node.usage.throttle import BUDGET_BYTES_S, BURST_S, COARSE_S, OVERHEAD_BYTES, UsagePublishThrottle
+from tests.network.routing.test_encrypted_headers import KnownTexts
 from tests.node.runtime.fake_runtime import FakeRuntime
 
 ONE, TWO = TaskId("one"), TaskId("two")
@@ -114,7 +115,9 @@ async def test_sampling_publishes_the_usage_measured_by_the_runtime() -> None:
     now, published = [0.0], []
     spec = ContainerSpec(ONE, ServiceId("demo.web"), "one", TaskTemplate(image="web:1"))
     await runtime.start(await runtime.create(spec))
-    loop = UsageLoop(runtime, lambda: {ONE: a_status(ONE)}, dict, lambda: 3, published.append, lambda: now[0])
+    loop = UsageLoop(
+        runtime, lambda: {ONE: a_status(ONE)}, dict, lambda: 3, published.append, KnownTexts(), lambda: now[0]
+    )
 
     for at in (0, 5):
         now[0] = at
@@ -129,6 +132,6 @@ async def test_sampling_publishes_the_usage_measured_by_the_runtime() -> None:
 async def test_runtime_is_not_queried_without_tasks() -> None:
     runtime = FakeRuntime()
 
-    await UsageLoop(runtime, dict, dict, lambda: 1, lambda _: None, lambda: 0.0).sample_and_publish({})
+    await UsageLoop(runtime, dict, dict, lambda: 1, lambda _: None, KnownTexts(), lambda: 0.0).sample_and_publish({})
 
     assert runtime.calls == []

@@ -13,7 +13,7 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork, Rpc, TrustLevel
 from swarmlet.dataplane.protocol.port_stats import PortStats
 from swarmlet.dataplane.protocol.table import TCP
-from swarmlet.dataplane.proxy.call_log import CallRecords, TaskNetworkLogClient
+from swarmlet.dataplane.proxy.call_log import CallRecords
 from swarmlet.errors import SwarmletError
 from swarmlet.features.diagnosis.crashes.archive import CRASHES_DIR, CrashArchive
 from swarmlet.features.diagnosis.crashes.recorder import CrashRecorder
@@ -24,7 +24,7 @@ from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.spec import ServiceMode
-from swarmlet.network.routing.recent_requests import RecentRequests
+from swarmlet.network.routing.reports import DataPlaneReports
 from swarmlet.node.runtime.interface import Runtime
 
 EVIDENCE_RPC = Rpc("node.evidence", EvidenceQuery, NodeEvidence, TrustLevel.VOTER, timeout_s=5.0)
@@ -41,14 +41,15 @@ class CrashReportService:
         membership: Memberlist,
         consensus: Consensus,
         secrets: SecretDelivery,
+        reports: DataPlaneReports,
+        fetch_ports: Callable[[NodeId], Awaitable[list[PortStats]]],
         recorded: Callable[[TaskEvidence], None],
     ) -> None:
         self._network = network
         self._membership = membership
         self._consensus = consensus
-        self.call_notes: TaskNetworkLogClient | None = None
-        self.recent_requests = RecentRequests()
-        self.fetch_ports: Callable[[NodeId], Awaitable[list[PortStats]]] | None = None
+        self._reports = reports
+        self._fetch_ports = fetch_ports
         sources = EvidenceSources(runtime, str(data_dir), self._dependencies, secrets.plaintext_secrets, self._notes)
         self.recorder = CrashRecorder(sources, CrashArchive(data_dir / CRASHES_DIR), recorded)
         network.serve(EVIDENCE_RPC, self._collect)
@@ -72,7 +73,7 @@ class CrashReportService:
     async def _collect(self, _sender: NodeId, query: EvidenceQuery) -> NodeEvidence:
         requests = {}
         for id_ in query.requests_of:
-            outcome = self.recent_requests.summarize(id_, time.monotonic())
+            outcome = self._reports.recent_requests.summarize(id_, time.monotonic())
             if outcome.requests:
                 requests[id_] = outcome
         evidence, ports = await asyncio.gather(
@@ -84,7 +85,7 @@ class CrashReportService:
         """Return the services' used TCP ports, failing ones first, or None if the data plane does not respond."""
         try:
             async with asyncio.timeout(timeout_s):
-                ports = await self.fetch_ports(self._network.node_id) if self.fetch_ports and services else []
+                ports = await self._fetch_ports(self._network.node_id) if services else []
         except (SwarmletError, TimeoutError):
             return None
         by_service: dict[str, list[PortOutcomes]] = {id_: [] for id_ in services}
@@ -94,7 +95,7 @@ class CrashReportService:
         return {id_: tuple(outcomes) for id_, outcomes in by_service.items() if outcomes}
 
     async def _notes(self, address: str, since: float) -> CallRecords | None:
-        return await self.call_notes.fetch_records(address, since) if self.call_notes else None
+        return await self._reports.notes.fetch_records(address, since)
 
     def _dependencies(self, task: Task) -> tuple[DependencyState, ...]:
         stored = self._consensus.replica.state.services.get(task.service)

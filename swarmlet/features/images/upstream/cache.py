@@ -41,11 +41,11 @@ class FetchedImage(Struct):
 class UpstreamCache:
     """The connection between upstream registries and the cluster's registry."""
 
-    def __init__(self, distributor: Distributor, vault: Vault) -> None:
+    def __init__(self, distributor: Distributor, vault: Vault, registries: UpstreamRegistries) -> None:
         self._distributor = distributor
         self._calls = distributor.calls
         self._vault = vault
-        self.registries = UpstreamRegistries()
+        self.registries = registries
         distributor.set_upstream(self.stream_blob)
 
     def open(self, image: ImageReference, *, is_shared: bool = False) -> AbstractAsyncContextManager[UpstreamClient]:

@@ -41,11 +41,10 @@ _Access = tuple[OutboundRules, list[RepositoryLocation]]
 class UpstreamRegistries:
     """This node's access to upstream registries. It remembers tokens and rate limits."""
 
-    def __init__(self) -> None:
-        self.read_engine_environment: Callable[[], Mapping[str, str]] = dict
-        """Returns the variables of Podman's service, and may block. Set by the agent."""
-        self.outbound = OutboundRules()
-        """Set by the agent."""
+    def __init__(self, outbound: OutboundRules, read_engine_environment: Callable[[], Mapping[str, str]]) -> None:
+        """`read_engine_environment` returns the variables of Podman's service, and may block."""
+        self._outbound = outbound
+        self._read_engine_environment = read_engine_environment
         self._shared: dict[str, tuple[float, _Access]] = {}
         """By repository, with the time of expiry."""
         self._limits: _Limits = {}
@@ -82,7 +81,7 @@ class UpstreamRegistries:
 
     async def _load_access(self, image: ImageReference, find_login: FindLogin) -> _Access:
         try:
-            settings = await asyncio.to_thread(lambda: HostSettings(self.read_engine_environment()))
+            settings = await asyncio.to_thread(lambda: HostSettings(self._read_engine_environment()))
             sources = await asyncio.to_thread(settings.list_sources, image)
             locations = []
             for source in sources:
@@ -95,7 +94,7 @@ class UpstreamRegistries:
                     continue  # a mirror is optional
                 locations.append(RepositoryLocation(source, login))
             named_hosts = await asyncio.to_thread(settings.list_named_hosts)
-            return self.outbound.use_proxies_of(settings.environment).trust_hosts(named_hosts), locations
+            return self._outbound.use_proxies_of(settings.environment).trust_hosts(named_hosts), locations
         except SETTINGS_ERRORS as error:
             raise UpstreamError(f"this node can't read its auth.json, registries.conf or certs.d: {error}") from error
 

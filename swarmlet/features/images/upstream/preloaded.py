@@ -30,10 +30,10 @@ HAS_IMAGE = Rpc("image.has-local", _ImageQuery, bool, TrustLevel.VOTER, timeout_
 class PreloadedImages:
     """The client and server of the RPC that looks for an image in a node's Podman."""
 
-    def __init__(self, calls: BlobCalls) -> None:
+    def __init__(self, calls: BlobCalls, inspect_local: Callable[[str], Awaitable[object]]) -> None:
+        """`inspect_local` raises `SwarmletError` unless this node's Podman has an image, by full or short name."""
         self._calls = calls
-        self.inspect_local: Callable[[str], Awaitable[object]] | None = None
-        """Raises `SwarmletError` unless this node's Podman has an image, by full or short name. Set by the agent."""
+        self.inspect_local = inspect_local
         calls.network.serve(HAS_IMAGE, self._on_has_image)
 
     def is_advertised(self, name: str) -> bool:
@@ -69,7 +69,5 @@ class PreloadedImages:
         return False
 
     async def _on_has_image(self, _caller: NodeId, query: _ImageQuery) -> bool:
-        if self.inspect_local is None:
-            return False
         await self.inspect_local(query.name)
         return True

@@ -26,6 +26,7 @@ from swarmlet.features.images.catalog.queries import find_image, find_manifest, 
 from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.features.images.signing.signatures import ImageUnverified, select_signature
 from swarmlet.features.images.upstream.cache import FetchedImage, UpstreamCache
+from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.features.images.upstream.platforms import select_children
 from swarmlet.features.images.upstream.signature_discovery import Fetch, find_signatures
 from swarmlet.model.frozen import FrozenModel
@@ -92,10 +93,10 @@ RESOLVE = Rpc("image.resolve", _ResolveRequest, _ResolveResponse, TrustLevel.MEM
 class ImageResolver:
     """Resolves the names of upstream and pushed images. It does not check whether a user may read them."""
 
-    def __init__(self, distributor: Distributor, vault: Vault) -> None:
+    def __init__(self, distributor: Distributor, vault: Vault, registries: UpstreamRegistries) -> None:
         self._distributor = distributor
         self._calls = distributor.calls
-        self.cache = UpstreamCache(distributor, vault)
+        self.cache = UpstreamCache(distributor, vault, registries)
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._calls.network.serve(RESOLVE, self._on_resolve)
 

@@ -15,6 +15,7 @@ class ReleasesComponent(AgentComponent):
     def __init__(self, agent: AgentContext) -> None:
 
         self._downloads = ReleaseDownloads(agent.get(ImageServices).distributor, agent.audit)
+        # Set later: the core builds the join server, which refuses downloads until then.
         agent.get(IdentityComponent).joins.on_download = self._downloads.serve
 
     @override

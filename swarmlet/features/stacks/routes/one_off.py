@@ -5,22 +5,17 @@ from swarmlet.api.call import Call
 from swarmlet.api.problems import NotFound
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
-from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import quote_for_message
 from swarmlet.features.stacks import endpoints
+from swarmlet.features.stacks.overrides import build_overrides
 from swarmlet.features.stacks.routes.tasks import task_view
 from swarmlet.features.stacks.schema.one_off import OneOffRequest, OneOffView
-from swarmlet.model.encrypted_fields import FieldValue, SensitiveField, build_decrypted_update
 from swarmlet.model.ids import ServiceId
-from swarmlet.model.secrets import StateKey
-from swarmlet.model.service.job import OneOffOverrides
-from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission.refusals import require_service
 from swarmlet.workloads.controllers.jobs import one_off
 from swarmlet.workloads.controllers.stacks.stopping import build_dependency_start
-from swarmlet.workloads.encryption.templates import decrypt_template_field, encrypt_template_fields, ensure_state_key
+from swarmlet.workloads.encryption.templates import ensure_state_key
 
 routes = Routes()
 
@@ -42,29 +37,6 @@ async def start_one_off(call: Call[OneOffRequest]) -> WriteReply:
         return run.merge(build_dependency_start(state, service, now)) if request.needs_dependencies else run
 
     return await call.commit(make)
-
-
-def build_overrides(
-    state: ClusterState, vault: Vault, key: StateKey | None, service: ServiceId, request: OneOffRequest
-) -> OneOffOverrides:
-    """Encrypt the command and variables like the service's own, since they often contain passwords."""
-    values: dict[SensitiveField, FieldValue] = {}
-    if request.command or request.entrypoint is not None:
-        values[SensitiveField.COMMAND] = request.command
-    if request.entrypoint is not None:
-        values[SensitiveField.ENTRYPOINT] = request.entrypoint
-    if request.environment:
-        template = require_service(state, service).value.spec.template
-        decrypted = decrypt_template_field(state, vault, service, template, SensitiveField.ENVIRONMENT)
-        service_environment = decrypted if isinstance(decrypted, dict) else {}
-        values[SensitiveField.ENVIRONMENT] = service_environment | request.environment
-    fields = build_decrypted_update(values)
-    if key is not None:
-        fields |= encrypt_template_fields(state, vault, key, service, TaskTemplate(image="-").model_copy(update=fields))
-    plain = OneOffOverrides(
-        user=request.user or None, working_dir=request.working_dir or None, tty=request.tty, stdin_open=request.stdin
-    )
-    return plain.model_copy(update=fields)
 
 
 @routes.view(endpoints.GET_ONE_OFF)

@@ -1,10 +1,8 @@
 """Routes that deploy, inspect, stop, start and remove stacks."""
 
-import asyncio
 import re
 from functools import partial
 from secrets import token_hex
-from typing import Any
 
 from aiohttp import web
 
@@ -26,10 +24,9 @@ from swarmlet.api.schema.stacks import (
     VariableView,
 )
 from swarmlet.api.service_views import service_view
-from swarmlet.features.secrets.changes import parse_secret_value
 from swarmlet.features.stacks import endpoints
+from swarmlet.features.stacks.deploy.loading import load_deployment
 from swarmlet.features.stacks.deploy.plan import plan_change
-from swarmlet.features.stacks.deploy.workflow import Deployment
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.git import GIT_KEYS
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal
@@ -146,16 +143,6 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
 
     await call.commit(build)
     return VariablesReply(revision=call.revision, changed=changed)
-
-
-async def load_deployment(call: Call[Any], request: DeployRequest) -> Deployment:
-    """Parse a request to deploy the stack in the call's path."""
-    stack = StackName(call.path["stack"])
-    agent = call.agent
-    secrets = await asyncio.to_thread(
-        lambda: {id_: parse_secret_value(agent.vault, id_, value) for id_, value in request.encrypted.items()}
-    )
-    return await Deployment.load(agent, call.principal, stack, request, secrets)
 
 
 def _text(content: bytes) -> str:

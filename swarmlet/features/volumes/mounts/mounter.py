@@ -6,14 +6,13 @@ the copy holds nothing but its seed, so an interrupted attempt is simply repeate
 Before a container is created, the volumes of relative directories get the files that the last deploy has sent.
 
 A start cannot race with the sealing of a copy. An operation seals only when every task with the volume has ended
-(`NodeReconciler.may_have_mounted`), and a task that is assigned later sees the operation in its check.
+(`LocalTaskTable.may_have_mounted`), and a task that is assigned later sees the operation in its check.
 """
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 import structlog
@@ -34,6 +33,7 @@ from swarmlet.model.observed import Phase
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import MANAGED_CLASSES, Delivery, Volume
+from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import (
     ContainerSpec,
     ImageUnavailable,
@@ -46,9 +46,6 @@ from swarmlet.node.runtime.interface import (
 from swarmlet.node.runtime.podman.host_paths import create_mount_source
 from swarmlet.workloads.controllers.volumes.provisioning import unregistered_targets
 from swarmlet.workloads.seeds import find_desired_seed
-
-if TYPE_CHECKING:
-    from swarmlet.node.loop import NodeReconciler
 
 PROVISIONING_STEPS_MAX = 3
 """Register the image's volumes, create the copies, and one more in case another task has interfered."""
@@ -66,7 +63,7 @@ class VolumeMounter:
         self,
         node_name: str,
         state: Callable[[], ClusterState],
-        node_loop: Callable[[], "NodeReconciler"],
+        tasks: LocalTaskTable,
         store: VolumeStore,
         runtime: Runtime,
         leader: ProvisioningRpc,
@@ -75,7 +72,7 @@ class VolumeMounter:
     ) -> None:
         self._node_name = node_name
         self._state = state
-        self._node_loop = node_loop
+        self._tasks = tasks
         self._store = store
         self._runtime = runtime
         self._leader = leader
@@ -131,13 +128,12 @@ class VolumeMounter:
 
     async def remove_disposable_volumes(self, changed: ChangeSignal) -> None:
         """Delete the engine's disposable volumes once no service and no local task names them, until cancelled."""
-        node_loop = self._node_loop()
         is_swept = False
-        with subscribe_to_signals(changed, node_loop.tasks_released) as woken:
+        with subscribe_to_signals(changed, self._tasks.tasks_released) as woken:
             while True:
                 woken.clear()
-                if node_loop.active_containers() is not None:
-                    names = decisions.named_volumes_in_use(self._state(), node_loop.local_tasks())
+                if self._tasks.active_containers() is not None:
+                    names = decisions.named_volumes_in_use(self._state(), self._tasks.local_tasks())
                     if self._mounted - names or not is_swept:
                         self._mounted &= names
                         is_swept = await self._remove_volumes_except(names)
@@ -147,14 +143,6 @@ class VolumeMounter:
                     self._mounted |= names
                 await asyncio.sleep(CLEANUP_PAUSE_S)
                 await woken.wait()
-
-    async def follow_copies(self, changed: ChangeSignal) -> None:
-        """Let waiting tasks check their volumes again whenever a copy has changed on disk, until cancelled."""
-        with subscribe_to_signals(changed) as woken:
-            while True:
-                await woken.wait()
-                woken.clear()
-                self._node_loop().recheck_volumes()
 
     async def follow_rollbacks(self, changed: ChangeSignal) -> None:
         """Give tasks that have outlived a failed update their own files back, until cancelled."""
@@ -170,9 +158,9 @@ class VolumeMounter:
 
     def _find_outdated_seeds(self) -> list[tuple[Task, Mount]]:
         state = self._state()
-        statuses = self._node_loop().statuses()
+        statuses = self._tasks.statuses
         outdated = []
-        for task in self._node_loop().local_tasks():
+        for task in self._tasks.local_tasks():
             is_running = task.may_start and task.id in statuses and statuses[task.id].phase is Phase.RUNNING
             for mount in task.template.mounts:
                 if not (is_running and mount.seed_value):
@@ -216,7 +204,7 @@ class VolumeMounter:
         """Check the committed state, and return the task's newest version with its volumes by target."""
         state = self._state()
         task = state.tasks[task.id].value if task.id in state.tasks else task
-        active = self._node_loop().active_containers() if task.volumes else ()
+        active = self._tasks.active_containers() if task.volumes else ()
         if obstacle := decisions.find_obstacle(state, task, active):
             error_type = VolumeInUse if obstacle.is_writer else VolumeUnavailable
             raise error_type(obstacle.message)

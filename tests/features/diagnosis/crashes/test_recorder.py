@@ -15,10 +15,9 @@ from swarmlet.features.diagnosis.crashes.snapshots import AGENT_ABSENT_MESSAGE, 
 from swarmlet.model.evidence import EvidenceQuery, TaskEvidence, TerminationCause
 from swarmlet.model.objects import Task
 from swarmlet.model.spec import RestartCondition, RestartPolicy
-from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.interface import ContainerId, RunDiagnostics
 from swarmlet.node.settings import Backoff, NodeSettings
-from tests.node.node_builders import NODE, a_task, stopped
+from tests.node.node_builders import NODE, a_reconciler, a_task, stopped
 from tests.node.runtime.fake_runtime import FakeRuntime
 
 QUICK = NodeSettings(restart=Backoff(0.01, 0.1), exit_doubt_s=0.0, steady_s=0.0, drain_s=0.0)
@@ -35,8 +34,8 @@ class RecordedNode:
         self.secrets: list[bytes] | None = [b"hunter2\n"]
         sources = EvidenceSources(runtime, str(folder), lambda _: (), lambda _: self.secrets, no_notes)
         self.recorder = CrashRecorder(sources, CrashArchive(folder), self._records.put_nowait)
-        self.loop = NodeReconciler(
-            NODE, "alpha", runtime, lambda *_: None, settings=QUICK, stepped=self.recorder.on_task_step
+        self.loop = a_reconciler(
+            NODE, "alpha", runtime, lambda *_: None, settings=QUICK, on_step=self.recorder.on_task_step
         )
 
     async def running(self) -> None:

@@ -21,6 +21,7 @@ from swarmlet.features.images.signing.signatures import (
 from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.features.images.upstream.signature_discovery import find_signatures
 from swarmlet.model.image_reference import ImageReference
+from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.api.api_builders import TOKEN
@@ -31,7 +32,7 @@ SIGNER = "PUT /v1/policies/_cluster/signers/ci"
 
 async def verify(repository: Repository) -> str:
     image = ImageReference.parse(repository.pinned)
-    async with UpstreamRegistries().open(image, lambda _: None) as client:
+    async with UpstreamRegistries(OutboundRules(), dict).open(image, lambda _: None) as client:
         return select_signature(await find_signatures(client.fetch, image.digest), image, image.digest, [public_pem()])[
             0
         ]

@@ -22,6 +22,7 @@ from swarmlet.model.image_reference import ImageReference
 from swarmlet.node.registries import host_settings
 from swarmlet.node.registries.errors import ForbiddenAddress, ImageNotFound, RateLimited, UpstreamError
 from swarmlet.node.registries.host_settings import HostSettings
+from swarmlet.outbound.rules import OutboundRules
 
 DIGEST = "sha256:" + "a" * 64
 NAMED = '[[registry]]\nlocation = "{address}"\n'
@@ -48,7 +49,7 @@ async def answering(handler: Handler, settings: Path) -> AsyncIterator[str]:
 
 async def fetch(name: str) -> bytes:
     image = ImageReference.parse(name)
-    async with UpstreamRegistries().open(image, lambda _: None) as client:
+    async with UpstreamRegistries(OutboundRules(), dict).open(image, lambda _: None) as client:
         return await client.fetch("manifests", image.digest or image.effective_tag)
 
 
@@ -163,7 +164,9 @@ def test_the_host_s_rules_for_mirrors_and_blocked_registries_apply(settings: Pat
 async def test_a_blob_resumes_at_an_offset(repository: Repository) -> None:
     (layer,) = json.loads(await fetch(repository.pinned))["layers"]
 
-    async with UpstreamRegistries().open(ImageReference.parse(repository.name), lambda _: None) as client:
+    async with UpstreamRegistries(OutboundRules(), dict).open(
+        ImageReference.parse(repository.name), lambda _: None
+    ) as client:
         whole, rest = [b"".join([part async for part in client.stream_blob(layer["digest"], at)]) for at in (0, 3)]
         with pytest.raises(ImageNotFound):
             await anext(client.stream_blob(DIGEST))
@@ -177,7 +180,9 @@ async def test_a_blob_resumes_although_the_registry_ignores_the_range(settings: 
 
     async with (
         answering(handle, settings) as address,
-        UpstreamRegistries().open(ImageReference.parse(f"{address}/web"), lambda _: None) as client,
+        UpstreamRegistries(OutboundRules(), dict).open(
+            ImageReference.parse(f"{address}/web"), lambda _: None
+        ) as client,
     ):
         assert [part async for part in client.stream_blob(DIGEST, 4)] == [b"ef"]
 
@@ -231,7 +236,7 @@ def test_variables_come_from_the_agent_then_podman_then_files(settings: Path, mo
 
 
 async def test_a_long_rate_limit_is_remembered_until_the_login_changes(settings: Path) -> None:
-    paths, registries = [], UpstreamRegistries()
+    paths, registries = [], UpstreamRegistries(OutboundRules(), dict)
 
     async def handle(request: web.Request) -> web.Response:
         paths.append(request.path)
@@ -247,7 +252,7 @@ async def test_a_long_rate_limit_is_remembered_until_the_login_changes(settings:
 
 
 async def test_a_dead_mirror_is_tried_once_for_all_layers(repository: Repository, served: str, settings: Path) -> None:
-    paths, registries = [], UpstreamRegistries()
+    paths, registries = [], UpstreamRegistries(OutboundRules(), dict)
 
     async def fail(request: web.Request) -> web.Response:
         paths.append(request.path)

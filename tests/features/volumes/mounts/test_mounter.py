@@ -27,12 +27,13 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Transaction, put
 from swarmlet.model.volume_claims import claims_of
 from swarmlet.model.volumes import OperationKind, OperationStep, Volume, VolumeOperation
+from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.interface import ContainerSpec
 from swarmlet.node.settings import NodeSettings
 from swarmlet.workloads.controllers.volumes.provisioning import build_volume
 from tests.cluster.in_process_nodes import Node, running_nodes, until
-from tests.node.node_builders import stopped
+from tests.node.node_builders import a_reconciler, stopped
 from tests.node.runtime.fake_runtime import FakeRuntime
 
 DATA = Mount(kind=MountKind.VOLUME, source="shop_data", target="/data")
@@ -110,8 +111,9 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
         )
         seeds = cast("SeedMerger", None)  # tests/features/stacks/routes/test_project_paths.py sends files
         stager = HostPathStager(lambda: replica.state, store, has_containers=False)
-        mounter = VolumeMounter("alpha", lambda: replica.state, lambda: loop, store, runtime, rpc, seeds, stager)
-        loop = NodeReconciler(node.id, "alpha", runtime, lambda *_: None, settings=SETTINGS, volumes=mounter)
+        table = LocalTaskTable()
+        mounter = VolumeMounter("alpha", lambda: replica.state, table, store, runtime, rpc, seeds, stager)
+        loop = a_reconciler(node.id, "alpha", runtime, lambda *_: None, settings=SETTINGS, table=table, volumes=mounter)
 
         async def follow_assignments() -> None:
             with subscribe_to_signals(replica.changed) as changed:

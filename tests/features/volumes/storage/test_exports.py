@@ -28,7 +28,9 @@ async def test_an_export_s_snapshot_expires_without_cutting_its_download(
     download = store.export_tar(FIRST, "for-export-1")
     first = await anext(download)
     volume = Volume(name=FIRST.name, id=ID, stack="shop", node="a", created_at=0, is_provisioned=True)
-    context = copy_worker.WorkerContext(store, cast("ActionRunner", None), lambda _id, _report: None, lambda _id: None)
+    context = copy_worker.WorkerContext(
+        store, cast("ActionRunner", None), lambda _id, _report: None, lambda _id: None, lambda _id: True
+    )
     worker = copy_worker.CopyWorker(ID, Assignment(volume.node, volume), context)
 
     async def wait_for_expiry() -> None:

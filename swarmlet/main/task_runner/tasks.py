@@ -1,8 +1,8 @@
-"""This node's tasks: their supervision, mounts, secrets, exec sessions, resource usage and crash records."""
+"""This node's tasks: their supervision, mounts, secrets, exec sessions and crash records."""
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -14,52 +14,38 @@ from swarmlet._util.systemd import is_shutting_down
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
 from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
-from swarmlet.agent.from_config import (
-    address_ranges,
-)
 from swarmlet.api.agent_context import AgentContext
-from swarmlet.dataplane.host.privileges import find_data_plane_uid
 from swarmlet.dataplane.service_ips.kernel import dns_server_ip
 from swarmlet.errors import SwarmletError
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
-from swarmlet.features.images.services import ImageServices
 from swarmlet.features.logs.component import LogsComponent
 from swarmlet.features.secrets.component import SecretsComponent
-from swarmlet.features.secrets.delivery import SecretDelivery
-from swarmlet.features.secrets.template_delivery import DecryptedTemplateCache
 from swarmlet.features.sessions.node_sessions import SESSION_RPC, NodeSessions
-from swarmlet.features.tasks.facts import NodeFactsPublisher
 from swarmlet.features.volumes.bundle_cache import BundleCache
 from swarmlet.features.volumes.component import VolumesComponent
-from swarmlet.features.volumes.mounts.mounter import VolumeMounter
-from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
-from swarmlet.features.volumes.mounts.seeds import SeedMerger
-from swarmlet.features.volumes.mounts.staging import HostPathStager
-from swarmlet.features.volumes.task_writers import VolumeWriters
+from swarmlet.main.task_runner.facts import NodeFactsPublisher
+from swarmlet.main.task_runner.network import NetworkComponent
 from swarmlet.model.evidence import TaskEvidence
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
-from swarmlet.model.observed import HOST_PATHS_KEY, HOST_PORTS_KEY, USAGE_KEY, TaskStatus
+from swarmlet.model.observed import TaskStatus
 from swarmlet.model.subnets import get_node_subnet
 from swarmlet.model.task_addresses import ISOLATED_MAC_PREFIX
 from swarmlet.node.config import Config
 from swarmlet.node.exclusive_leases import ExclusiveLeases
-from swarmlet.node.host_reports import HostPortsLoop, ImageCacheLoop, allocated_tcp_ports
 from swarmlet.node.image_upkeep import ImagePrepuller, remove_unused_images
 from swarmlet.node.last_known import describe_waiting_tasks, find_restartable_tasks, stop_for_removal
+from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.interface import ENGINE_DEFAULT_NETWORK, ContainerNetwork, Runtime
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
-from swarmlet.node.runtime.secret_files import SecretFiles, secrets_tmpfs_dir
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.task_calls import TaskRpc
 from swarmlet.node.tasks.events import Event
-from swarmlet.node.tasks.private_values import redact_message
+from swarmlet.node.tasks.runner import TaskHooks
 from swarmlet.node.tasks.state import LocalTaskState
 from swarmlet.node.unenforced_policy import reject_isolated_service, unenforced_policy_problems
-from swarmlet.node.usage.loop import UsageLoop
 from swarmlet.workloads.controllers.addresses import subnet_exhaustion_warnings
-from swarmlet.workloads.controllers.scaling.autoscale import autoscale_scrape_targets
 from swarmlet.workloads.controllers.scaling.scale_to_zero import is_scale_from_zero_task
 from swarmlet.workloads.controllers.services.rollout import observation_window_s
 
@@ -77,107 +63,79 @@ class TasksComponent(AgentComponent):
     """Runs the tasks that are assigned to this node, and gossips their status."""
 
     def __init__(self, agent: AgentContext) -> None:
-        cluster = agent.get(ClusterComponent)
-        config = cluster.config
-        runtime = agent.get(Runtime)
-        bundles = agent.get(ImageServices).bundles
-        secrets = agent.get(SecretsComponent)
-        volumes = agent.get(VolumesComponent)
-        self._config = config
-        self._cluster = cluster
-        self.runtime = runtime
-        self.ranges = ranges = address_ranges(config)
-        data = cluster.data
-        network = cluster.network
-        membership = cluster.membership
-        consensus = cluster.consensus
-        has_containers = config.runtime.kind == "podman"
-        files = SecretFiles(secrets_tmpfs_dir(cluster.node_id, not has_containers), not has_containers)
-        self.bundles = BundleCache(data.path / "bundles", bundles)
-        self._secrets = SecretDelivery(files, self.bundles, lambda: cluster.state, secrets.keys.value_keys)
-        self._templates = DecryptedTemplateCache(secrets.keys.decrypt_field, secrets.texts)
+        self._cluster = cluster = agent.get(ClusterComponent)
+        self._config = config = cluster.config
+        self._runtime = runtime = agent.get(Runtime)
+        self._table = agent.get(LocalTaskTable)
+        self._bundles = agent.get(BundleCache)
+        self._volumes = agent.get(VolumesComponent)
+        self._secrets = agent.get(SecretsComponent)
         self._logs = agent.get(LogsComponent).collector
-        self._logs.read_secrets = self._secrets.plaintext_secrets
-        self.evidence = CrashReportService(
-            data.path,
-            runtime,
-            network,
-            membership,
-            consensus,
-            self._secrets,
-            self._on_crash,
-        )
-        self._lacks_network_policy = has_containers and not ranges.virtual
-        self._copies_changed = volumes.changed
-        self._inherited: frozenset[TaskId] = frozenset()
-        """The tasks that were assigned before this agent started."""
-        stager = agent.provide(HostPathStager(lambda: cluster.state, volumes.store, has_containers=has_containers))
-        self._mounter = VolumeMounter(
-            config.name,
-            lambda: cluster.state,
-            lambda: self.loop,
-            volumes.store,
-            runtime,
-            ProvisioningRpc(consensus, network, cluster.clocks),
-            SeedMerger(lambda: cluster.state, volumes.store, bundles, secrets.keys.value_keys),
-            stager,
-        )
-        self.loop: NodeReconciler = NodeReconciler(
-            cluster.node_id,
-            config.name,
-            runtime,
-            self._publish,
-            settings=NodeSettings(has_names=bool(ranges.virtual)),
-            devices=config.resources.named_devices,
-            network=self._network_of,
-            is_proven=lambda task: is_scale_from_zero_task(cluster.state, task),
-            observation_s=lambda task: observation_window_s(
-                cluster.state, task, self._config.scheduling.observation, is_inherited=task.id in self._inherited
-            ),
-            provide_files=self._secrets.ensure_files,
-            provide_template=self._templates.decrypt_template,
-            provide_probe=self._templates.decrypt_probe,
-            stepped=self._on_task_step,
-            before_removal=self._logs.finish,
-            volumes=self._mounter,
-            redact=self._redact,
-        )
-        volumes.copies.context.is_mounted = self.loop.may_have_mounted
-        volumes.runner.writers = VolumeWriters(
-            self.loop, runtime, volumes.store.freezer, self._templates.decrypt_template
-        )
-        self.sessions = NodeSessions(self.loop, runtime, data.path / "sessions")
-        network.serve(SESSION_RPC, self.sessions.serve)
-        self.facts = NodeFactsPublisher(config, membership)
-        self._image_cache = ImageCacheLoop(runtime, lambda: self.loop.changes, self.facts.update_cache)
-        self._prepuller = (
-            ImagePrepuller(self.loop.images, NodeSettings(), self.facts.update_prepulls) if has_containers else None
-        )
+        self._network = agent.get(NetworkComponent)
+        self.ranges = self._network.ranges
+        has_containers = config.runtime.kind == "podman"
+        self._lacks_network_policy = has_containers and not self.ranges.virtual
+
         self._is_current = asyncio.Event()
         self._has_resumed = False
         """Whether the last known tasks were resumed because no leader responded."""
         self._may_assign = ChangeSignal()
-        self._keys = secrets.keys
-        self._usage = UsageLoop(
-            runtime,
-            self.loop.statuses,
-            lambda: autoscale_scrape_targets(cluster.node_id, cluster.state),
-            lambda: len(membership.members()),
-            partial(membership.publish, USAGE_KEY),
-            texts=secrets.texts,
+        self._inherited: frozenset[TaskId] = frozenset()
+        """The tasks that were assigned before this agent started."""
+
+        self.facts = NodeFactsPublisher(config, cluster.membership)
+        self.mounter = self._volumes.build_mounter(self._secrets.keys.value_keys)
+        self._evidence = agent.provide(self._build_crash_reports())
+        self.loop = agent.provide(self._build_reconciler())
+
+        # These parts act on the reconciler's tasks.
+        agent.provide(TaskRpc(self.loop, cluster.network))
+        self._sessions = agent.provide(NodeSessions(self.loop, runtime, cluster.data.path / "sessions"))
+        cluster.network.serve(SESSION_RPC, self._sessions.serve)
+        lease_files = LeaseFiles(cluster.data.path / LEASES_DIR)
+        self.exclusive = ExclusiveLeases(cluster.consensus, cluster.network, self.loop, runtime, lease_files)
+        self._prepuller = (
+            ImagePrepuller(self.loop.images, NodeSettings(), self.facts.update_prepulls) if has_containers else None
         )
-        self.exclusive = ExclusiveLeases(consensus, network, self.loop, runtime, LeaseFiles(data.path / LEASES_DIR))
-        self._host_ports = HostPortsLoop(
-            (*range(config.address.port, config.address.port + 4), config.api.listen.port),
-            lambda: allocated_tcp_ports(cluster.state, cluster.node_id, self._config.ingress.ports),
-            partial(membership.publish, HOST_PORTS_KEY),
-            config.proxy.listen_address,
-            find_data_plane_uid(),
+
+    def _build_crash_reports(self) -> CrashReportService:
+        cluster = self._cluster
+        return CrashReportService(
+            cluster.data.path,
+            self._runtime,
+            cluster.network,
+            cluster.membership,
+            cluster.consensus,
+            self._secrets.delivery,
+            self._network.data_plane.reports,
+            self._network.calls.fetch_ports,
+            self._on_crash,
         )
-        for service in (self.loop, self.sessions, self.bundles, self.evidence, TaskRpc(self.loop, network)):
-            agent.provide(service)
-        self.prerequisites: list[Callable[[bool], Awaitable[None]]] = []
-        """Awaited in order before this node starts any task, and told whether a leader has confirmed its state."""
+
+    def _build_reconciler(self) -> NodeReconciler:
+        cluster = self._cluster
+        hooks = TaskHooks(
+            network=self._network_of,
+            volumes=self.mounter,
+            is_proven=lambda task: is_scale_from_zero_task(cluster.state, task),
+            observation_s=self._compute_observation_s,
+            provide_template=self._secrets.templates.decrypt_template,
+            provide_probe=self._secrets.templates.decrypt_probe,
+            provide_files=self._secrets.delivery.ensure_files,
+            redact=self._secrets.redact,
+            before_removal=self._logs.finish,
+            on_step=self._on_task_step,
+        )
+        return NodeReconciler(
+            cluster.node_id,
+            cluster.config.name,
+            self._runtime,
+            self._publish,
+            self._table,
+            hooks,
+            NodeSettings(has_names=bool(self.ranges.virtual)),
+            cluster.config.resources.named_devices,
+        )
 
     @override
     def configure(self, config: Config) -> None:
@@ -200,37 +158,29 @@ class TasksComponent(AgentComponent):
         cluster = self._cluster
         changed = self._cluster.consensus.replica.changed
         return [
-            self.evidence.run,
+            self._evidence.run,
             self.exclusive.run,
-            self.sessions.clean_up_previous_sessions,
-            self._usage.run,
-            self._image_cache.run,
+            self._sessions.clean_up_previous_sessions,
             self._maintain_images,
             self._catch_up,
             self._follow_assignments,
             self._remove_stale_secrets,
-            self._host_ports.run,
-            partial(self._mounter.follow_copies, self._copies_changed),
+            partial(_call_on_signal, self._volumes.changed, self.loop.recheck_volumes),
+            partial(_call_on_signal, self._network.data_plane.reports.rules_repaired, self.loop.request_firewall_check),
             self._remove_unused_bundles,
             self._follow_rollbacks,
             self._remove_disposable_volumes,
-            partial(
-                self._mounter.host_paths.report_unassigned,
-                lambda: cluster.state,
-                changed,
-                partial(cluster.membership.publish, HOST_PATHS_KEY),
-            ),
-            partial(self._secrets.run, changed, self.loop.send_signal),
-            partial(self._templates.run, cluster.node_id, lambda: cluster.state, changed),
+            partial(self._secrets.delivery.run, changed, self.loop.send_signal),
+            partial(self._secrets.templates.run, cluster.node_id, lambda: cluster.state, changed),
         ]
 
     @override
     async def stop(self) -> None:
         # Tasks outlive a restart of the agent, but not one of the host.
-        if self.loop.local_tasks() and await is_shutting_down():
+        if self._table.local_tasks() and await is_shutting_down():
             log.info("host_shutting_down")
             await self.loop.stop_tasks_for_shutdown()
-            await self.evidence.recorder.wait_for_records()
+            await self._evidence.recorder.wait_for_records()
 
     @override
     def problems(self) -> list[str]:
@@ -242,7 +192,11 @@ class TasksComponent(AgentComponent):
             *([self.ranges.problem] if self.ranges.problem else []),
         ]
         problems += unenforced_policy_problems(state, node_id) if self._lacks_network_policy else ()
-        return [*problems, *subnet_exhaustion_warnings(state, node_id, self.ranges.tasks), *self._secrets.problems()]
+        return [
+            *problems,
+            *subnet_exhaustion_warnings(state, node_id, self.ranges.tasks),
+            *self._secrets.delivery.problems(),
+        ]
 
     @override
     def counters(self) -> CounterGroups:
@@ -269,15 +223,16 @@ class TasksComponent(AgentComponent):
         return consensus.is_cluster_formed and consensus.raft.lost_tail is None
 
     def _publish(self, task: TaskId, status: TaskStatus | None) -> None:
-        self._cluster.membership.publish_task(task, self.evidence.recorder.attach_last_crash(task, status))
-        self._secrets.on_task_status(task, status)
+        self._cluster.membership.publish_task(task, self._evidence.recorder.attach_last_crash(task, status))
+        self._secrets.delivery.on_task_status(task, status)
 
     def _on_task_step(self, known: LocalTaskState, event: Event) -> None:
-        self.evidence.recorder.on_task_step(known, event)
+        self._evidence.recorder.on_task_step(known, event)
         self._logs.on_task_step(known)
 
-    def _redact(self, text: str, task: Task) -> str:
-        return redact_message(text, task, self._templates.cached_template(task), self._secrets.plaintext_secrets(task))
+    def _compute_observation_s(self, task: Task) -> float:
+        default = self._config.scheduling.observation
+        return observation_window_s(self._cluster.state, task, default, is_inherited=task.id in self._inherited)
 
     def _on_crash(self, evidence: TaskEvidence) -> None:
         has_failed = any(crash.is_failure for crash in evidence.crashes)
@@ -291,35 +246,35 @@ class TasksComponent(AgentComponent):
         await self._is_current.wait()
         cluster = self._cluster
         async with asyncio.TaskGroup() as group:
-            group.create_task(remove_unused_images(self.runtime, cluster.node_id, lambda: cluster.state))
+            group.create_task(remove_unused_images(self._runtime, cluster.node_id, lambda: cluster.state))
             await self._prepuller.run(cluster.node_id, lambda: cluster.state, cluster.consensus.replica.changed)
 
     async def _remove_unused_bundles(self) -> None:
         """Remove the unpacked relative paths that neither a service nor a container here has any more."""
         await self._is_current.wait()
         kept: set[str] | None = None
-        with subscribe_to_signals(self._cluster.consensus.replica.changed, self.loop.tasks_released) as changed:
+        with subscribe_to_signals(self._cluster.consensus.replica.changed, self._table.tasks_released) as changed:
             while True:
                 changed.clear()
-                templates = [task.template for task in self.loop.local_tasks()]
+                templates = [task.template for task in self._table.local_tasks()]
                 templates += [stored.value.spec.template for stored in self._cluster.state.services.values()]
                 used: set[str] = set()
                 for template in templates:
                     used.update(file.value for file in template.files if file.path)
-                containers = self.loop.active_containers()
+                containers = self._table.active_containers()
                 if used != kept and containers is not None and all(container.task for container in containers):
                     kept = used
-                    await self.bundles.remove_all_except(used)
+                    await self._bundles.remove_all_except(used)
                 await asyncio.sleep(BUNDLE_SWEEP_S)
                 await changed.wait()
 
     async def _follow_rollbacks(self) -> None:
         await self._is_current.wait()
-        await self._mounter.follow_rollbacks(self._cluster.consensus.replica.changed)
+        await self.mounter.follow_rollbacks(self._cluster.consensus.replica.changed)
 
     async def _remove_disposable_volumes(self) -> None:
         await self._is_current.wait()
-        await self._mounter.remove_disposable_volumes(self._cluster.consensus.replica.changed)
+        await self.mounter.remove_disposable_volumes(self._cluster.consensus.replica.changed)
 
     async def _catch_up(self) -> None:
         """Wait until a leader has confirmed this node's state. If none responds, resume the last known tasks."""
@@ -345,8 +300,7 @@ class TasksComponent(AgentComponent):
         self.facts.mark_tasks_reported()
 
     async def _prepare_for_tasks(self, *, is_current: bool) -> None:
-        for prerequisite in self.prerequisites:
-            await prerequisite(is_current)
+        await self._network.prepare_for_tasks(is_current=is_current)
         self._inherited = frozenset(task.id for task in self._cluster.state.tasks_on(self._cluster.node_id))
 
     async def _follow_assignments(self) -> None:
@@ -371,8 +325,8 @@ class TasksComponent(AgentComponent):
         """Delete the files of tasks that were removed while the agent was down, and the keys of ended tasks."""
         await self._is_current.wait()
         state = self._cluster.state
-        self._secrets.remove_all_except({*state.tasks, *state.unreadable_tasks()})
-        await self._keys.forget_ended_tasks(self._cluster.consensus.replica.changed)
+        self._secrets.delivery.remove_all_except({*state.tasks, *state.unreadable_tasks()})
+        await self._secrets.keys.forget_ended_tasks(self._cluster.consensus.replica.changed)
 
     def _network_of(self, service: ServiceId) -> ContainerNetwork:
         state = self._cluster.state
@@ -384,3 +338,11 @@ class TasksComponent(AgentComponent):
         links = ISOLATED_MAC_PREFIX if stored is not None and stored.value.spec.isolated else ""
         subnet = get_node_subnet(state, self._cluster.node_id, self.ranges.tasks)
         return ContainerNetwork(dns_server_ip(self.ranges.virtual), subnet, links)
+
+
+async def _call_on_signal(signal: ChangeSignal, action: Callable[[], None]) -> None:
+    with subscribe_to_signals(signal) as woken:
+        while True:
+            await woken.wait()
+            woken.clear()
+            action()

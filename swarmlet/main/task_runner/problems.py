@@ -1,17 +1,17 @@
 """Publishes this node's problems through gossip. The local API reports additional ones."""
 
 import time
-from collections.abc import Callable
 from math import inf
 
 from typing_extensions import override
 
 from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import sleep_until_next_interval
+from swarmlet.agent.alert_readings import LatestAlertReadings
 from swarmlet.agent.component import AgentComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.features.logs.component import LogsComponent
-from swarmlet.model.observed import NODE_PROBLEMS_KEY, NodeAlertReadings, NodeProblems
+from swarmlet.model.observed import NODE_PROBLEMS_KEY, NodeProblems
 from swarmlet.network.routing.reports import DataPlaneReports
 from swarmlet.node.loop import NodeReconciler
 
@@ -28,8 +28,7 @@ class NodeProblemsComponent(AgentComponent):
         self._agent = agent
         self._tasks = agent.get(NodeReconciler)
         self._reports = agent.get(DataPlaneReports)
-        self.readings: Callable[[], NodeAlertReadings] = NodeAlertReadings
-        """Returns the measurements that alert rules need. The alerts feature sets it."""
+        self._readings = agent.get(LatestAlertReadings)
 
     @override
     def loops(self) -> list[Loop]:
@@ -51,7 +50,7 @@ class NodeProblemsComponent(AgentComponent):
                 ports={problem.published.port: problem.reason for problem in self._reports.port_problems},
                 disk_failed=time.monotonic() - disk_failed_at < DISK_STEADY_S,
                 log_sink=agent.get(LogsComponent).shipper.failure,
-                readings=self.readings(),
+                readings=self._readings.current,
             )
             if current != published:
                 agent.membership.publish(NODE_PROBLEMS_KEY, current if current != NodeProblems() else None)

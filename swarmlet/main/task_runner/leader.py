@@ -9,8 +9,8 @@ from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty
-from swarmlet.features.tasks.component import TasksComponent
 from swarmlet.features.volumes.controller import VolumeController
+from swarmlet.main.task_runner.tasks import TasksComponent
 from swarmlet.node.config import Config
 from swarmlet.workloads.controllers.outcome import ControllerSettings
 from swarmlet.workloads.leader.downtimes import NodeDowntimeTracker

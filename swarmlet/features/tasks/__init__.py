@@ -1,1 +1,0 @@
-"""Running tasks: connects the core's task runner, controllers and data plane to secrets, volumes and images."""
