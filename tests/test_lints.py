@@ -115,8 +115,11 @@ def find_late_assignments(source: str) -> list[int]:
 
     lines = set()
     for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-            owner = resolve_name(node.value, {})
+        targets = node.targets if isinstance(node, ast.Assign) else []
+        for target in targets:
+            if not isinstance(target, ast.Attribute):
+                continue
+            owner = resolve_name(target.value, {})
             is_setting = node in configuring and owner.startswith("self.")
             if owner != "self" and not is_setting:
                 lines.add(node.lineno)
