@@ -57,9 +57,7 @@ class ClusterState:
     unreadable: dict[str, UnreadableObject]
     """Objects written by a newer release, by key. Their decodable parts are in the tables as usual."""
 
-    def __init__(self, local_node_name: str = "") -> None:
-        self.local_node_name = local_node_name
-        """The node that holds this copy. It is not replicated."""
+    def __init__(self) -> None:
         self.text_keys: TextKeys = NoTextKeys()
         """The keys with which this node decrypts the encrypted strings in stored objects (`stored_texts`)."""
         self._load_text_keys: Callable[[ClusterState], TextKeys] = lambda _: NoTextKeys()
@@ -242,8 +240,8 @@ class ClusterState:
         return state
 
     def create_empty(self) -> "ClusterState":
-        """Return a state without objects that has the same node name and decryption keys."""
-        other = ClusterState(self.local_node_name)
+        """Return a state without objects that has the same decryption keys."""
+        other = ClusterState()
         other._load_text_keys = self._load_text_keys
         other.text_keys = self.text_keys
         return other

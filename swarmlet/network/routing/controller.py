@@ -14,13 +14,14 @@ from swarmlet._util.supervision import LoopSupervisor
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
+from swarmlet.dataplane.ingress.canary_counter import CountsByTask
 from swarmlet.dataplane.protocol.messages import (
     ControlKind,
     DataPlaneConfig,
 )
 from swarmlet.dataplane.protocol.table import LOCAL_TASKS_KEY, PublishedAddress, StateVersion
 from swarmlet.model.encrypted_fields import TextSource
-from swarmlet.model.ids import TaskId
+from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.observed import ObservedState, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.network.routing.egress_policy import EgressPolicyBuilder
@@ -60,8 +61,13 @@ class DataPlaneController:
         tls_contexts: PeerTlsContexts,
         get_raft_log_identity: Callable[[], tuple[str, int, str]],
         decryptor: TextSource,
+        *,
+        needed: asyncio.Event,
+        get_certificates: Callable[[], CertificateFeed | None],
+        on_use: Callable[[ServiceId], None],
+        on_canary_counts: Callable[[CountsByTask], None],
     ) -> None:
-        """Create the controller.
+        """Prepare the controller, which starts no process yet. `DataPlaneReports` describes the two callbacks.
 
         Args:
             directory: The node's data directory.
@@ -69,11 +75,12 @@ class DataPlaneController:
             tls_contexts: The node's mTLS certificates and its rules for accepting other nodes.
             get_raft_log_identity: Identifies the Raft log. State revisions are comparable only within one log.
             decryptor: Decrypts the encrypted values in ingress rules, such as headers and password hashes.
+            needed: The controller sets it once this node needs the process.
+            get_certificates: Returns the source of TLS certificates, or None while this node serves no ingress.
         """
-        self.supervisor = DataPlaneSupervisor(directory, config, tls_contexts, self)
-        self.reports = DataPlaneReports(lambda: self.supervisor.writer)
-        self.certificates: CertificateFeed | None = None
-        """The source of TLS certificates for the ingress."""
+        self.supervisor = DataPlaneSupervisor(directory, config, tls_contexts, self, needed)
+        self.reports = DataPlaneReports(lambda: self.supervisor.writer, on_use, on_canary_counts)
+        self._get_certificates = get_certificates
         self.ingress_ports: tuple[int, ...] = ()
         """The cluster's ingress ports, even if this node does not serve them."""
         self._config = config
@@ -144,14 +151,6 @@ class DataPlaneController:
         """
         await wait_for_event(self.reports.rules_installed, RULES_WAIT_S)
 
-    def count_processes(self) -> int:
-        """Return the number of data plane processes that should be running."""
-        return self._config.cores if self.supervisor.needed.is_set() else 0
-
-    def request_reconcile(self) -> None:
-        """Have the tables derived and sent again, although the cluster state may not have changed."""
-        self._reconcile_requested.notify()
-
     def renew_certificates(self) -> None:
         """Send the node's current mTLS certificates to the data plane."""
         if self._sender is not None:
@@ -165,7 +164,7 @@ class DataPlaneController:
     def poll_canaries(self, latency_limits_s: Mapping[TaskId, float]) -> None:
         """Ask the data plane for the request counts of the canary tasks, given with their latency limits.
 
-        The response arrives later, through the callback `reports.on_canary_counts`.
+        The response arrives later, through the callback `on_canary_counts`.
         """
         if self._sender is not None:
             self._sender.send(ControlKind.CANARY_COUNTS_REQUEST, latency_limits_s)
@@ -208,8 +207,8 @@ class DataPlaneController:
         self._sender = RoutingTableSender(writer, self._config.node)
         self.renew_certificates()
         self.send_authorized_peers(self._tls_contexts.gate)
-        if self.certificates is not None:
-            self.certificates.reset_sent_state()
+        if (feed := self._get_certificates()) is not None:
+            feed.reset_sent_state()
         self._reconcile_requested.notify()
 
     def on_message(self, kind: str, fields: tuple[Any, ...]) -> None:
@@ -292,11 +291,12 @@ class DataPlaneController:
         """Send the changed ingress rules, and the TLS certificates for their hosts."""
         table = self._routes.table
         certificate_messages = []
-        if self.certificates is not None and table.rules:
+        feed = self._get_certificates()
+        if feed is not None and table.rules:
             # Signing certificates is slow, so it is done before the rules are sent. The rules open the HTTPS port, on
             # which handshakes fail until the certificates follow.
             hosts = {rule.host for rule in table.rules}
-            certificate_messages = list(self.certificates.pending_updates(state, hosts, self._is_caught_up))
+            certificate_messages = list(feed.pending_updates(state, hosts, self._is_caught_up))
 
         # A node without ingress ports gets no rules, since it may not be allowed to decrypt their headers.
         serves_ingress = self._config.http_port or self._config.https_port

@@ -69,9 +69,14 @@ class DataPlaneSupervisor:
     """Supervisor that starts, restarts and upgrades the node's data plane process."""
 
     def __init__(
-        self, directory: Path, setup: DataPlaneConfig, contexts: PeerTlsContexts, listener: ConnectionListener
+        self,
+        directory: Path,
+        setup: DataPlaneConfig,
+        contexts: PeerTlsContexts,
+        listener: ConnectionListener,
+        needed: asyncio.Event,
     ) -> None:
-        self.needed = asyncio.Event()
+        self.needed = needed
         """Set once the node has traffic to serve. No data plane process is started before that."""
         self.writer: asyncio.StreamWriter | None = None
         """The connection to a process that understands this agent's messages."""
