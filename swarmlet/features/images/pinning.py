@@ -62,7 +62,9 @@ class ImagePinner:
     """Pins the images of one request. It asks each upstream registry once, even if the transaction is retried."""
 
     def __init__(self, agent: AgentContext, principal: Principal, stack: StackName) -> None:
-        self._agent, self._principal, self._stack = agent, principal, stack
+        self._agent = agent
+        self._principal = principal
+        self._stack = stack
         self._outcomes: dict[_Lookup, _Outcome] = {}
         self.unverified: dict[str, str] = {}
         """By image: why its signature could not be verified."""
@@ -87,11 +89,14 @@ class ImagePinner:
         spec = spec.model_copy(update={"services": requested})
         lookups = {name: self._plan_lookup(service.template) for name, service in spec.services.items()}
         await self._run_lookups({lookup for lookup in lookups.values() if lookup}, is_dry_run)
-        self.warnings, services, refusals = [], {}, list[AdmissionRefusal]()
+        self.warnings = []
+        services = {}
+        refusals = list[AdmissionRefusal]()
         for name, service in spec.services.items():
             outcome = self._outcomes[lookup] if (lookup := lookups[name]) else _Outcome()
             outcome = self._keep_equivalent_pin(service, outcome)
-            template, written = self._apply(service.template, outcome), service.image_as_written
+            template = self._apply(service.template, outcome)
+            written = service.image_as_written
             manifest = outcome.image.manifest if outcome.image else self._find_recorded(template)
             architectures = list_architectures(manifest) if manifest else None
             services[name] = service.model_copy(
@@ -135,7 +140,8 @@ class ImagePinner:
 
     def _keep_equivalent_pin(self, service: ServiceSpec, outcome: _Outcome) -> _Outcome:
         """Keep a service's digest if its tag has moved only for platforms that no node has."""
-        stored, resolved = self._state.services.get(service_id(self._stack, service.name)), outcome.image
+        stored = self._state.services.get(service_id(self._stack, service.name))
+        resolved = outcome.image
         if stored is None or resolved is None or "@" in service.template.image:
             return outcome
         deployed = stored.value.spec.template
@@ -148,7 +154,8 @@ class ImagePinner:
         return outcome
 
     def _has_moved(self, written: ServiceSpec, pinned: ServiceSpec) -> bool:
-        template, stored = written.template, self._state.services.get(service_id(self._stack, written.name))
+        template = written.template
+        stored = self._state.services.get(service_id(self._stack, written.name))
         if stored is None or template.pull_policy is not PullPolicy.MISSING or _is_pushed_name(template.image):
             return False
         deployed = stored.value.spec
@@ -163,7 +170,8 @@ class ImagePinner:
             self.warnings.append(f"{id_}: the deploy will scan its new image, and the policy may then reject it")
 
     def _plan_lookup(self, template: TaskTemplate) -> _Lookup | None:
-        name, policy = template.image, effective_policy(self._state, self._stack)
+        name = template.image
+        policy = effective_policy(self._state, self._stack)
         image = ImageReference.parse(name)
         if image is None or not may_pull_image(self._principal, self._stack, name):
             return None
@@ -195,7 +203,8 @@ class ImagePinner:
                     group.create_task(run(lookup))
 
     async def _is_only_on_nodes(self, lookup: _Lookup) -> bool:
-        image, images = ImageReference.parse(lookup.name), self._agent.get(ImageServices)
+        image = ImageReference.parse(lookup.name)
+        images = self._agent.get(ImageServices)
         assert image is not None
         if is_pushed(image.repository) or image.repository in self._state.image_manifests:
             return False
@@ -216,7 +225,9 @@ class ImagePinner:
         return preloaded.is_advertised(lookup.name) or await preloaded.is_on_any_node(lookup.name)
 
     def _apply(self, template: TaskTemplate, outcome: _Outcome) -> TaskTemplate:
-        name, resolved, warning = template.image, outcome.image, ""
+        name = template.image
+        resolved = outcome.image
+        warning = ""
         if resolved is not None:
             if resolved.stale_reason:
                 warning = f"{name}: using the cluster's cached image, because {resolved.stale_reason}"
@@ -230,7 +241,8 @@ class ImagePinner:
             if isinstance(outcome.error, DEFINITE_ERRORS):
                 is_preloaded = not outcome.is_missing  # the nodes were asked
             if kept is not template and not _is_pushed_name(name):
-                template, warning = kept, f"{name}: keeping the deployed image, because {outcome.error}"
+                template = kept
+                warning = f"{name}: keeping the deployed image, because {outcome.error}"
             elif not _is_pushed_name(name) and not is_preloaded:
                 warning = f"{name} was not resolved, so each node will try to pull it: {outcome.error}"
         if warning and warning not in self.warnings:
@@ -263,16 +275,17 @@ class ImagePinner:
 
     def _check_architectures(self, service: ServiceSpec, manifest: ImageManifest) -> str:
         """Return why the service cannot have an image: it fits no node, or not the nodes that run the service now."""
-        snapshot, supported = self._agent.take_snapshot(), list_architectures(manifest)
+        snapshot = self._agent.take_snapshot()
+        supported = list_architectures(manifest)
         anywhere = service.model_copy(
             update={"placement": service.placement.model_copy(update={"architectures": None})}
         )
-        architectures = {
-            node.id: normalize_architecture(seen.facts.architecture)
-            for node in snapshot.nodes_up()
-            if (seen := snapshot.observed.nodes.get(node.id)) and seen.facts and seen.facts.architecture
-            if snapshot.eligibility.allows_service(node, anywhere)
-        }
+        architectures = {}
+        for node in snapshot.nodes_up():
+            observed = snapshot.observed.nodes.get(node.id)
+            facts = observed.facts if observed else None
+            if facts and facts.architecture and snapshot.eligibility.allows_service(node, anywhere):
+                architectures[node.id] = normalize_architecture(facts.architecture)
         unfit = {node for node in architectures if supported is not None and architectures[node] not in supported}
         if not unfit:
             return ""
@@ -281,7 +294,8 @@ class ImagePinner:
         problem = f"{service.template.image} is built for {offered}, and cannot run on {names}"
         fitting = next((architectures[node] for node in architectures if node not in unfit), "")
         id_ = service_id(self._stack, service.name)
-        if fitting and not any(task.service == id_ for node in unfit for task in self._state.tasks_on(node)):
+        runs_on_unfit_node = any(stored.value.node in unfit for stored in self._state.all_tasks_of(id_))
+        if fitting and not runs_on_unfit_node:
             if service.mode is ServiceMode.GLOBAL:
                 self.warnings.append(f"{id_} skips some nodes: {problem}")
             return ""
