@@ -132,7 +132,10 @@ class ImageTag(StoredModel, key=IMAGE_TAGS + "{repository}:{tag}"):
     digest: Digest
     updated_at: float
     is_loaded: bool = False
-    """The tag was loaded from an archive under an upstream name. It is kept and backed up like a pushed image."""
+    """The tag was loaded from an archive under an upstream name.
+
+    It is kept, replicated and backed up like a pushed image.
+    """
 
 
 class ImageRoots(StoredModel, key=IMAGE_ROOTS + "lock"):

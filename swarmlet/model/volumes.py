@@ -30,7 +30,10 @@ DEPLOY_SNAPSHOT_PREFIX = "before-revision-"
 REPLACED_SNAPSHOT_PREFIX = "before-epoch-"
 """Names a snapshot of the data that a restore has replaced. The name ends with the new epoch."""
 POINT_SNAPSHOT_PREFIX = "point-"
-"""Names one of the periodic snapshots ("points in time") of a btrfs volume. The name ends with its Unix time."""
+"""Names one of the periodic snapshots ("points in time") of a btrfs volume.
+
+The name ends with its Unix time, rounded up.
+"""
 RESERVE_SHARE = 0.1
 """The fraction of a disk that stays free for the services, within the two limits below."""
 RESERVE_BYTES_MIN = 32 << 20

@@ -80,8 +80,8 @@ def decrypt(state: ClusterState, vault: Vault, location: str, ciphertext: bytes)
 def keys_for_backup(state: ClusterState, vault: Vault) -> dict[str, str]:
     """Return the plaintext state keys to include in a backup, by id.
 
-    Raises `NoDataKey`. Without them the backup would be unreadable once the voters are lost. They are not needed if a
-    backup recipient is configured, whose own key can decrypt the backup.
+    Without them the backup would be unreadable once the voters are lost. They are not needed if a backup recipient is
+    configured, whose own key can decrypt the backup. Raises `NoDataKey`.
     """
     stored_keys = state.tables[STATE_KEYS].objects
     if not stored_keys or get_backup_recipients(state):
