@@ -108,7 +108,7 @@ class DataPlaneController:
         state, the state observed by gossip, and the statuses of this node's tasks.
         """
 
-        async def reconcile_on_change() -> None:
+        async def follow_routes() -> None:
             with subscribe_to_signals(self._reconcile_requested, *signals) as changed:
                 while True:
                     changed.clear()
@@ -119,7 +119,7 @@ class DataPlaneController:
             group.create_task(self.supervisor.run())
             # The decryptor fetches missing header values in the background, and then asks for the rules to be resent.
             group.create_task(self._loops.run(partial(self._header_decryptor.run, self._reconcile_requested.notify)))
-            await self._loops.run(reconcile_on_change)
+            await self._loops.run(follow_routes)
 
     def reconfigure(self, config: DataPlaneConfig) -> None:
         """Replace the data plane process with one that uses the new settings. The IP ranges must stay the same."""
@@ -234,7 +234,7 @@ class DataPlaneController:
         """Derive this node's routes from the cluster state, and send the changes to the data plane."""
         update = self._routes.update(state, observed, statuses, self._is_running_tasks)
 
-        # The data plane process is started only once it has a port or an ingress rule to serve.
+        # Even without service discovery, the data plane process is needed once there is a port or an ingress rule.
         if self._routes.table.routes or self._routes.table.rules:
             self.supervisor.needed.set()
         # All routes are derived again once a minute. That is also the time to retry an upgrade of the data plane

@@ -107,7 +107,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
             if caller.addresses and covers_port:
                 address_ranges.append(caller.addresses)
         allowed = intersect_ranges(address_ranges, ())
-        # If no address is allowed, the rule stays and denies. Otherwise a rule with a shorter prefix would get its
+        # If no address is allowed, the rule stays and denies. Without it, a rule with a shorter prefix would get its
         # paths.
         rule = rule._replace(allow_from=allowed, denial="" if allowed else NO_CLIENT_ALLOWED)
     return _prepend_middleware(rule, policy)

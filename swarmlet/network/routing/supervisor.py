@@ -72,7 +72,7 @@ class DataPlaneSupervisor:
         self, directory: Path, setup: DataPlaneConfig, contexts: PeerTlsContexts, listener: ConnectionListener
     ) -> None:
         self.needed = asyncio.Event()
-        """Set once the node has traffic to serve. No data plane process is started before that."""
+        """Set once the node has DNS or traffic to serve. No data plane process is started before that."""
         self.writer: asyncio.StreamWriter | None = None
         """The connection to a process that understands this agent's messages."""
         self.pid = 0
