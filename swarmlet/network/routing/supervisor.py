@@ -77,7 +77,7 @@ class DataPlaneSupervisor:
         needed: asyncio.Event,
     ) -> None:
         self.needed = needed
-        """Set once the node has traffic to serve. No data plane process is started before that."""
+        """Set once the node has DNS or traffic to serve. No data plane process is started before that."""
         self.writer: asyncio.StreamWriter | None = None
         """The connection to a process that understands this agent's messages."""
         self.pid = 0
