@@ -53,7 +53,7 @@ def merge_settings(settings: list[str] | None, **options: str) -> list[str]:
 def finish_installation(config: "Config", start: bool, success_message: str, **fields: str) -> None:
     """Warn of host problems, start the agent if `start` is set, and print the result.
 
-    `success_message` is the success message; `fields` are added to JSON and YAML output.
+    `fields` are added to JSON and YAML output.
     """
     from swarmlet.api.relay import SYSTEM_SOCKET, USER_SOCKETS
     from swarmlet.features.machines.install.service import start_agent

@@ -1,7 +1,7 @@
 """Removing a machine: drain it, take its vote, uninstall swarmlet, and delete the node.
 
 The node's record is deleted last, because it holds the SSH destination that an interrupted removal needs to resume.
-Nothing is deleted until the host is confirmed to be that node, and to hold no only copy of any data.
+Nothing is deleted until the host is confirmed to be that node, and all of its data also exists elsewhere.
 """
 
 from collections.abc import Iterator
