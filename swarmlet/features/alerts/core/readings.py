@@ -66,7 +66,7 @@ def tasks_near_memory_limit(
 ) -> dict[TaskId, int]:
     """Return the memory usage in percent of each task that is near its limit.
 
-    Tasks in `already_near_limit` were already near it, and stay listed until they fall below a lower threshold.
+    Tasks in `already_near_limit` stay listed until they fall below a lower threshold.
     """
     percents = {}
     for task, limit in limits.items():

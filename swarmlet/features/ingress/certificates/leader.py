@@ -1,4 +1,4 @@
-"""The leader's certificate duty: ACME orders (`order_manager`), the internal CA, and the data keys for secrets."""
+"""The leader's certificate duty: ACME orders (`ordering`), the internal CA, and the data keys for secrets."""
 
 from collections.abc import Callable
 from functools import partial
