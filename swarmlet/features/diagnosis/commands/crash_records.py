@@ -29,22 +29,26 @@ EXIT_CAUSE_TEXTS = {
 
 
 def fetch_crash_records(
-    client: ApiClient, target: str | None, everything: bool, limit: int = RECORDS_MAX
+    client: ApiClient, target: str | None, include_normal_exits: bool, limit: int = RECORDS_MAX
 ) -> list[TaskSnapshotView]:
     """Fetch the exit records of a task, replica, service or stack, newest first.
 
-    `everything` includes normal exits. Unavailable records are reported on standard error.
+    Unavailable records are reported on standard error.
     """
+    # A target without a dot is a task id or a stack. With a dot, it is STACK.SERVICE or STACK.SERVICE.REPLICA.
     if target is None or "." not in target:
         task = target if TASK_ID.fullmatch(target or "") else None
         page = client.call(
-            LIST_CRASHES, query=CrashesQuery(stack=None if task else target, task=task, all=everything, limit=limit)
+            LIST_CRASHES,
+            query=CrashesQuery(stack=None if task else target, task=task, all=include_normal_exits, limit=limit),
         )
     else:
-        page = client.call(LIST_CRASHES, query=CrashesQuery(service=target, all=everything, limit=limit))
+        page = client.call(LIST_CRASHES, query=CrashesQuery(service=target, all=include_normal_exits, limit=limit))
+        # The API cannot filter by replica, so fetch the service's records and filter them here.
         if not page.items and (replica := REPLICA_NAME.fullmatch(target)):
             page = client.call(
-                LIST_CRASHES, query=CrashesQuery(service=replica["service"], all=everything, limit=RECORDS_MAX)
+                LIST_CRASHES,
+                query=CrashesQuery(service=replica["service"], all=include_normal_exits, limit=RECORDS_MAX),
             )
             page.items = [record for record in page.items if str(record.slot) == replica["number"]][:limit]
     for missing in page.missing:
@@ -65,11 +69,13 @@ def format_crash_record(view: TaskSnapshotView) -> Iterator[str]:
         fields.append(("unknown", gap))
     for title, text in fields:
         for number, line in enumerate(text.splitlines()):
+            # Only the first line of a field shows its title.
             yield f"  {'' if number else title:<12}{line}"
     if record.lines:
         yield "  last lines"
     for log_line in record.lines:
-        yield f"    {time.strftime('%H:%M:%S', time.localtime(log_line.at))} {log_line.stream[3:]}  {log_line.text}"
+        time_of_day = time.strftime("%H:%M:%S", time.localtime(log_line.at))
+        yield f"    {time_of_day} {log_line.stream.removeprefix('std')}  {log_line.text}"
 
 
 def format_run_time(record: TaskSnapshot) -> str:
@@ -78,6 +84,7 @@ def format_run_time(record: TaskSnapshot) -> str:
 
 
 def _lifecycle_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
+    """Yield (title, text) pairs about how the task ran and ended, and about its probes."""
     if (end := record.end) is not None:
         yield "exit", end.reason + ("; it ignored its stop signal and was killed" if end.ignored_stop_signal else "")
         yield "ended by", EXIT_CAUSE_TEXTS[end.by]
@@ -96,22 +103,27 @@ def _lifecycle_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
 
 
 def _usage_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
-    gauges = record.gauges
-    sizes = {"used": gauges.memory_bytes, "peak": gauges.memory_peak_bytes, "limit": gauges.memory_limit_bytes}
-    events = {f"{name} events": count or None for name, count in gauges.memory_events.items()}
+    """Yield (title, text) pairs about the task's memory, processes, open files and CPU."""
+    usage = record.gauges
+    sizes = {"used": usage.memory_bytes, "peak": usage.memory_peak_bytes, "limit": usage.memory_limit_bytes}
+    events = {f"{name} events": count or None for name, count in usage.memory_events.items()}
     yield "memory", _format_metrics(**{name: format_size(size) for name, size in sizes.items() if size}, **events)
-    refused = gauges.forks_refused or None
+    refused = usage.forks_refused or None
     yield (
         "processes",
-        _format_metrics(used=gauges.pids, peak=gauges.pids_peak, limit=gauges.pids_limit, refused=refused),
+        _format_metrics(used=usage.pids, peak=usage.pids_peak, limit=usage.pids_limit, refused=refused),
     )
-    yield "open files", _format_metrics(used=gauges.open_files, limit=gauges.open_files_limit)
-    if gauges.cpu_periods_throttled:
-        yield "CPU", f"throttled in {gauges.cpu_periods_throttled} of {gauges.cpu_periods} periods"
+    yield "open files", _format_metrics(used=usage.open_files, limit=usage.open_files_limit)
+    if usage.cpu_periods_throttled:
+        yield "CPU", f"throttled in {usage.cpu_periods_throttled} of {usage.cpu_periods} periods"
 
 
 def _environment_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
-    yield "pressure", _format_metrics(**{name: f"{part:.0f} %" for name, part in record.pressure if part is not None})
+    """Yield (title, text) pairs about the task's node, disks, dependencies and network calls."""
+    yield (
+        "pressure",
+        _format_metrics(**{name: f"{percent:.0f} %" for name, percent in record.pressure if percent is not None}),
+    )
     for disk in record.disks:
         notes = (", read-only" if disk.read_only else "") + (", no free inodes" if disk.free_inodes == 0 else "")
         free = f"{format_size(disk.free_bytes)} of {format_size(disk.size_bytes)} free"
@@ -133,4 +145,5 @@ def _environment_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
 
 
 def _format_metrics(**named: object) -> str:
+    """Format the metrics as "name value, name value", leaving out those that are None."""
     return ", ".join(f"{name} {value}" for name, value in named.items() if value is not None)

@@ -47,17 +47,18 @@ def diagnose(target: TargetArgument = None, bundle: BundleOption = None, timeout
 
 
 def _write_support_bundle(query: TargetQuery, file: Path) -> DiagnosisView:
+    """Fetch a diagnosis with all its underlying facts, write that to a file, and return the diagnosis alone."""
     if file.is_symlink() or (file.exists() and not file.is_file()):
         raise ActionFailed("BundleNotWritten", f"{file} is not a regular file: choose another path")
-    whole = connect().call(GET_DIAGNOSIS_BUNDLE, query=query)
+    bundle = connect().call(GET_DIAGNOSIS_BUNDLE, query=query)
     try:
-        write_atomically(file, whole.model_dump_json(indent=2).encode())
+        write_atomically(file, bundle.model_dump_json(indent=2).encode())
     except OSError as error:
         raise ActionFailed(
             "BundleNotWritten", f"{file} can't be written ({error.strerror}): choose another path"
         ) from None
     print(f"wrote {file}; it holds the tasks' last log lines, so read it before you share it", file=sys.stderr)
-    return DiagnosisView.from_sources(whole)
+    return DiagnosisView.from_sources(bundle)
 
 
 def _format_diagnosis(diagnosis: DiagnosisView, target: str | None) -> Iterator[str]:
@@ -72,16 +73,17 @@ def _format_diagnosis(diagnosis: DiagnosisView, target: str | None) -> Iterator[
 
 
 def _format_finding(finding: FailureCauseView) -> Iterator[str]:
+    """Yield a finding's verdict, and then its sections. Only the first line of a section shows the title."""
     yield finding.verdict
-    others = ", ".join(subject for subject in finding.affects if subject != finding.subject)
-    parts = {
+    other_services = ", ".join(subject for subject in finding.affects if subject != finding.subject)
+    sections = {
         "evidence": finding.evidence,
         "cause": [NO_CAUSE if finding.confidence == "none" else f"{finding.cause} ({finding.confidence} confidence)"],
         "chain": [*finding.chain[:1], *(f"so {step}" for step in finding.chain[1:])],
-        "affects": [others] if others else [],
+        "affects": [other_services] if other_services else [],
         "fix": [finding.advice],
         "next": [finding.command],
     }
-    for title, lines in parts.items():
+    for title, lines in sections.items():
         for number, line in enumerate(lines):
             yield f"  {'' if number else title:8}  {line}"

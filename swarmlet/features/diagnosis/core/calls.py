@@ -17,6 +17,7 @@ LOOPBACK_PREFIXES = ("127.", "[::1]")
 CALL_ERRORS = (RootCause.UNKNOWN_HOSTNAME, RootCause.DEPENDENCY_MISSING, RootCause.UPSTREAM_TIMEOUT)
 _HOST = re.compile(r"[a-z0-9_][a-z0-9_.-]*")
 _PORT = re.compile(r"(?:[a-z)]:|\.\d{1,3}:|port[ =])(\d{2,5})\b")
+"""Matches the port in `host:5432`, `10.0.0.1:5432`, `port 5432` and `port=5432`."""
 
 
 def find_called_services(case: TaskUnderDiagnosis) -> tuple[str, ...]:
@@ -33,7 +34,10 @@ def find_called_services(case: TaskUnderDiagnosis) -> tuple[str, ...]:
 
 
 def find_call_errors(case: TaskUnderDiagnosis) -> list[DiagnosticClue]:
-    """Return the messages that claim a failed outgoing call. The task's own probes do not count."""
+    """Return the task's error messages that report a failed outgoing call.
+
+    A probe's connection error is about the task itself, so it counts only if it names another service.
+    """
     errors = []
     for cause in CALL_ERRORS:
         clue = case.clues.get(cause)
@@ -44,8 +48,8 @@ def find_call_errors(case: TaskUnderDiagnosis) -> list[DiagnosticClue]:
     return errors
 
 
-def list_claims(service: ServiceFacts) -> list[RootCause | None]:
-    """Return the causes that the output of a service's running tasks claims."""
+def list_logged_causes(service: ServiceFacts) -> list[RootCause | None]:
+    """Return the root cause that each log line of a service's running tasks suggests, or None for that line."""
     texts = []
     for task in service.tasks:
         if task.now:
@@ -60,7 +64,8 @@ def extract_hosts(text: str) -> list[str]:
 
 def extract_port(text: str) -> int | None:
     """Return the last port number mentioned in the text, if any."""
-    ports = _PORT.findall(text.lower().partition(', host: "')[0])  # nginx appends the request's headers
+    # Cut off the request's Host header, which nginx appends to its errors and which may contain another port.
+    ports = _PORT.findall(text.lower().partition(', host: "')[0])
     return int(ports[-1]) if ports else None
 
 
@@ -72,7 +77,7 @@ def find_mentioned_services(case: TaskUnderDiagnosis, text: str) -> list[Service
         for service in case.facts.services_by_name.get(host, ()):
             if service.id == caller.id:
                 continue
-            # A name without a dot is ambiguous: many unrelated stacks have a `db`.
+            # A name without a dot must be in the caller's stack or networks, since many stacks have a `db`.
             if "." in host or service.stack == caller.stack or share_network(caller, service):
                 services[service.id] = service
     return list(services.values())
@@ -92,7 +97,7 @@ def share_network(one: ServiceFacts, other: ServiceFacts) -> bool:
 
 
 def find_connection_error_clue(case: TaskUnderDiagnosis, *causes: RootCause) -> DiagnosticClue | None:
-    """Return the first message that claims a failed outgoing call of these kinds."""
+    """Return the task's first error message about a failed outgoing call that suggests one of `causes`."""
     for clue in find_call_errors(case):
         if clue.cause in causes:
             return clue
@@ -100,30 +105,37 @@ def find_connection_error_clue(case: TaskUnderDiagnosis, *causes: RootCause) -> 
 
 
 def find_refused_connection(case: TaskUnderDiagnosis, *reasons: RefusalReason) -> RefusedConnection | None:
-    """Return the latest recent connection that was refused for one of these reasons.
+    """Return the task's latest relevant outgoing connection that its node's proxy refused for one of `reasons`.
 
-    A ready task must have been refused several times. Once is enough while the callee has no ready task, since such
-    calls wait and so repeat slowly. Refusals stay relevant for longer while the callee's port is still closed.
+    A ready task must have been refused several times. One refusal is enough while the called service has no ready task,
+    since such calls wait and therefore repeat slowly. Refusals stay relevant for longer while the called port is still
+    closed.
     """
     candidates = []
     for refused in case.run.refused:
         if refused.reason not in reasons or refused.to == case.service.id:
             continue
-        if _is_current(case, refused):
+        if _is_ongoing_refusal(case, refused):
             candidates.append(refused)
             continue
-        if not case.is_failing and (_is_down(case, refused.to) or _is_still_closed(case, refused)):
+        if not case.is_failing and (_is_down(case, refused.to) or _is_refused_port_still_closed(case, refused)):
             candidates.append(refused)
     return max(candidates, key=lambda refused: refused.at, default=None)
 
 
-def _is_current(case: TaskUnderDiagnosis, refused: RefusedConnection) -> bool:
+def _is_ongoing_refusal(case: TaskUnderDiagnosis, refused: RefusedConnection) -> bool:
+    """Return whether a connection was refused in the last seconds of the run: repeatedly, if the task is ready."""
     return case.run.at - refused.at <= REFUSAL_AGE_MAX_S and (case.is_failing or refused.count >= REPEATS_MIN)
 
 
-def _is_still_closed(case: TaskUnderDiagnosis, refused: RefusedConnection) -> bool:
+def _is_refused_port_still_closed(case: TaskUnderDiagnosis, refused: RefusedConnection) -> bool:
+    """Return whether connections were recently and repeatedly refused by a port that is still not served."""
     is_recent = case.run.at - refused.at <= RECENT_WORK_S and refused.count >= REPEATS_MIN
-    return is_recent and refused.reason is RefusalReason.UNREACHABLE and not serves_at(case, refused.to, refused.port)
+    return (
+        is_recent
+        and refused.reason is RefusalReason.UNREACHABLE
+        and not is_serving_port(case, refused.to, refused.port)
+    )
 
 
 def find_listeners(case: TaskUnderDiagnosis, service: str) -> list[str]:
@@ -136,7 +148,7 @@ def find_listeners(case: TaskUnderDiagnosis, service: str) -> list[str]:
     return sorted(addresses)
 
 
-def serves_at(case: TaskUnderDiagnosis, service: str, port: int) -> bool:
+def is_serving_port(case: TaskUnderDiagnosis, service: str, port: int) -> bool:
     """Return whether the service is ready and other tasks can reach its port, as far as is known."""
     if (facts := case.facts.services.get(service)) is None:
         return True
@@ -147,7 +159,8 @@ def serves_at(case: TaskUnderDiagnosis, service: str, port: int) -> bool:
     if listening:
         return is_port_reachable(listening, port)
 
-    # An empty list shows a closed port only if a task with an address of its own was read completely.
+    # No listening socket was reported. That proves a closed port only if the node took a complete snapshot of a task
+    # that has its own IP address.
     addressed_tasks = [task for task in facts.tasks if task.status and task.status.address]
     is_known_closed = any(task.now and not task.now.missing for task in addressed_tasks)
     return not is_known_closed
@@ -159,6 +172,7 @@ def is_port_reachable(addresses: Iterable[str], port: int) -> bool:
 
 
 def _is_down(case: TaskUnderDiagnosis, callee: str) -> bool:
+    """Return whether the called service has a reported problem and no ready task."""
     service = case.facts.services.get(callee)
     return service is not None and bool(service.problem) and not any(task.is_ready for task in service.tasks)
 
@@ -166,6 +180,7 @@ def _is_down(case: TaskUnderDiagnosis, callee: str) -> bool:
 def find_failed_lookups(case: TaskUnderDiagnosis) -> list[DnsLookup]:
     """Return the task's failed DNS lookups, shortest name first, without the search domain variants."""
     lookups = [lookup for lookup in case.run.lookups if lookup.type == "A"]
+    # A resolver also tries `db.SEARCH-DOMAIN` for `db`, so skip each name that extends another looked-up name.
     variant_prefixes = tuple(f"{lookup.name}." for lookup in lookups)
     failed = []
     for lookup in lookups:

@@ -22,7 +22,8 @@ from swarmlet.features.diagnosis.core import requests
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, HostFacts, RevisionFacts, ServiceFacts, TaskFacts
 from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, RootCause
 from swarmlet.features.diagnosis.core.output import (
-    GIVING_UP,
+    EXIT_ANNOUNCEMENT,
+    SEVERITY_ERROR,
     LineGroup,
     count_logged_requests,
     group_lines,
@@ -44,22 +45,43 @@ from swarmlet.model.observed import Health, Phase
 USUAL_START_S = 5.0
 """A task is not considered late before it has run this long."""
 SINGLE_CRASH_RELEVANCE_S = 600.0
+"""A task that crashes only rarely counts as recovered once it has run this long."""
 LOOP_RESTARTS = 2
+"""A task with this many restarts is in a restart loop."""
 LOOP_RUN_S_MAX = 60.0
 """An exit with status 0 after a longer run is probably intentional."""
 FINAL_OUTPUT_WINDOW_S = 5.0
+"""Lines printed this shortly before a failing task's last line belong to its final output."""
 REPEATS_MIN = 3
-RECENT_S = 60.0
-AFTERWORDS_MAX = 6
+"""How often an error must occur to count as repeated."""
+RECENT_ERROR_WINDOW_S = 60.0
+LEVEL_PREFIX_CHARS = 60
+"""A line's log level is searched for in this many leading characters."""
+PROBE_LINES_MAX = 10
+DAY_S = 86_400
+# These penalties are subtracted from `EvidenceStrength.LOGGED` to get the weight of a clue.
+DISTANCE_PENALTY_MAX = 10
+"""A failing task's line loses one point for each line that follows it, up to this limit."""
+MINOR_LEVEL_PENALTY = 10
+READY_TASK_PENALTY = 10
+PROBE_OUTPUT_PENALTY = 15
+MESSAGES_AFTER_ERROR_MAX = 6
 """The number of other messages that may follow the error with which a program exits."""
-SHORTAGES = (RootCause.DISK_FULL, RootCause.OUT_OF_MEMORY, RootCause.OPEN_FILES_LIMIT, RootCause.READ_ONLY_PATH)
+RESOURCE_SHORTAGES = (
+    RootCause.DISK_FULL,
+    RootCause.OUT_OF_MEMORY,
+    RootCause.OPEN_FILES_LIMIT,
+    RootCause.READ_ONLY_PATH,
+)
 PROBE_SOURCE = "its probe returned"
+"""This and `NODE_SOURCE` are values of `DiagnosticClue.source`."""
 NODE_SOURCE = "its node reports"
 
 _HARMLESS = re.compile(r"(?i)\b(ignor(ed|ing)|continuing|skipping|falling back|using (the )?defaults?|optional)\b")
-DISCONNECT = re.compile(r"ConnectionResetError|BrokenPipeError|Exception occurred during processing of request")
+"""Matches a line in which the program says that it carries on despite an error."""
+CLIENT_DISCONNECT = re.compile(r"ConnectionResetError|BrokenPipeError|Exception occurred during processing of request")
 """Matches the start of a server's lines about a client that hung up, as TCP probes do."""
-_MINOR = re.compile(r"(?i)\b(warn|warning|info|notice|debug)\b")
+_MINOR_LOG_LEVEL = re.compile(r"(?i)\b(warn|warning|info|notice|debug)\b")
 _SUCCESS = re.compile(r"(?i)(?<!not )\b((re)?connected|connection established|listening on|ready to accept)\b")
 
 
@@ -80,8 +102,9 @@ class DiagnosticClue(Struct, frozen=True):
     source: str
     """Where the text came from, phrased as the start of a sentence."""
     weight: int = EvidenceStrength.LOGGED
+    """The strength of the clue, on the scale of `EvidenceStrength`."""
     is_dominant: bool = True
-    """Whether it is a failing task's last error, or such lines make up most of a ready task's output."""
+    """True for a failing task's last error, and for an error that dominates a ready task's output."""
     at: float = 0.0
 
     def __str__(self) -> str:
@@ -89,9 +112,11 @@ class DiagnosticClue(Struct, frozen=True):
 
 
 class _ClassifiedLine(NamedTuple):
+    """A log line with the root cause that it suggests."""
+
     line: OutputLine
     cause: RootCause | None
-    """The cause that the line claims, if any."""
+    """The root cause that the line's wording suggests, if any."""
 
     @property
     def reports_success(self) -> bool:
@@ -107,6 +132,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
     task: TaskFacts
     symptom: TaskSymptom
     run: TaskSnapshot
+    """The examined run of the task's container: a crash record, or a snapshot of the running container."""
 
     @property
     def host(self) -> HostFacts:
@@ -133,31 +159,34 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
 
     @cached_property
     def recent_lines(self) -> Sequence[OutputLine]:
-        """The output that describes the task's condition. For a ready task, that excludes its startup."""
+        """The lines to examine: all lines of a failing task, or the recent lines since a healthy task became ready."""
         if self.symptom is not TaskSymptom.NONE or self.task.status is None:
             return self.run.lines
         since = max(self.run.at - RECENT_WORK_S, self.task.status.changed_at)
-        return [line for line in self.run.lines if line.at >= since and not DISCONNECT.match(line.text)]
+        return [line for line in self.run.lines if line.at >= since and not CLIENT_DISCONNECT.match(line.text)]
 
     @cached_property
     def healthy_output(self) -> frozenset[str] | None:
         """The normalized output of the last healthy revision's tasks, or None if there is no record of it."""
         healthy_number = self.revision.healthy_before if self.revision else None
-        healthy_revisions = {known.revision for known in self.service.revisions if known.number == healthy_number}
+        healthy_revisions = {
+            revision.revision for revision in self.service.revisions if revision.number == healthy_number
+        }
         healthy_revisions.discard(self.task.revision)
 
-        texts = list(self.service.healthy_lines)
+        healthy_lines = list(self.service.healthy_lines)
         for task in self.service.tasks:
             if task.revision not in healthy_revisions:
                 continue
+            # Use the task's current run and its latest ended run, if they became ready.
             for run in (task.now, *task.crashes[:1]):
                 if run and run.was_ready:
-                    texts += [line.text for line in run.lines]
-        return frozenset(map(normalize_line, texts)) or None
+                    healthy_lines += [line.text for line in run.lines]
+        return frozenset(map(normalize_line, healthy_lines)) or None
 
     @cached_property
     def errors(self) -> list[LineGroup]:
-        """The errors in the task's recent output: new ones, then stack traces, then frequent ones, then the latest."""
+        """The recent errors, ranked: new since the last healthy revision, then with a stack trace, then frequent."""
         errors = (group for group in group_lines(self.recent_lines, self.healthy_output) if group.is_error)
         return sorted(errors, key=lambda error: (not error.is_new, not error.has_trace, -len(error.times)))
 
@@ -166,32 +195,38 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         """A description of a ready task's failing requests, or an empty string."""
         if self.symptom is not TaskSymptom.NONE:
             return ""
-        logged = count_logged_requests(self.recent_lines, self.run.at)
-        in_log = requests.describe_outcomes(logged, "in its log") if requests.is_failing(logged) else ""
-        return requests.describe_traffic_failures(self.facts, self.service) or in_log
+        logged_outcomes = count_logged_requests(self.recent_lines, self.run.at)
+        logged_failures = (
+            requests.describe_outcomes(logged_outcomes, "in its log") if requests.is_failing(logged_outcomes) else ""
+        )
+        return requests.describe_traffic_failures(self.facts, self.service) or logged_failures
 
     @cached_property
     def repeated_error(self) -> LineGroup | None:
-        """A stack trace that a ready task repeats, or an error that no rule knows and that fills its output."""
+        """The error that a ready task keeps logging: a repeated stack trace, or a frequent unrecognized error."""
         if self.symptom is not TaskSymptom.NONE or not self.errors:
             return None
         lines = self.recent_lines
-        claim_by_text = {line.text: cause for line, cause in self._since_last_success}
+        cause_by_text = {line.text: cause for line, cause in self._lines_since_last_success}
         message_count = sum(not line.text[:1].isspace() for line in lines)
-        is_flooded = len(lines) == LINES_MAX and 2 * message_count < LINES_MAX  # only one or two long traces fit
+        # A snapshot holds at most `LINES_MAX` lines. If most of them are indented stack frames, only one or two long
+        # traces fit into it, so a trace cannot be seen to repeat.
+        is_full_of_traces = len(lines) == LINES_MAX and 2 * message_count < LINES_MAX
 
         for error in self.errors:
-            if error.text not in claim_by_text or _HARMLESS.search(error.text):
+            # Ignore an error that was followed by a successful connection, or that the program calls harmless.
+            if error.text not in cause_by_text or _HARMLESS.search(error.text):
                 continue
-            if error.has_trace and (len(error.times) >= REPEATS_MIN or is_flooded):
+            if error.has_trace and (len(error.times) >= REPEATS_MIN or is_full_of_traces):
                 return error
             fills_output = len(error.times) >= max(REPEATS_MIN, message_count / 3)
-            if fills_output and claim_by_text[error.text] is None:
+            if fills_output and cause_by_text[error.text] is None:
                 return error
         return None
 
     @cached_property
-    def _since_last_success(self) -> list[_ClassifiedLine]:
+    def _lines_since_last_success(self) -> list[_ClassifiedLine]:
+        """The recent lines after the program last reported that it has connected or is listening."""
         classified = _classify_output(self.recent_lines)
         start = 0
         for index, entry in enumerate(classified):
@@ -202,7 +237,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
     @property
     def run_duration_s(self) -> float:
         """The duration of the examined run, in seconds."""
-        return _ran_s(self.run)
+        return _run_duration_s(self.run)
 
     @property
     def termination_cause(self) -> TerminationCause | None:
@@ -239,51 +274,57 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         if self.is_failing:
             candidates = [*self._final_output_clues(), *self._probe_and_node_clues()]
         else:
-            candidates = list(self._ready_clues())
+            candidates = list(self._ready_task_clues())
         # The strongest clue for a cause comes last, and so replaces the others.
         candidates.sort(key=lambda clue: clue.weight)
         return {clue.cause: clue for clue in candidates}
 
     def _final_output_clues(self) -> Iterator[DiagnosticClue]:
-        """Yield the last claim of each cause, reading the output backwards."""
+        """Yield for each root cause the last line of a failing task that suggests that cause."""
         lines = self.run.lines
-        classified = _classify_output(lines)
+        classified_lines = _classify_output(lines)
         reported_causes: set[RootCause] = set()
-        for distance, entry in enumerate(reversed(classified)):
+        for distance_from_end, entry in enumerate(reversed(classified_lines)):
             line, cause = entry
-            # The program kept working after the lines above this one, so they do not explain its exit.
+            # The program connected or began to listen here, so earlier errors do not explain its exit.
             if entry.reports_success and self.run.end is not None and not self.failed_probe:
                 return
             if not cause or cause in reported_causes:
                 continue
 
-            is_stale = distance >= REPEATS_MIN and lines[-1].at - line.at > FINAL_OUTPUT_WINDOW_S
-            is_minor = _MINOR.search(line.text[:60]) is not None
-            is_passing_warning = is_minor and distance > 0 and not self.failed_probe
-            if is_stale or is_passing_warning:
+            # Skip a line that is well before the end of the output, and a warning after which the program printed more.
+            is_stale = distance_from_end >= REPEATS_MIN and lines[-1].at - line.at > FINAL_OUTPUT_WINDOW_S
+            is_minor = _MINOR_LOG_LEVEL.search(line.text[:LEVEL_PREFIX_CHARS]) is not None
+            is_nonfatal_warning = is_minor and distance_from_end > 0 and not self.failed_probe
+            if is_stale or is_nonfatal_warning:
                 continue
 
             reported_causes.add(cause)
-            is_last_error = not is_minor and _is_last_error(cause, classified[len(lines) - distance :])
-            weight = EvidenceStrength.LOGGED - min(distance, 10) - 10 * is_minor
-            yield DiagnosticClue(cause, line.text, "it printed", weight, is_last_error, line.at)
+            following_lines = classified_lines[len(lines) - distance_from_end :]
+            is_last_error = not is_minor and _is_last_error(cause, following_lines)
+            weight = EvidenceStrength.LOGGED - min(distance_from_end, DISTANCE_PENALTY_MAX)
+            if is_minor:
+                weight -= MINOR_LEVEL_PENALTY
+            yield DiagnosticClue(cause, line.text, "it printed", weight, is_dominant=is_last_error, at=line.at)
 
     def _probe_and_node_clues(self) -> Iterator[DiagnosticClue]:
+        """Yield the clues in a failed probe's output, or else in the node's reason for the end of the run."""
         if (probe := self.failed_probe) is not None:
-            lines = [probe.message, *probe.output.splitlines()[-10:]]
+            lines = [probe.message, *probe.output.splitlines()[-PROBE_LINES_MAX:]]
             for text, cause in zip(lines, classify_log_lines(lines), strict=True):
                 if cause is not None:
-                    yield DiagnosticClue(cause, text, PROBE_SOURCE, EvidenceStrength.LOGGED - 15)
+                    yield DiagnosticClue(cause, text, PROBE_SOURCE, EvidenceStrength.LOGGED - PROBE_OUTPUT_PENALTY)
         elif self.termination_cause not in (None, TerminationCause.HEALTH_CHECK):
             cause = classify_log_lines([self.reason])[0]
             if cause:
                 yield DiagnosticClue(cause, self.reason, NODE_SOURCE, EvidenceStrength.CONFIRMED)
 
-    def _ready_clues(self) -> Iterator[DiagnosticClue]:
-        classified = self._since_last_success
+    def _ready_task_clues(self) -> Iterator[DiagnosticClue]:
+        """Yield the recognized errors in a ready task's output that indicate an ongoing problem."""
+        classified_lines = self._lines_since_last_success
         main_error = self.repeated_error
         lines_by_cause: dict[RootCause, list[OutputLine]] = {}
-        for line, cause in classified:
+        for line, cause in classified_lines:
             if cause is not None:
                 lines_by_cause.setdefault(cause, []).append(line)
 
@@ -292,45 +333,53 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             first = lines[0]
             last = lines[-1]
 
-            # Healthy programs print errors too, so an error must be frequent and must not have stopped.
+            # Healthy programs print errors too, so an error must be frequent and must not have stopped. It counts as
+            # stopped once it has been absent for more than twice its usual interval plus 2 seconds.
             age_s = self.run.at - last.at
             mean_pause_s = (last.at - first.at) / max(len(lines) - 1, 1)
-            recent_count = sum(self.run.at - line.at <= RECENT_S for line in lines)
+            recent_count = sum(self.run.at - line.at <= RECENT_ERROR_WINDOW_S for line in lines)
             still_repeats = recent_count >= REPEATS_MIN and age_s <= 2 * mean_pause_s + 2
 
-            # An occasional known error does not explain a frequent unknown one.
+            # A recognized error explains the task's malfunction only if it occurs at least half as often as the error
+            # that the task keeps repeating.
             is_frequent_enough = main_error is None or 2 * len(lines) >= len(main_error.times)
-            is_minor = _MINOR.search(last.text[:60]) is not None
+            is_minor = _MINOR_LOG_LEVEL.search(last.text[:LEVEL_PREFIX_CHARS]) is not None
             explains_malfunction = self.malfunctions and not is_minor and is_frequent_enough
 
             # A server may log a shortage once and then refuse all clients.
-            is_recent_shortage = cause in SHORTAGES and age_s <= RECENT_S
+            is_recent_shortage = cause in RESOURCE_SHORTAGES and age_s <= RECENT_ERROR_WINDOW_S
 
             if still_repeats or explains_malfunction or is_recent_shortage:
-                count_since_first = sum(entry.line.at >= first.at for entry in classified)
+                # The error fills the output if it makes up about half of the lines since its first occurrence.
+                count_since_first = sum(entry.line.at >= first.at for entry in classified_lines)
                 fills_output = 2 * len(lines) + 1 >= count_since_first
                 is_dominant = explains_malfunction or (still_repeats and fills_output and not is_minor)
-                yield DiagnosticClue(cause, last.text, "it printed", EvidenceStrength.LOGGED - 10, is_dominant, last.at)
+                weight = EvidenceStrength.LOGGED - READY_TASK_PENALTY
+                yield DiagnosticClue(cause, last.text, "it printed", weight, is_dominant=is_dominant, at=last.at)
 
 
-def _is_last_error(cause: RootCause, following: Sequence[_ClassifiedLine]) -> bool:
-    """Return whether only a few other messages follow a claim, and none of them is an error."""
-    other_lines = [entry.line for entry in following if entry.cause is not cause]
-    afterwords = []
+def _is_last_error(cause: RootCause, following_lines: Sequence[_ClassifiedLine]) -> bool:
+    """Return whether a line that suggests `cause` is the final error: few messages follow it, and none is an error."""
+    other_lines = [entry.line for entry in following_lines if entry.cause is not cause]
+    later_messages = []
     for group in group_lines(other_lines):
+        # Indented details and announcements such as "exiting" still belong to the error.
         is_detail = group.text[0].isspace()
-        if not is_detail and not GIVING_UP.search(group.text):
-            afterwords.append(group)
-    return len(afterwords) <= AFTERWORDS_MAX and all(group.severity < 2 for group in afterwords)
+        if not is_detail and not EXIT_ANNOUNCEMENT.search(group.text):
+            later_messages.append(group)
+    return len(later_messages) <= MESSAGES_AFTER_ERROR_MAX and all(
+        group.severity < SEVERITY_ERROR for group in later_messages
+    )
 
 
 def build_task_case(facts: DiagnosisFacts, service: ServiceFacts, task: TaskFacts) -> TaskUnderDiagnosis | None:
     """Determine a task's symptom and the run that shows it. Return None if there is nothing to examine."""
+    # A ready task that crashed once and now fails its requests is diagnosed by the present failure, not by the crash.
     if task.is_desired and task.is_ready and task.now and len(failed_runs(task)) == 1:
-        live = TaskUnderDiagnosis(facts, service, task, TaskSymptom.NONE, task.now)
-        if live.malfunctions:  # the present failure matters more than a single earlier exit
-            return live
-    symptom_and_run = _examine_running(task, facts.at) if task.is_desired else _examine_stopped(task)
+        live_case = TaskUnderDiagnosis(facts, service, task, TaskSymptom.NONE, task.now)
+        if live_case.malfunctions:
+            return live_case
+    symptom_and_run = _examine_desired_task(task, facts.at) if task.is_desired else _examine_stopped_task(task)
     return TaskUnderDiagnosis(facts, service, task, *symptom_and_run) if symptom_and_run else None
 
 
@@ -343,53 +392,64 @@ def failed_runs(task: TaskFacts) -> list[TaskSnapshot]:
     is_looping = task.status is not None and task.status.restarts >= LOOP_RESTARTS
     runs = []
     for run in task.crashes:
+        # A run that the agent stopped on purpose has not failed.
         if run.end is None or run.end.by in (TerminationCause.STOP, TerminationCause.LEASE):
             continue
         # In a restart loop, a quick exit counts even with status 0.
-        if run.end.is_failure or (is_looping and _ran_s(run) < LOOP_RUN_S_MAX):
+        if run.end.is_failure or (is_looping and _run_duration_s(run) < LOOP_RUN_S_MAX):
             runs.append(run)
     return runs
 
 
-def _examine_running(task: TaskFacts, at: float) -> tuple[TaskSymptom, TaskSnapshot] | None:
+def _examine_desired_task(task: TaskFacts, diagnosed_at: float) -> tuple[TaskSymptom, TaskSnapshot] | None:
+    """Return the symptom of a task that should be running, and the run that shows it. None if there is no evidence."""
     status = task.status
-    now = task.now or TaskSnapshot(at=at)
+    current_run = task.now or TaskSnapshot(at=diagnosed_at)
     if status is None:
         return None
     if status.phase is Phase.EXITED and status.exit_code == 0:
-        # A success, unless it is a server: one that goes into the background exits like this.
+        # Exit status 0 is a success, unless the task should serve a port: a server that daemonizes exits like this.
         end = TaskTermination(by=TerminationCause.EXIT, exit_code=0)
-        return (TaskSymptom.CRASHES, now.model_copy(update={"end": end})) if task.template.probed_port else None
+        return (TaskSymptom.CRASHES, current_run.model_copy(update={"end": end})) if task.template.probed_port else None
+
+    # The node could not start the container, and has reported why.
     if status.is_awaiting_container and status.message and not status.is_blocked:
         end = TaskTermination(
             by=TerminationCause.NOT_STARTED, reason=status.message, is_image_unavailable=status.is_image_unavailable
         )
-        return TaskSymptom.NOT_STARTED, now.model_copy(update={"end": end})
+        return TaskSymptom.NOT_STARTED, current_run.model_copy(update={"end": end})
 
-    failed = failed_runs(task)
-    if failed and failed[0].end and not _has_outlived(task, now, failed):
-        return _symptom_of(failed[0].end), _best_documented_run(failed)
+    # The task crashes. Prefer a crash record, and fall back on the reported status if there is no record.
+    failures = failed_runs(task)
+    if failures and failures[0].end and not _has_recovered(task, current_run, failures):
+        return _symptom_of(failures[0].end), _best_documented_run(failures)
     if status.phase in (Phase.BACKOFF, Phase.EXITED) and status.exit_code != 0:
         end = TaskTermination(by=TerminationCause.UNKNOWN, exit_code=status.exit_code, reason=status.message)
-        return TaskSymptom.CRASHES, now.model_copy(update={"end": end})
+        return TaskSymptom.CRASHES, current_run.model_copy(update={"end": end})
 
+    # The task is ready, or is still not ready after the usual start time.
     if status.ready:
-        return (TaskSymptom.NONE, now) if task.now else None
-    waited_s = _ran_s(now) if task.now else at - status.changed_at
-    is_late = waited_s >= USUAL_START_S or now.was_ready or status.health is Health.UNHEALTHY
-    return (TaskSymptom.UNREADY, now) if status.phase is Phase.RUNNING and is_late else None
+        return (TaskSymptom.NONE, current_run) if task.now else None
+    waited_s = _run_duration_s(current_run) if task.now else diagnosed_at - status.changed_at
+    is_late = waited_s >= USUAL_START_S or current_run.was_ready or status.health is Health.UNHEALTHY
+    return (TaskSymptom.UNREADY, current_run) if status.phase is Phase.RUNNING and is_late else None
 
 
 def _best_documented_run(failed: Sequence[TaskSnapshot]) -> TaskSnapshot:
-    """Return the latest run, or a similar one with a fuller record: a busy node may miss the OOM kill or the log."""
+    """Return the latest failed run, or an earlier run with the same exit code whose crash record is more complete.
+
+    A busy node may fail to read a run's OOM kill counter or its log.
+    """
     latest = failed[0]
     similar_runs = [run for run in failed if run.end and latest.end and run.end.exit_code == latest.end.exit_code]
+    # If the OOM kill counter of the latest run is unknown, prefer a run that is known to have run out of memory.
     if "oom_kill" not in latest.gauges.memory_events:
         for run in similar_runs:
             if run.end and run.end.by is TerminationCause.OUT_OF_MEMORY:
                 latest = run
                 break
 
+    # If the log of the chosen run could not be read, prefer a run that ended in the same way and has a log.
     if latest.missing and not latest.lines:
         for run in similar_runs:
             if run.lines and run.end == latest.end:
@@ -397,33 +457,45 @@ def _best_documented_run(failed: Sequence[TaskSnapshot]) -> TaskSnapshot:
     return latest
 
 
-def _has_outlived(task: TaskFacts, now: TaskSnapshot, failed: Sequence[TaskSnapshot]) -> bool:
+def _has_recovered(task: TaskFacts, current_run: TaskSnapshot, failures: Sequence[TaskSnapshot]) -> bool:
+    """Return whether a task's current run has clearly outlasted its failed runs, which are given newest first."""
     if task.status is None or task.status.phase is not Phase.RUNNING:
         return False
-    latest = failed[:2]
-    if task.is_ready and not any(run.was_ready for run in latest):
+    last_two_failures = failures[:2]
+    # The failed runs crashed during startup, and the current run has got past startup.
+    if task.is_ready and not any(run.was_ready for run in last_two_failures):
         return True
-    enough_s = 2 * max(map(_ran_s, latest)) + 2
-    is_rare = len(failed) == 1 or enough_s > 86_400
-    return _ran_s(now) > (min(enough_s, SINGLE_CRASH_RELEVANCE_S) if is_rare else enough_s)
+
+    # Otherwise the current run must last more than twice as long as the failed runs did.
+    required_uptime_s = 2 * max(map(_run_duration_s, last_two_failures)) + 2
+    crashes_rarely = len(failures) == 1 or required_uptime_s > DAY_S
+    return _run_duration_s(current_run) > (
+        min(required_uptime_s, SINGLE_CRASH_RELEVANCE_S) if crashes_rarely else required_uptime_s
+    )
 
 
-def _examine_stopped(task: TaskFacts) -> tuple[TaskSymptom, TaskSnapshot] | None:
+def _examine_stopped_task(task: TaskFacts) -> tuple[TaskSymptom, TaskSnapshot] | None:
+    """Return the symptom and run of a stopped task, if it belongs to a rolled back revision or a failed job run."""
     if task.is_of_failed_attempt and (failed := failed_runs(task)) and failed[0].end:
         return _symptom_of(failed[0].end), _best_documented_run(failed)
-    last = task.crashes[0] if task.is_of_failed_attempt and task.crashes else None
-    is_stopped_unready = last and last.end and last.end.by is TerminationCause.STOP and not last.was_ready
-    return (TaskSymptom.UNREADY, last) if last and is_stopped_unready else None
+
+    # A task that never crashed has still failed if it was stopped before it became ready.
+    last_run = task.crashes[0] if task.is_of_failed_attempt and task.crashes else None
+    is_stopped_unready = (
+        last_run and last_run.end and last_run.end.by is TerminationCause.STOP and not last_run.was_ready
+    )
+    return (TaskSymptom.UNREADY, last_run) if last_run and is_stopped_unready else None
 
 
-def _ran_s(run: TaskSnapshot) -> float:
+def _run_duration_s(run: TaskSnapshot) -> float:
     return 0.0 if run.started_at is None else run.at - run.started_at
 
 
 def _classify_output(lines: Sequence[OutputLine]) -> list[_ClassifiedLine]:
-    claims = classify_log_lines([line.text for line in lines])
+    """Pair each line with the root cause that it suggests. Errors that the program calls harmless get no cause."""
+    suggested_causes = classify_log_lines([line.text for line in lines])
     classified = []
-    for line, claim in zip(lines, claims, strict=True):
-        cause = claim if claim and not _HARMLESS.search(line.text) else None
+    for line, suggested_cause in zip(lines, suggested_causes, strict=True):
+        cause = suggested_cause if suggested_cause and not _HARMLESS.search(line.text) else None
         classified.append(_ClassifiedLine(line, cause))
     return classified

@@ -8,31 +8,39 @@ from swarmlet.features.diagnosis.core.hypotheses import RootCause
 from swarmlet.features.diagnosis.core.output import quote
 from swarmlet.model.quantities import format_duration
 
-COINCIDENCE_S = 120.0
-NAMED_MAX = 5
+COINCIDENCE_WINDOW_S = 120.0
+NAMES_SHOWN_MAX = 5
 
 
 def describe_failure_context(cases: Sequence[TaskUnderDiagnosis]) -> Iterator[str]:
     """Yield evidence lines about where and when a failure occurs, and what changed.
 
-    `cases` share one service and one cause, and are ordered clearest first.
+    `cases` are the tasks of one service that fail for the same cause. The first task shows the failure best.
     """
-    first = cases[0]
-    ran = f" after {format_duration(first.run_duration_s)}" if first.run_duration_s else ""
-    restarts = f" (restarts: {first.task.status.restarts})" if first.task.status and first.task.status.restarts else ""
-    state = quote(first.reason) if first.reason else "it runs"
-    yield f"task {first.task.id} on {first.task.node}{ran}: {state}{restarts}"
-    if not first.is_failing:
-        if first.revision is not None and first.revision.healthy_before is not None:
-            yield from describe_changes(first.revision, first.facts.at)
+    main_case = cases[0]
+    duration_text = f" after {format_duration(main_case.run_duration_s)}" if main_case.run_duration_s else ""
+    restarts = (
+        f" (restarts: {main_case.task.status.restarts})"
+        if main_case.task.status and main_case.task.status.restarts
+        else ""
+    )
+    state = quote(main_case.reason) if main_case.reason else "it runs"
+    yield f"task {main_case.task.id} on {main_case.task.node}{duration_text}: {state}{restarts}"
+
+    # For a task that is ready, only the changes since the last healthy revision are of interest.
+    if not main_case.is_failing:
+        if main_case.revision is not None and main_case.revision.healthy_before is not None:
+            yield from describe_changes(main_case.revision, main_case.facts.at)
         return
+
+    # For a failing task, also say where the failure occurs and when it began.
     yield from _describe_spread(cases)
-    if first.revision is not None:
-        yield from describe_changes(first.revision, first.facts.at)
-        yield from _new_nodes(cases, first.revision)
+    if main_case.revision is not None:
+        yield from describe_changes(main_case.revision, main_case.facts.at)
+        yield from _describe_new_nodes(cases, main_case.revision)
     if (began_at := first_failure_time(cases)) is not None:
-        yield f"it began {format_duration(first.facts.at - began_at)} ago"
-        if events := list(_coincidences(first, began_at)):
+        yield f"it began {format_duration(main_case.facts.at - began_at)} ago"
+        if events := list(_describe_preceding_events(main_case, began_at)):
             yield f"shortly before: {_format_names(events)}"
 
 
@@ -42,8 +50,10 @@ def describe_service_changes(service: ServiceFacts, cause: RootCause, now: float
     That happens if no task could be scheduled, or a rolled back revision left no records.
     """
     if cause in (RootCause.UNSCHEDULABLE, RootCause.UNKNOWN):
-        is_undone = service.failure and not service.is_job and not service.is_unplaceable
-        for revision in service.revisions[1:2] if is_undone else service.revisions[:1]:
+        # Revisions are listed newest first. A rollback is itself a revision, so the failed revision is then the second.
+        is_rolled_back = service.failure and not service.is_job and not service.is_unplaceable
+        failed_index = 1 if is_rolled_back else 0
+        for revision in service.revisions[failed_index : failed_index + 1]:
             yield from describe_changes(revision, now)
 
 
@@ -87,60 +97,70 @@ def _is_healthy(task: TaskFacts) -> bool:
 
 
 def _describe_spread(cases: Sequence[TaskUnderDiagnosis]) -> Iterator[str]:
-    first = cases[0]
+    """Compare the failing tasks with the service's healthy tasks, and yield whether a revision or node stands out."""
+    main_case = cases[0]
     failing_ids = {case.task.id for case in cases}
-    healthy_tasks = [task for task in first.service.tasks if task.id not in failing_ids and _is_healthy(task)]
+    healthy_tasks = [task for task in main_case.service.tasks if task.id not in failing_ids and _is_healthy(task)]
 
-    # Compare revisions.
+    # Compare revisions. `healthy_peers` are the healthy tasks that run the same revision as a failing task.
     revisions = {case.task.revision for case in cases}
-    peers = [task for task in healthy_tasks if task.revision in revisions]
+    healthy_peers = [task for task in healthy_tasks if task.revision in revisions]
     if len(revisions) > 1:
         yield f"tasks of {len(revisions)} revisions fail in the same way, so the last deploy is not the cause"
-    elif healthy_tasks and not peers:
+    elif healthy_tasks and not healthy_peers:
         yield "only this revision fails: tasks of another one are healthy"
 
     # Compare nodes.
     nodes = {case.task.node for case in cases}
-    peer_nodes = {task.node for task in peers}
-    if peers and nodes.isdisjoint(peer_nodes):
+    peer_nodes = {task.node for task in healthy_peers}
+    if healthy_peers and nodes.isdisjoint(peer_nodes):
         yield f"it fails only on {_format_names(nodes)}: the same revision is healthy on {_format_names(peer_nodes)}"
-        images = {task.status.image_id for task in peers if task.status} - {""}
-        if images and first.run.image_id and first.run.image_id not in images:
+        healthy_images = {task.status.image_id for task in healthy_peers if task.status} - {""}
+        if healthy_images and main_case.run.image_id and main_case.run.image_id not in healthy_images:
             yield (
-                f"{first.task.node} has another image under that name: "
-                f"{first.run.image_id}, not {_format_names(images)}"
+                f"{main_case.task.node} has another image under that name: "
+                f"{main_case.run.image_id}, not {_format_names(healthy_images)}"
             )
     elif len(nodes) > 1:
         yield f"it fails in the same way on {_format_names(nodes)}, so no single node is the cause"
 
 
-def _new_nodes(cases: Sequence[TaskUnderDiagnosis], revision: RevisionFacts) -> Iterator[str]:
+def _describe_new_nodes(cases: Sequence[TaskUnderDiagnosis], revision: RevisionFacts) -> Iterator[str]:
+    """Yield a line if tasks fail on nodes other than the nodes on which the service became healthy."""
     nodes = {case.task.node for case in cases}
     for baseline in revision.baselines:
-        if baseline.nodes and (new := nodes.difference(baseline.nodes)):
+        if baseline.nodes and (new_nodes := nodes.difference(baseline.nodes)):
             yield (
                 f"revision {baseline.number} became healthy on {_format_names(baseline.nodes)}, "
-                f"not on {_format_names(new)}"
+                f"not on {_format_names(new_nodes)}"
             )
             return
 
 
-def _coincidences(case: TaskUnderDiagnosis, began_at: float) -> Iterator[str]:
-    own = case.revision
+def _describe_preceding_events(case: TaskUnderDiagnosis, began_at: float) -> Iterator[str]:
+    """Yield the deploys of neighbouring services and the node changes that occurred shortly before a failure began."""
+    own_revision = case.revision
+    # New revisions of other services that share a network with the failing service.
     for service in case.facts.services.values():
         if service.id != case.service.id and not service.networks.keys().isdisjoint(case.service.networks):
             for revision in service.revisions[:1]:
-                came_together = revision.number == 1 and own is not None and own.number == 1
-                if 0 <= began_at - revision.started_at <= COINCIDENCE_S and not came_together:
+                were_first_deployed_together = (
+                    revision.number == 1 and own_revision is not None and own_revision.number == 1
+                )
+                if 0 <= began_at - revision.started_at <= COINCIDENCE_WINDOW_S and not were_first_deployed_together:
                     yield f"{service.id} got revision {revision.number}"
+
+    # Nodes that came up or went down after the failing revision was deployed.
     for host in case.facts.hosts.values():
-        if 0 <= began_at - host.changed_at <= COINCIDENCE_S and (own is None or host.changed_at > own.started_at):
+        if 0 <= began_at - host.changed_at <= COINCIDENCE_WINDOW_S and (
+            own_revision is None or host.changed_at > own_revision.started_at
+        ):
             yield f"{host.name} {'came up' if host.is_alive else 'went down'}"
 
 
 def _format_names(names: Iterable[str]) -> str:
     ordered = sorted(set(names))
-    text = ", ".join(ordered[:NAMED_MAX])
-    if len(ordered) > NAMED_MAX:
-        text += f" and {len(ordered) - NAMED_MAX} more"
+    text = ", ".join(ordered[:NAMES_SHOWN_MAX])
+    if len(ordered) > NAMES_SHOWN_MAX:
+        text += f" and {len(ordered) - NAMES_SHOWN_MAX} more"
     return text

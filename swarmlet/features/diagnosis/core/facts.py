@@ -30,8 +30,9 @@ class TemplateFacts(FrozenModel):
     writable_paths: tuple[str, ...] = ()
     added_capabilities: tuple[str, ...] = ()
     probed_port: int | None = None
+    """The port of the health or readiness probe. Without a probe, the service's first TCP port."""
     has_probe: bool = True
-    """False if the service declares none, so that the node only connects to `probed_port`."""
+    """False if the service declares no probe. The node then only checks that `probed_port` accepts connections."""
     start_period_s: float = 0.0
     stop_grace_s: float = 0.0
 
@@ -67,6 +68,7 @@ class TaskFacts(FrozenModel):
     """The node's name, which is a key of `DiagnosisFacts.hosts`."""
     revision: str
     is_desired: bool = True
+    """Whether the task should be running. False once it has been replaced or stopped."""
     is_of_failed_attempt: bool = False
     """Whether it belongs to a revision that was just rolled back, or to a job's unsuccessful last run."""
     template: TemplateFacts = TemplateFacts()
@@ -109,14 +111,15 @@ class RevisionFacts(FrozenModel):
 
     number: int
     revision: str
+    """The hash that identifies the revision's spec."""
     started_at: float
     was_healthy: bool = False
     healthy_before: int | None = None
-    """The number of the last healthy revision before it."""
+    """The number of the last healthy revision before this revision."""
     changes: tuple[str, ...] = ()
     """The changes since that healthy revision."""
     baselines: tuple[BaselineFacts, ...] = ()
-    """The baselines of this and of the last healthy revision before it, if recorded."""
+    """The conditions under which this revision and the last healthy revision became healthy, if recorded."""
 
 
 class VolumeFaultFacts(FrozenModel):
@@ -152,7 +155,7 @@ class ServiceFacts(FrozenModel):
     """Unpublished node ports that the service may connect to."""
     depends_on: tuple[str, ...] = ()
     awaited: tuple[str, ...] = ()
-    """The services in `depends_on` that it waits for."""
+    """The services in `depends_on` that the service is still waiting for."""
     problem: str = ""
     """The problem that the leader reports for the service."""
     is_unplaceable: bool = False
@@ -160,7 +163,9 @@ class ServiceFacts(FrozenModel):
     """A replica cannot be placed on the node that has its data."""
     volume_faults: tuple[VolumeFaultFacts, ...] = ()
     per_node: dict[str, str] = Field(default_factory=dict)
+    """By node name: why that node cannot run the service's tasks."""
     closed_ports: tuple[str, ...] = ()
+    """Messages about the published ports on which a node cannot listen."""
     failure: str = ""
     """Why the last rollout was recently rolled back, or why the last job run failed."""
     revisions: tuple[RevisionFacts, ...] = ()
@@ -168,9 +173,9 @@ class ServiceFacts(FrozenModel):
     tasks: tuple[TaskFacts, ...] = ()
     is_in_last_deploy: bool = False
     healthy_lines: tuple[str, ...] = ()
-    """A sample of its archived output in the last healthy stack revision before the current one."""
+    """Sample lines that the service logged in the last healthy stack revision before the current revision."""
     archived_lines: tuple[OutputLine, ...] = ()
-    """Its latest archived output, including that of replaced tasks."""
+    """The service's latest lines in the log archive, including the lines of replaced tasks."""
 
     @property
     def stack(self) -> str:
@@ -197,7 +202,7 @@ class HostFacts(FrozenModel):
     firewall_problems: tuple[str, ...] = ()
     """The problems that report a host firewall which drops the tasks' packets."""
     clock_ahead_s: float = 0.0
-    """The clock's lead over the median of the responding voters."""
+    """How far the node's clock is ahead of the median clock of the responding Raft voters."""
     pressure: NodePressure = NodePressure()
     disk: DiskSpace | None = None
 

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from swarmlet.features.diagnosis.core import calls, circumstances, timeline
 from swarmlet.features.diagnosis.core.cases import TaskSymptom, TaskUnderDiagnosis, build_task_case
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, DiagnosisScope, ServiceFacts
-from swarmlet.features.diagnosis.core.hypotheses import UNEXPLAINED, EvidenceStrength, Hypothesis, RootCause
-from swarmlet.features.diagnosis.core.output import group_lines, quote
+from swarmlet.features.diagnosis.core.hypotheses import UNEXPLAINED_ERRORS, EvidenceStrength, Hypothesis, RootCause
+from swarmlet.features.diagnosis.core.output import SEVERITY_WARNING, group_lines, quote
 from swarmlet.features.diagnosis.core.requests import describe_traffic_failures
 from swarmlet.features.diagnosis.core.rules import diagnose_host, diagnose_service, diagnose_task
 from swarmlet.features.diagnosis.core.rules.network import describe_lookup, describe_refusal
@@ -28,8 +28,9 @@ from swarmlet.features.diagnosis.core.rules.volumes import BLOCKING_CAUSES
 from swarmlet.model.evidence import strip_terminal_escapes
 
 CHAIN_STEPS_MAX = 8
-DETAILED_MAX = 3
-"""The number of findings that include the output of other services."""
+AFFECTED_SERVICE_LINES_MAX = 2
+FINDINGS_WITH_PEER_LOGS_MAX = 3
+"""Only this many findings also quote the logs of the failing service's dependencies and callers."""
 
 
 class RootCauseFinding(Struct, frozen=True):
@@ -58,7 +59,9 @@ class _Problem(Struct, frozen=True, eq=False):
     """The service or node that shows the problem."""
     hypothesis: Hypothesis
     cases: tuple[TaskUnderDiagnosis, ...] = ()
+    """The examined tasks that show the problem, the clearest first. Empty for a problem of a whole service or node."""
     tasks: tuple[str, ...] = ()
+    """The ids of the affected tasks."""
 
     @property
     def subject(self) -> str:
@@ -66,15 +69,15 @@ class _Problem(Struct, frozen=True, eq=False):
         return self.hypothesis.origin or self.owner
 
     @property
-    def is_over(self) -> bool:
-        """Whether the problem only affects tasks that are no longer desired."""
+    def is_past(self) -> bool:
+        """Whether the problem affects only tasks that have been replaced or stopped, as after a rollback."""
         return bool(self.cases) and not any(case.task.is_desired or case.service.is_job for case in self.cases)
 
     @property
     def rank(self) -> tuple[bool, bool, bool, int]:
         """A sort key that is higher for a problem that better explains what is failing now."""
-        fails = not self.cases or self.cases[0].is_failing or bool(self.cases[0].failed_requests)
-        return not self.hypothesis.is_latent, not self.is_over, fails, self.hypothesis.score
+        is_failing_now = not self.cases or self.cases[0].is_failing or bool(self.cases[0].failed_requests)
+        return not self.hypothesis.is_latent, not self.is_past, is_failing_now, self.hypothesis.score
 
 
 def find_root_causes(facts: DiagnosisFacts) -> list[RootCauseFinding]:
@@ -83,22 +86,22 @@ def find_root_causes(facts: DiagnosisFacts) -> list[RootCauseFinding]:
     for name, host in facts.hosts.items():
         if hypothesis := diagnose_host(host):
             host_faults[name] = hypothesis
-    problems = {id_: _service_problems(facts, service, host_faults) for id_, service in facts.services.items()}
+    problems = {id_: _find_service_problems(facts, service, host_faults) for id_, service in facts.services.items()}
 
-    # A node's fault leads only through a service that it makes fail.
+    # Service problems come before node problems, so that a node's fault ranks high only if it makes a service fail.
     node_problems = [_Problem(name, host_faults[name]) for name in facts.scope.hosts if name in host_faults]
     in_scope = _sort_by_rank(_select_problems_in_scope(facts, problems)) + _sort_by_rank(node_problems)
 
-    # Problems with the same root make one finding. Those that are over come last.
+    # Trace each problem to its root cause. Problems with the same root form one finding, and past problems come last.
     chains_by_root: dict[tuple[str, RootCause], list[list[_Problem]]] = {}
-    for problem in sorted(in_scope, key=lambda problem: problem.is_over):
+    for problem in sorted(in_scope, key=lambda problem: problem.is_past):
         chain = _causal_chain(problem, problems)
         root = chain[0]
         chains_by_root.setdefault((root.subject, root.hypothesis.cause), []).append(chain)
 
     findings = []
     for position, chains in enumerate(chains_by_root.values()):
-        findings.append(_build_finding(facts, chains, with_peers=position < DETAILED_MAX))
+        findings.append(_build_finding(facts, chains, with_peers=position < FINDINGS_WITH_PEER_LOGS_MAX))
     return findings
 
 
@@ -107,34 +110,41 @@ def _sort_by_rank(problems: list[_Problem]) -> list[_Problem]:
 
 
 def _select_problems_in_scope(facts: DiagnosisFacts, problems: dict[str, list[_Problem]]) -> list[_Problem]:
+    """Return the problems to report for the services and tasks that the user asked about."""
     scope = facts.scope
     selected = []
     for service_id in scope.services:
         selected += [problem for problem in problems[service_id] if _is_in_scope(problem, scope)]
 
-    # A service whose requests fail always has a problem.
-    explained_services = {problem.owner for problem in selected if not problem.is_over}
+    # A service whose requests fail must get a finding, even if none of its tasks shows a fault.
+    explained_services = {problem.owner for problem in selected if not problem.is_past}
     for service_id in scope.services:
         service = facts.services[service_id]
         if describe_traffic_failures(facts, service) and service_id not in explained_services:
-            selected.append(_unexplained_requests(service, problems[service_id]))
+            selected.append(_build_failing_requests_problem(service, problems[service_id]))
 
-    # Only the caller's node records a refused call, so callers outside the scope count too.
+    # A refused connection is recorded only on the caller's node. For a service that shows no problem itself, also
+    # report the problems of callers outside the scope whose connections to it were refused.
     if scope.tasks is None:
-        quiet_services = set(scope.services) - {problem.owner for problem in selected}
+        services_without_problem = set(scope.services) - {problem.owner for problem in selected}
         for service_id in sorted(problems.keys() - set(scope.services)):
-            selected += [problem for problem in problems[service_id] if _is_refused_by(problem, quiet_services)]
+            selected += [
+                problem for problem in problems[service_id] if _is_refused_by(problem, services_without_problem)
+            ]
     return selected
 
 
 def _is_in_scope(problem: _Problem, scope: DiagnosisScope) -> bool:
+    """Return whether a problem affects the selected tasks, and is worth reporting on its own."""
+    # A latent problem is reported only when it explains the failure of a caller.
     if problem.hypothesis.is_latent:
         return False
     return scope.tasks is None or not set(scope.tasks).isdisjoint(problem.tasks)
 
 
 def _is_refused_by(problem: _Problem, services: set[str]) -> bool:
-    if problem.is_over or problem.hypothesis.is_latent:
+    """Return whether a current problem consists of refused connections to one of `services`."""
+    if problem.is_past or problem.hypothesis.is_latent:
         return False
     for case in problem.cases:
         for refused in case.run.refused:
@@ -143,10 +153,13 @@ def _is_refused_by(problem: _Problem, services: set[str]) -> bool:
     return False
 
 
-def _unexplained_requests(service: ServiceFacts, problems: list[_Problem]) -> _Problem:
-    """Return the problem of a service whose requests fail although no task in scope shows a fault."""
+def _build_failing_requests_problem(service: ServiceFacts, problems: list[_Problem]) -> _Problem:
+    """Return the problem to report for a service whose requests fail although no task in scope shows a fault.
+
+    That is the service's best current problem, even a latent one, or else a generic "fails requests".
+    """
     for problem in problems:
-        if not problem.is_over:
+        if not problem.is_past:
             return replace(problem, hypothesis=replace(problem.hypothesis, is_latent=False))
 
     rule = FailingRequestsRule
@@ -154,15 +167,20 @@ def _unexplained_requests(service: ServiceFacts, problems: list[_Problem]) -> _P
     return _Problem(service.id, fallback)
 
 
-def _service_problems(facts: DiagnosisFacts, service: ServiceFacts, hosts: dict[str, Hypothesis]) -> list[_Problem]:
+def _find_service_problems(
+    facts: DiagnosisFacts, service: ServiceFacts, host_faults: dict[str, Hypothesis]
+) -> list[_Problem]:
+    """Diagnose a service and its tasks, and return its problems, best first. `host_faults` is keyed by node name."""
     # Diagnose each task, unless its node's fault already explains it.
     problems: list[_Problem] = []
     by_cause: dict[RootCause, list[_Problem]] = {}
     for task in service.tasks:
-        host = hosts.get(task.node)
-        if host and (host.cause is RootCause.NODE_DOWN or (host.cause is RootCause.ENGINE_DOWN and not task.is_ready)):
+        host_fault = host_faults.get(task.node)
+        if host_fault and (
+            host_fault.cause is RootCause.NODE_DOWN or (host_fault.cause is RootCause.ENGINE_DOWN and not task.is_ready)
+        ):
             if task.is_desired:
-                problems.append(_Problem(service.id, replace(host, origin=task.node), tasks=(task.id,)))
+                problems.append(_Problem(service.id, replace(host_fault, origin=task.node), tasks=(task.id,)))
             continue
         case = build_task_case(facts, service, task)
         hypothesis = diagnose_task(case) if case else None
@@ -171,10 +189,12 @@ def _service_problems(facts: DiagnosisFacts, service: ServiceFacts, hosts: dict[
     problems += _merge_task_problems(by_cause)
 
     if service_fault := diagnose_service(service):
-        if service_fault.cause in BLOCKING_CAUSES:  # it explains why tasks do not start
+        if service_fault.cause in BLOCKING_CAUSES:  # an unavailable volume explains why tasks do not start
             problems = [problem for problem in problems if not _is_failed_start(problem)]
         problems.append(_Problem(service.id, service_fault))
 
+    # Only a sample of a large service's tasks is examined. If the sample shows a cause, drop the unexplained problems
+    # of the tasks outside the sample.
     if any(map(_is_diagnosed_failure, problems)):
         problems = [problem for problem in problems if not _is_unexamined(problem)]
     return _sort_by_rank(problems)
@@ -186,12 +206,12 @@ def _merge_task_problems(by_cause: dict[RootCause, list[_Problem]]) -> list[_Pro
     for cause, task_problems in by_cause.items():
         if cause is not RootCause.FAILING_REQUESTS:
             specific_problems += task_problems
-    has_specific_cause = any(not problem.is_over and not problem.hypothesis.is_latent for problem in specific_problems)
+    has_specific_cause = any(not problem.is_past and not problem.hypothesis.is_latent for problem in specific_problems)
 
     merged = []
     for cause, task_problems in by_cause.items():
         if cause is RootCause.FAILING_REQUESTS and has_specific_cause:
-            continue  # the ingress counts by service, so healthy replicas show it too
+            continue  # the ingress counts failed requests per service, so healthy replicas appear to fail too
         ranked = _sort_by_rank(task_problems)
         cases = tuple(problem.cases[0] for problem in ranked)
         task_ids = tuple(case.task.id for case in cases)
@@ -204,57 +224,79 @@ def _is_failed_start(problem: _Problem) -> bool:
 
 
 def _is_diagnosed_failure(problem: _Problem) -> bool:
+    """Return whether a problem is about a failing task, and has at least some evidence."""
     return bool(problem.cases) and problem.cases[0].is_failing and problem.hypothesis.score > EvidenceStrength.NONE
 
 
 def _is_unexamined(problem: _Problem) -> bool:
-    """Return whether the tasks were not sampled. In a large service, the examined tasks represent the others."""
+    """Return whether a problem has no evidence because no snapshot was taken of any of its tasks."""
     return problem.hypothesis.score == EvidenceStrength.NONE and all(case.task.now is None for case in problem.cases)
 
 
-def _causal_chain(last: _Problem, problems: dict[str, list[_Problem]]) -> list[_Problem]:
+def _causal_chain(effect: _Problem, problems: dict[str, list[_Problem]]) -> list[_Problem]:
     """Follow a problem to its root cause and return the chain, root first."""
-    chain = [last]
+    chain = [effect]
     while len(chain) < CHAIN_STEPS_MAX:
-        cause = max(_explanations(chain[0], problems), key=lambda problem: problem.rank, default=None)
+        cause = max(_find_explaining_problems(chain[0], problems), key=lambda problem: problem.rank, default=None)
         if cause is None:
             break
-        if cause in chain:  # a cycle: all members must get the same root
+        # Services may blame each other in a cycle. Take the cycle's best-ranked problem as the root, so that every
+        # member of the cycle leads to the same finding.
+        if cause in chain:
             root = max(chain[: chain.index(cause) + 1], key=lambda problem: (problem.rank, problem.owner))
             return chain[chain.index(root) :]
         chain.insert(0, cause)
     return chain
 
 
-def _explanations(problem: _Problem, problems: dict[str, list[_Problem]]) -> Iterator[_Problem]:
-    own = problem.hypothesis
-    is_bare_symptom = own.score < EvidenceStrength.CIRCUMSTANTIAL
-    callees = own.callees
+def _find_explaining_problems(problem: _Problem, problems: dict[str, list[_Problem]]) -> Iterator[_Problem]:
+    """Yield the problems of called services that could be the cause of a caller's `problem`."""
+    caller_hypothesis = problem.hypothesis
+    is_bare_symptom = caller_hypothesis.score < EvidenceStrength.CIRCUMSTANTIAL
+    callees = caller_hypothesis.callees
     if not callees and problem.cases:
         callees = calls.find_called_services(problem.cases[0])
 
     for callee in callees:
-        for other in problems.get(callee, ()):
-            theirs = other.hypothesis
-            if other.is_over or (theirs.cause in (RootCause.UNKNOWN, RootCause.PORT_CONFLICT) and not other.cases):
+        for callee_problem in problems.get(callee, ()):
+            callee_hypothesis = callee_problem.hypothesis
+            # A callee's past rollback, or a conflict on its published port, does not affect calls to its tasks.
+            is_rollback_or_port_conflict = callee_hypothesis.cause in (RootCause.UNKNOWN, RootCause.PORT_CONFLICT)
+            if callee_problem.is_past or (is_rollback_or_port_conflict and not callee_problem.cases):
                 continue
-            if theirs.cause is RootCause.NO_TASKS and not own.callees and not _was_called(problem, callee):
-                continue  # an init service has no tasks either
-            if theirs.cause in UNEXPLAINED and not _is_relayed(problem, other):
+            # A finished init service also has no tasks, so a callee without tasks counts only if it was really called.
+            if (
+                callee_hypothesis.cause is RootCause.NO_TASKS
+                and not caller_hypothesis.callees
+                and not _has_looked_up(problem, callee)
+            ):
                 continue
-            # Clients print their servers' errors.
-            repeats_message = theirs.cause is own.cause and own.quote and own.score <= EvidenceStrength.LOGGED
-            if own.callees or is_bare_symptom or repeats_message:
-                yield other
+            if callee_hypothesis.cause in UNEXPLAINED_ERRORS and not _passes_on_callee_errors(problem, callee_problem):
+                continue
+
+            # Clients print their servers' errors, so the same logged cause in both services originates in the callee.
+            repeats_message = (
+                callee_hypothesis.cause is caller_hypothesis.cause
+                and caller_hypothesis.quote
+                and caller_hypothesis.score <= EvidenceStrength.LOGGED
+            )
+            if caller_hypothesis.callees or is_bare_symptom or repeats_message:
+                yield callee_problem
 
 
-def _is_relayed(caller: _Problem, callee: _Problem) -> bool:
-    """Return whether a caller only passes on a callee's errors. A database also logs its clients' mistakes."""
-    is_passive = caller.hypothesis.cause is RootCause.FAILING_REQUESTS or any(map(calls.find_call_errors, caller.cases))
-    return is_passive or any(case.failed_requests for case in callee.cases)
+def _passes_on_callee_errors(caller: _Problem, callee: _Problem) -> bool:
+    """Return whether a caller's failure results from the errors that a callee logs.
+
+    The callee's log alone does not prove that, because a database also logs the mistakes of its clients.
+    """
+    caller_sees_failures = caller.hypothesis.cause is RootCause.FAILING_REQUESTS or any(
+        map(calls.find_call_errors, caller.cases)
+    )
+    return caller_sees_failures or any(case.failed_requests for case in callee.cases)
 
 
-def _was_called(problem: _Problem, callee: str) -> bool:
+def _has_looked_up(problem: _Problem, callee: str) -> bool:
+    """Return whether one of a problem's tasks has resolved the callee's name in DNS."""
     for case in problem.cases:
         for lookup in case.run.lookups:
             if lookup.service == callee:
@@ -262,32 +304,38 @@ def _was_called(problem: _Problem, callee: str) -> bool:
     return False
 
 
-def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]], with_peers: bool) -> RootCauseFinding:
+def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]], *, with_peers: bool) -> RootCauseFinding:
+    """Build one finding from the causal chains that share a root. `with_peers` adds the logs of related services."""
     longest_chain = max(chains, key=len)
     root = longest_chain[0]
     hypothesis = root.hypothesis
 
-    # Each affected service or node is shown with one problem, preferably that in the longest chain.
-    members = {}
+    # Show one problem for each affected service or node. The longest chain is visited last, so its problems win.
+    problem_by_owner = {}
     for chain in (*chains, longest_chain):
         for problem in chain:
-            members[problem.owner] = problem
+            problem_by_owner[problem.owner] = problem
 
-    is_rolled_back = root.is_over and root.cases[0].is_failing and root.cases[0].service.failure
+    is_rolled_back = root.is_past and root.cases[0].is_failing and root.cases[0].service.failure
     if is_rolled_back and not hypothesis.origin:
         summary = f"{root.subject} was rolled back: its new revision {hypothesis.summary}"
     else:
         summary = f"{root.subject} {hypothesis.summary}"
 
+    # Collect the evidence: first for the root cause, then for its effects on other services.
     evidence = _describe_root(facts, root)
-    victims = [member for member in members.values() if member.owner != root.owner and member.hypothesis != hypothesis]
-    for victim in victims[:CHAIN_STEPS_MAX]:
-        evidence += _describe_victim(facts, victim)
+    affected_problems = [
+        problem
+        for problem in problem_by_owner.values()
+        if problem.owner != root.owner and problem.hypothesis != hypothesis
+    ]
+    for affected_problem in affected_problems[:CHAIN_STEPS_MAX]:
+        evidence += _describe_affected_service(facts, affected_problem)
     if root.cases and with_peers:
         evidence += timeline.describe_peers(root.cases[0])
 
     rollback = circumstances.suggest_rollback_command(root.cases[0]) if _is_own_fault(root) else ""
-    headline = hypothesis.quote or _quote_lead_line(root)
+    headline = hypothesis.quote or _quote_headline(root)
     steps = [_describe_effect(problem) for problem in longest_chain if problem.owner != root.subject]
     return RootCauseFinding(
         subject=_sanitize_line(root.subject),
@@ -298,7 +346,7 @@ def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]], with_pee
         since=circumstances.first_failure_time(root.cases),
         evidence=tuple(map(_sanitize_line, _drop_repeated_quotes(evidence))),
         chain=tuple(map(_sanitize_line, (summary, *steps))) if steps else (),
-        affects=tuple(sorted(members.keys() & facts.services.keys())),
+        affects=tuple(sorted(problem_by_owner.keys() & facts.services.keys())),
         advice=hypothesis.advice,
         command=rollback or hypothesis.command,
     )
@@ -319,75 +367,82 @@ def _describe_root(facts: DiagnosisFacts, root: _Problem) -> list[str]:
     return evidence
 
 
-def _describe_victim(facts: DiagnosisFacts, victim: _Problem) -> list[str]:
-    """Return a few lines that show how the root cause affects another service."""
-    lines = list(victim.hypothesis.evidence[:2])
-    if not lines and victim.cases:
-        ranked_lines = timeline.rank_own_lines(victim.cases[0])
+def _describe_affected_service(facts: DiagnosisFacts, affected: _Problem) -> list[str]:
+    """Return a few evidence lines that show how the root cause affects another service."""
+    lines = list(affected.hypothesis.evidence[:AFFECTED_SERVICE_LINES_MAX])
+    if not lines and affected.cases:
+        ranked_lines = timeline.rank_own_lines(affected.cases[0])
         if ranked_lines:
             lines.append(ranked_lines[0].text)
-    lines.append(_describe_failed_requests(facts, victim))
-    return [f"{victim.owner}: {line}" for line in lines if line]
+    lines.append(_describe_failed_requests(facts, affected))
+    return [f"{affected.owner}: {line}" for line in lines if line]
 
 
 def _describe_case(case: TaskUnderDiagnosis, hypothesis: Hypothesis) -> Iterator[str]:
-    """Yield a task's output and first exit. Without a cause, add the measurements that may lead to one."""
+    """Yield the evidence from one task: its log lines and its service's first exit."""
     yield from describe_unconfirmed_claims(case, hypothesis.cause)
     yield from timeline.describe_own_output(case)
     yield from timeline.describe_first_exit(case)
+
+    # No cause is known, so add possible leads: a failed DNS lookup, a refused connection and CPU throttling.
     if hypothesis.score < EvidenceStrength.CIRCUMSTANTIAL:
         yield from map(describe_lookup, calls.find_failed_lookups(case)[:1])
         yield from map(describe_refusal, case.run.refused[-1:])
         yield from filter(None, [describe_cpu_throttling(case.run.gauges)])
 
 
-def _quote_lead_line(problem: _Problem) -> str:
-    """Quote the line that best shows a failure, unless a measurement explains the failure without it."""
+def _quote_headline(problem: _Problem) -> str:
+    """Quote the log line that best shows a failure. Return "" if the diagnosis is confident without a quote."""
     hypothesis = problem.hypothesis
     if not problem.cases or (hypothesis.confidence in ("high", "medium") and hypothesis.cause is not RootCause.SIGNAL):
         return ""
     case = problem.cases[0]
     notable_groups = []
     for line in timeline.rank_own_lines(case):
-        if line.group.severity and (line.is_near or case.is_failing):
+        if line.group.severity and (line.is_near_failure or case.is_failing):
             notable_groups.append(line.group)
     latest_groups = group_lines(case.run.lines) if case.is_failing else []
 
     has_exited = case.is_failing and case.run.end is not None
     for group in notable_groups:
-        # A warning long before an exit says less than the last line.
-        if not has_exited or group.severity > 1 or group in latest_groups[: timeline.LAST_LINES_MAX]:
+        # For a task that has exited, a mere warning is quoted only if it is among the last lines.
+        if not has_exited or group.severity > SEVERITY_WARNING or group in latest_groups[: timeline.LAST_LINES_MAX]:
             return quote(group.text)
     return quote(latest_groups[0].text) if latest_groups else ""
 
 
 def _drop_repeated_quotes(evidence: list[str]) -> list[str]:
-    first: dict[str, str] = {}
+    """Return the evidence lines without duplicates. Lines that quote the same «text» count as duplicates."""
+    first_line_by_quote: dict[str, str] = {}
     for line in evidence:
-        first.setdefault(line.partition("«")[2] or line, line)
-    return list(first.values())
+        _, _, quoted_text = line.partition("«")
+        first_line_by_quote.setdefault(quoted_text or line, line)
+    return list(first_line_by_quote.values())
 
 
 def _describe_failed_requests(facts: DiagnosisFacts, problem: _Problem) -> str:
+    """Describe the failing requests of a problem's service, as the ingress or proxy counted them, or else its log."""
     service = facts.services.get(problem.owner)
-    measured = describe_traffic_failures(facts, service) if service and not problem.is_over else ""
+    measured = describe_traffic_failures(facts, service) if service and not problem.is_past else ""
     return measured or (problem.cases[0].failed_requests if problem.cases else "")
 
 
 def _is_own_fault(root: _Problem) -> bool:
+    """Return whether a service's tasks fail because of the service itself, so that a rollback may help."""
     is_waiting = root.hypothesis.cause is RootCause.SLOW_START
     return bool(root.cases) and root.cases[0].is_failing and root.owner == root.subject and not is_waiting
 
 
 def _describe_effect(problem: _Problem) -> str:
-    own = problem.hypothesis
+    """Describe one step of a causal chain, such as "shop.web can't connect to shop.db and exits"."""
+    hypothesis = problem.hypothesis
     case = problem.cases[0] if problem.cases else None
     if case is None:
-        return f"{problem.owner} {'has a task there' if own.origin else own.summary}"
-    effects = [own.summary] if own.callees and not own.origin else []
+        return f"{problem.owner} {'has a task there' if hypothesis.origin else hypothesis.summary}"
+    effects = [hypothesis.summary] if hypothesis.callees and not hypothesis.origin else []
     if case.is_failing:
-        ends = "exits" if case.symptom is TaskSymptom.CRASHES else "is not ready"
-        effects.append("fails its probe" if case.failed_probe else ends)
+        failure = "exits" if case.symptom is TaskSymptom.CRASHES else "is not ready"
+        effects.append("fails its probe" if case.failed_probe else failure)
     elif case.failed_requests:
         effects.append(FailingRequestsRule.summary)
     return f"{problem.owner} {' and '.join(effects) or 'reports errors'}"

@@ -55,8 +55,10 @@ class RootCause(StrEnum):
     UNKNOWN_HOSTNAME = "unknown-hostname"
 
 
-UNEXPLAINED = (RootCause.APPLICATION_ERROR, RootCause.FAILING_REQUESTS)
-SYMPTOMS = (*UNEXPLAINED, RootCause.CRASH_AT_START, RootCause.CRASH_AFTER_RUNNING, RootCause.UNKNOWN)
+UNEXPLAINED_ERRORS = (RootCause.APPLICATION_ERROR, RootCause.FAILING_REQUESTS)
+"""The results for a ready task that logs errors or fails requests for no known reason."""
+SYMPTOMS = (*UNEXPLAINED_ERRORS, RootCause.CRASH_AT_START, RootCause.CRASH_AFTER_RUNNING, RootCause.UNKNOWN)
+"""The results that only say how a task fails, and not why."""
 
 
 class EvidenceStrength(IntEnum):
@@ -80,6 +82,7 @@ class Hypothesis(Struct, frozen=True):
 
     cause: RootCause
     score: int
+    """The strength of the evidence, on the scale of `EvidenceStrength`."""
     summary: str
     """A phrase that follows the service's name. It quotes no container output, so it may be gossiped."""
     evidence: tuple[str, ...] = ()
@@ -88,11 +91,11 @@ class Hypothesis(Struct, frozen=True):
     quote: str = ""
     """The line of output that best shows the cause."""
     callees: tuple[str, ...] = ()
-    """Services whose own problems would explain this one."""
+    """The called services whose own problems would explain this problem."""
     origin: str = ""
     """The service or node that the summary is about, if that is not the examined service."""
     is_latent: bool = False
-    """Whether it is reported only as the explanation of a caller's failure."""
+    """True for a condition that is not a failure by itself, and is reported only if it explains a caller's failure."""
 
     @property
     def confidence(self) -> str:

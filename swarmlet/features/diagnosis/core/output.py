@@ -14,48 +14,70 @@ from swarmlet.model.evidence import OutputLine, RequestOutcomes
 from swarmlet.model.redaction import Redactor
 
 QUOTE_CHARS_MAX = 240
-_ERROR = re.compile(
+SEVERITY_NONE = 0
+SEVERITY_WARNING = 1
+"""The severity of a warning, and of a line that accompanies an error, such as an indented detail or an exit notice."""
+SEVERITY_ERROR = 2
+"""The severity of an error, and of any other line that reports a failure ("cannot open ...")."""
+LOG_PREFIX_CHARS = 80
+"""A line's log level is searched for in this many leading characters."""
+FRAME_LOOKBACK_LINES = 4
+"""How many lines above a line are searched for the `File "..."` line of a Python stack frame."""
+_ERROR_WORD = re.compile(
     r"(?i)(error|exception)\b(?![-_/]|\"?[=:] ?(null|nil|<nil>|false|0|\"\"))|\b(fatal|panic|crit(ical)?|emerg|severe"
     r"|err|fail(s|ed|ure)?|assert\w*|abort\w*)\b(?!\"?[=:] ?0)|\"level\": ?[56]0\b"
 )
-_LEVEL = re.compile(r"(?i)\b(?:(warn|warning)|(info|notice|debug)|error|fatal|panic)\b")
-_COMPLAINT = re.compile(r"(?i)\b(can'?t|cannot|(could|does) not|unable|invalid|no such|not found|denied|too (many|l))")
-GIVING_UP = re.compile(r"(?i)\b(exit(ing|ed)|aborting|giving up|shut(ting)? down|failed to (boot|start)|haltserver)\b")
+"""Matches words such as "error" and "fatal", except in fields that deny an error (`error=null`, `failed: 0`)."""
+_LOG_LEVEL = re.compile(r"(?i)\b(?:(?P<warning>warn|warning)|(?P<info>info|notice|debug)|error|fatal|panic)\b")
+_FAILURE_PHRASE = re.compile(
+    r"(?i)\b(can'?t|cannot|(could|does) not|unable|invalid|no such|not found|denied|too (many|l))"
+)
+EXIT_ANNOUNCEMENT = re.compile(
+    r"(?i)\b(exit(ing|ed)|aborting|giving up|shut(ting)? down|failed to (boot|start)|haltserver)\b"
+)
 """Matches a program's announcement that it exits, which usually follows the reason."""
 _REDACTOR = Redactor(placeholder="${secret}")
-_CONNECTIVE = re.compile(r"The above exception|During handling of|Traceback \(")
+_TRACEBACK_HEADER = re.compile(r"The above exception|During handling of|Traceback \(")
+"""Matches the lines with which Python introduces a traceback or chains two tracebacks."""
 _NESTED_CAUSE = re.compile(r"\s+(\[cause\]:|Caused by:|--->) ")
+"""Matches an indented line that names an inner exception, as Node.js, Java and .NET print it."""
 _INLINE_TRACE = re.compile(r"\\n(\\t| {2,8})(at |File )|Stack trace:")
-_VARYING = re.compile(
+"""Matches a stack trace that is escaped into a single line, as in JSON logs."""
+_VARYING_PARTS = re.compile(
     r"""(?<![\w.:-])[\w.:-]*\d[\w.:-]*|(?<=[ =])'[^']*'"""
     r"|\b(Mon|Tue|Wed|Thu|Fri|Sat|Sun|Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)\b"
 )
-_STATUS = re.compile(
+"""Matches words with digits, quoted values, and the names of weekdays and months."""
+_HTTP_STATUS = re.compile(
     r"""\b(?:GET|HEAD|POST|PUT|PATCH|DELETE) /\S*(?: HTTP/[\d.]+)?"? ([1-5]\d\d)\b"""
     r"""|\bstatus(?:_?[cC]ode)?"?[=:] ?"?([1-5]\d\d)\b|\| ([1-5]\d\d) \||\bCompleted ([1-5]\d\d) """
     r"""|/-?\d+/\+?\d+ ([1-5]\d\d) \+?\d+ """
 )
-_ACCESS_LINE = re.compile(r'HTTP/[\d.]+" (\d{3}) ')
+"""Matches the response status in common request log formats. Each format has its own capture group."""
+_ACCESS_LINE = re.compile(r'HTTP/[\d.]+" (?P<status>\d{3}) ')
 
 
 class LineGroup(Struct, frozen=True):
     """All occurrences of one message in a program's output."""
 
     text: str
-    """The latest occurrence."""
+    """The text of the latest occurrence."""
     times: tuple[float, ...]
+    """The Unix time of each occurrence."""
     is_error: bool
     severity: int
-    """2 for an error or a complaint, 1 for a warning or the detail of an error, otherwise 0. It only orders quotes."""
+    """One of the `SEVERITY_*` constants. Messages with a higher severity are quoted first."""
     has_trace: bool
+    """Whether the message is an error that comes with a stack trace."""
     is_new: bool
-    """Whether the last healthy revision's output is known and lacks this message."""
+    """True if the service's last healthy revision did not print this message. False if its output is unknown."""
 
 
 def quote(text: str) -> str:
-    """Return untrusted text as one short line between « and », which it cannot contain itself.
+    """Return untrusted program output as one short line between « and », for display in a diagnosis.
 
-    The task's node has redacted the values that it knows. This also hides credentials from elsewhere, by their form.
+    The task's node has already redacted the secret values that it knows. This function also hides text that has the
+    form of a credential. It replaces « and » in the text, so that the text cannot fake the end of the quote.
     """
     text = _REDACTOR.redact(" ".join(text.split()))
     text = text.replace("«", "<").replace("»", ">")
@@ -66,67 +88,90 @@ def quote(text: str) -> str:
 
 
 def normalize_line(text: str) -> str:
-    """Return a line without the parts that vary between occurrences of one message."""
-    return " ".join(_VARYING.sub("#", text).split())
+    """Replace the numbers, ids, dates and quoted values in a line with `#`, so that repeats of a message are equal."""
+    return " ".join(_VARYING_PARTS.sub("#", text).split())
 
 
 def group_lines(lines: Sequence[OutputLine], healthy_output: Collection[str] | None = None) -> list[LineGroup]:
-    """Group a program's messages, the latest first. Stack frames and successful requests are left out."""
-    lines = [line for line in lines if line.text.strip()]
-    texts = [line.text for line in lines]
-    groups: dict[str, LineGroup] = {}
-    for index, (text, claim) in enumerate(zip(texts, classify_log_lines(texts), strict=True)):
-        # Python prints the exception after its frames, most other runtimes before them.
-        preceding = texts[max(index - 4, 0) : index]
-        follows_frame = any('File "' in earlier for earlier in preceding) and preceding[-1][0].isspace()
-        ends_trace = follows_frame and text[0].isidentifier()
-        starts_trace = index + 1 < len(texts) and STACK_FRAME.match(texts[index + 1]) is not None
+    """Group the log lines that repeat the same message, and return the groups with the latest message first.
 
-        is_detail = text[0].isspace() and not _NESTED_CAUSE.match(text)
-        is_frame = STACK_FRAME.match(text) or _CONNECTIVE.match(text) or (is_detail and follows_frame)
-        request = _ACCESS_LINE.search(text)
-        is_successful_request = request is not None and request[1] < "400"
+    Stack frames and successful requests are left out. `healthy_output` has the normalized lines that the service's last
+    healthy revision printed, if they are known.
+    """
+    lines = [line for line in lines if line.text.strip()]
+    line_texts = [line.text for line in lines]
+    groups: dict[str, LineGroup] = {}
+    for index, (text, suggested_cause) in enumerate(zip(line_texts, classify_log_lines(line_texts), strict=True)):
+        # Detect the exception message of a stack trace. Python prints the message after the stack frames, and most
+        # other runtimes print it before them.
+        follows_frame = _follows_python_frame(line_texts, index)
+        ends_trace = follows_frame and text[0].isidentifier()  # an exception's class name, not indented
+        starts_trace = index + 1 < len(line_texts) and STACK_FRAME.match(line_texts[index + 1]) is not None
+
+        # Skip the lines that carry no message: stack frames, successful requests and lines without any letter.
+        is_indented_detail = text[0].isspace() and not _NESTED_CAUSE.match(text)
+        is_frame = STACK_FRAME.match(text) or _TRACEBACK_HEADER.match(text) or (is_indented_detail and follows_frame)
+        access_log_match = _ACCESS_LINE.search(text)
+        is_successful_request = access_log_match is not None and access_log_match["status"] < "400"
         if is_frame or is_successful_request or not any(map(str.isalpha, text)):
             continue
 
-        # Rate the message. The pattern captures a level only if it is a warning (group 1) or lower (group 2).
-        level = _LEVEL.search(text[:80])
-        is_minor = bool(is_detail or request or (level and level.lastindex))
-        is_warning = bool(request or (level and level[1]))
-        is_error = ends_trace or (not is_minor and _ERROR.search(text) is not None)
-        complains = bool(is_error or claim or _COMPLAINT.search(text) or _ERROR.search(text))
-        is_major = complains and (is_error or not is_minor) and not GIVING_UP.search(text)
-        severity = 2 if is_major else int(complains or is_warning)
+        # Rate the message. An indented detail, a failed request or a line logged as warning, info or debug is minor:
+        # a word such as "error" in such a line does not make the line an error.
+        level = _LOG_LEVEL.search(text[:LOG_PREFIX_CHARS])
+        has_minor_level = level and (level["warning"] or level["info"])
+        is_minor = bool(is_indented_detail or access_log_match or has_minor_level)
+        is_warning = bool(access_log_match or (level and level["warning"]))
+        is_error = ends_trace or (not is_minor and _ERROR_WORD.search(text) is not None)
+        reports_failure = bool(is_error or suggested_cause or _FAILURE_PHRASE.search(text) or _ERROR_WORD.search(text))
+        is_major = reports_failure and (is_error or not is_minor) and not EXIT_ANNOUNCEMENT.search(text)
+        if is_major:
+            severity = SEVERITY_ERROR
+        elif reports_failure or is_warning:
+            severity = SEVERITY_WARNING
+        else:
+            severity = SEVERITY_NONE
         has_trace = ends_trace or starts_trace or bool(_INLINE_TRACE.search(text))
 
-        # Reinserting the group keeps the dictionary ordered by the latest occurrence.
-        key = normalize_line(text)
-        previous = groups.pop(key, None)
+        # Add the line to its group. Removing and reinserting the group keeps `groups` ordered by latest occurrence.
+        normalized_text = normalize_line(text)
+        previous = groups.pop(normalized_text, None)
         earlier_times = previous.times if previous else ()
         times = (*earlier_times, lines[index].at)
-        is_new = healthy_output is not None and key not in healthy_output
-        groups[key] = LineGroup(text, times, is_error, severity, has_trace and is_error, is_new)
+        is_new = healthy_output is not None and normalized_text not in healthy_output
+        groups[normalized_text] = LineGroup(
+            text, times, is_error=is_error, severity=severity, has_trace=has_trace and is_error, is_new=is_new
+        )
     return list(reversed(groups.values()))
+
+
+def _follows_python_frame(line_texts: Sequence[str], index: int) -> bool:
+    """Return whether the line at `index` comes right after the indented lines of a Python stack frame."""
+    lines_above = line_texts[max(index - FRAME_LOOKBACK_LINES, 0) : index]
+    if not any('File "' in line for line in lines_above):
+        return False
+    previous_line = lines_above[-1]
+    return previous_line[0].isspace()
 
 
 def list_logged_requests(lines: Sequence[OutputLine]) -> list[tuple[float, bool]]:
     """Return the time of each request in an access log, and whether it got a 5xx status."""
     requests = []
     for line in lines:
-        if match := _STATUS.search(line.text):
-            status = match[match.lastindex or 0]  # each log format has its own group
+        if match := _HTTP_STATUS.search(line.text):
+            status = match[match.lastindex or 0]  # only the capture group of the matching log format is set
             requests.append((line.at, status.startswith("5")))
     return requests
 
 
 def count_logged_requests(lines: Sequence[OutputLine], now: float) -> RequestOutcomes:
-    """Count the requests and server errors in an access log. A program's 4xx are left to the ingress to judge."""
+    """Count the requests and 5xx responses in an access log. 4xx responses are counted only at the ingress."""
     requests = list_logged_requests(lines)
-    failed_at = [at for at, has_failed in requests if has_failed]
-    last_at = max(failed_at, default=now)
+    failure_times = [at for at, has_failed in requests if has_failed]
+    last_failure_at = max(failure_times, default=now)
     return RequestOutcomes(
         requests=len(requests),
-        server_errors=len(failed_at),
-        requests_since=sum(at > last_at for at, _ in requests),
-        last_error_age_s=max(now - last_at, 0),
+        server_errors=len(failure_times),
+        requests_since=sum(at > last_failure_at for at, _ in requests),
+        last_error_age_s=max(now - last_failure_at, 0),
     )

@@ -27,9 +27,10 @@ _UNREADABLE = (
 _MALFORMED = "invalid|syntax|pars|malformed|unknown|unexpected|unrecognized|bad |contains errors|duplicate|not allowed"
 _CONFIGS = ".conf|.cnf|.cfg|.yaml|.yml|.toml|.ini |.ini:"
 _SECRET_FILES = "/secrets/|password_file}|secret_file}|token_file}|key_file}"
-"""Crash records show a variable's value as `${NAME}`."""
+"""Crash records show a variable's value as `${NAME}`, so `password_file}` matches the path in `*_PASSWORD_FILE`."""
 _UNSET = "not set|unset|missing|required|must be|not defined|undefined|empty|not found|not specified|not provided"
 
+# Each entry has a root cause and the phrases that suggest it. `|` separates phrases, and `…` matches any text.
 _TABLE = (
     (RootCause.MISSING_MOUNT, "of the bind mount on…does not exist|does not exist on…: create it"),
     (RootCause.LINKED_MOUNT, "is a symbolic link on this node"),
@@ -116,6 +117,7 @@ _UNSET_VARIABLE = re.compile(
     rf"(?:{_UNSET.replace('must be', 'must be (?:set|def|prov|spec)')})"
     rf"|(?i:missing|keyerror|key not found|please set|undefined)\b.{{1,30}}{VARIABLE.pattern}"
 )
+"""Matches messages such as "DB_URL is not set" and "missing DB_URL"."""
 STACK_FRAME = re.compile(r'\s+(at |File "|from |/\S+\.go:)')
 _REQUEST = re.compile(r'"(GET|HEAD|POST|PUT|PATCH|DELETE) [^"]{1,400}"')
 """Matches a request in an access log, whose text any internet client controls."""
@@ -138,19 +140,25 @@ def classify_log_lines(lines: Sequence[str]) -> list[RootCause | None]:
 
 
 def _classify_line(line: str, candidates: list[tuple[RootCause, list[str]]]) -> RootCause | None:
+    """Return the cause of the first candidate phrase that occurs in a line, or None."""
     text = line.lower()
     matched = next((cause for cause, parts in candidates if _matches_phrase(text, parts)), None)
-    is_vague = matched in (None, RootCause.BAD_CONFIGURATION)
-    return RootCause.MISSING_VARIABLE if is_vague and "_" in line and _UNSET_VARIABLE.search(line) else matched
+    # A message about an unset variable is more specific than a general configuration error, so it takes precedence.
+    lacks_specific_match = matched in (None, RootCause.BAD_CONFIGURATION)
+    return (
+        RootCause.MISSING_VARIABLE if lacks_specific_match and "_" in line and _UNSET_VARIABLE.search(line) else matched
+    )
 
 
 def _matches_phrase(text: str, parts: list[str]) -> bool:
-    at = 0
+    """Return whether all literal parts of a phrase occur in the text in order, each at the start of a word."""
+    position = 0
     for part in parts:
-        at = text.find(part, at)
-        while at > 0 and part[0].isalpha() and text[at - 1].isalpha():
-            at = text.find(part, at + 1)
-        if at < 0:
+        position = text.find(part, position)
+        # Skip occurrences in the middle of a word.
+        while position > 0 and part[0].isalpha() and text[position - 1].isalpha():
+            position = text.find(part, position + 1)
+        if position < 0:
             return False
-        at += len(part)
+        position += len(part)
     return True

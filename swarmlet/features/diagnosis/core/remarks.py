@@ -17,15 +17,18 @@ QUOTES_OF_A_SERVICE_MAX = 4
 
 
 def find_performance_remarks(facts: DiagnosisFacts) -> list[str]:
-    """Return remarks on resource limits and busy nodes. They cover whole stacks, since a callee slows its callers."""
+    """Return remarks on resource limits, rare errors and busy nodes.
+
+    Limits are checked for whole stacks, since a throttled service also slows down its callers.
+    """
     stacks = {facts.services[id_].stack for id_ in facts.scope.services}
     remarks: list[str] = []
     for service in facts.services.values():
         if service.stack in stacks:
-            remarks += _limit_remarks(service)
+            remarks += _describe_reached_limits(service)
 
     for service_id in facts.scope.services:
-        remarks += _error_remarks(facts, facts.services[service_id])
+        remarks += _describe_past_errors(facts, facts.services[service_id])
     remarks += [f"{id_} is stopped" for id_ in facts.scope.services if facts.services[id_].is_stopped]
 
     for host in facts.hosts.values():
@@ -38,7 +41,7 @@ def find_performance_remarks(facts: DiagnosisFacts) -> list[str]:
 
 
 def describe_observations(facts: DiagnosisFacts) -> list[str]:
-    """State for each serving service in scope which traffic was observed, since the rest may fail without a finding."""
+    """List the traffic that was and was not observed for each service in scope. Unobserved traffic may be failing."""
     observations = []
     for service_id in facts.scope.services:
         service = facts.services[service_id]
@@ -53,6 +56,7 @@ def describe_notable_output(facts: DiagnosisFacts) -> list[str]:
     for service_id in facts.scope.services[:QUOTED_SERVICES_MAX]:
         if case := timeline.pick_case(facts, facts.services[service_id]):
             cases.append(case)
+    # If the user asked about a single service, also quote its dependencies and callers.
     if len(facts.scope.services) == len(cases) == 1:
         cases += timeline.find_peers(cases[0])
 
@@ -70,6 +74,7 @@ def describe_notable_output(facts: DiagnosisFacts) -> list[str]:
 
 
 def _describe_observed(service: ServiceFacts) -> str:
+    """Describe which traffic of one service swarmlet has counted, and which traffic it cannot see."""
     ready_count = sum(task.is_desired and task.is_ready for task in service.tasks)
     seen = [f"ready tasks: {ready_count}"]
     ingress = service.requests
@@ -84,14 +89,16 @@ def _describe_observed(service: ServiceFacts) -> str:
     return f"{service.id}: {'; '.join(seen)}. Not observed: {'; '.join(unseen)}"
 
 
-def _error_remarks(facts: DiagnosisFacts, service: ServiceFacts) -> Iterator[str]:
+def _describe_past_errors(facts: DiagnosisFacts, service: ServiceFacts) -> Iterator[str]:
+    """Yield remarks on a service's errors that are too rare or too old to produce a finding."""
     if service.requests.server_errors and not requests.describe_traffic_failures(facts, service):
         yield f"{service.id}: {requests.describe_outcomes(service.requests, 'through the ingress')}"
     for port in service.ports:
         if port.unserved + port.reset and not requests.describe_traffic_failures(facts, service):
             yield f"{service.id}: {requests.describe_port_failures(port)}"
-    yield from _stop_remarks(service)
+    yield from _describe_ignored_stop_signal(service)
 
+    # Report the outgoing connection that was refused most often.
     recent_refusals = []
     for task in service.tasks:
         if task.now and task.is_desired:
@@ -99,33 +106,43 @@ def _error_remarks(facts: DiagnosisFacts, service: ServiceFacts) -> Iterator[str
     if most_frequent := max(recent_refusals, key=lambda refused: refused.count, default=None):
         yield f"{service.id}: {describe_refusal(most_frequent)}"
 
-    ages_s = []
+    # Report the latest OOM kill only if it is old. A recent kill produces a finding instead.
+    oom_kill_ages_s = []
     for task in service.tasks:
         if task.now and task.now.oom_killed_at:
-            ages_s.append(task.now.at - task.now.oom_killed_at)
-    age_s = min(ages_s, default=0)
+            oom_kill_ages_s.append(task.now.at - task.now.oom_killed_at)
+    age_s = min(oom_kill_ages_s, default=0)
     if age_s > RECENT_WORK_S:
         yield f"{service.id}: the kernel's OOM killer killed one of its processes {format_duration(age_s)} ago"
 
 
-def _stop_remarks(service: ServiceFacts) -> Iterator[str]:
+def _describe_ignored_stop_signal(service: ServiceFacts) -> Iterator[str]:
+    """Yield one remark if a replaced task had to be killed because it ignored its stop signal."""
     for task in service.tasks:
-        last = next(iter(task.crashes), None)
+        last_run = next(iter(task.crashes), None)
         grace_s = task.template.stop_grace_s
-        if not task.is_desired and grace_s and last and last.was_ready and last.end and last.end.ignored_stop_signal:
+        if (
+            not task.is_desired
+            and grace_s
+            and last_run
+            and last_run.was_ready
+            and last_run.end
+            and last_run.end.ignored_stop_signal
+        ):
             advice = "handle SIGTERM (`exec` the program in a script), or set `init: true` or `stop_signal`"
             yield f"{service.id}: a replaced task ignored its stop signal, and was killed after {grace_s:g} s; {advice}"
             return
 
 
-def _limit_remarks(service: ServiceFacts) -> Iterator[str]:
-    gauges = [task.now.gauges for task in service.tasks if task.now and task.is_desired]
-    for usage in gauges:
+def _describe_reached_limits(service: ServiceFacts) -> Iterator[str]:
+    """Yield at most one remark on a service's CPU throttling, and one on its nearly exhausted memory limit."""
+    task_usages = [task.now.gauges for task in service.tasks if task.now and task.is_desired]
+    for usage in task_usages:
         if throttling := describe_cpu_throttling(usage):
             yield f"{service.id}: {throttling}; {_describe_limit_source(service, 'cpus')}"
             break
 
-    for usage in gauges:
+    for usage in task_usages:
         if is_near_limit(usage.memory_bytes, usage.memory_limit_bytes):
             limit = format_size(usage.memory_limit_bytes or 0)
             source = _describe_limit_source(service, "memory")
@@ -134,6 +151,7 @@ def _limit_remarks(service: ServiceFacts) -> Iterator[str]:
 
 
 def _describe_limit_source(service: ServiceFacts, resource: str) -> str:
+    """Name the revision that changed a resource limit, or else the Compose key that sets the limit."""
     key = f"deploy.resources.limits.{resource}"
     for revision in service.revisions:
         for change in revision.changes:

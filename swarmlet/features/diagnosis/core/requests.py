@@ -15,19 +15,21 @@ MISSED_ERRORS_MIN = 10
 FAILED_CONNECTIONS_MIN = 3
 FAILED_CONNECTION_SHARE_MIN = 0.1
 MISSED_FAILURES_MIN = 3
+"""Like `MISSED_ERRORS_MIN`, for failed connections."""
 _PORT_COUNTS = ("proxied", "unserved", "reset", "connections", "connections_since")
 
 
 def sum_outcomes(nodes: Sequence[RequestOutcomes]) -> RequestOutcomes:
     """Add up the request outcomes of several nodes."""
-    failed = [node for node in nodes if node.server_errors] or nodes
-    return RequestOutcomes.model_construct(  # a node's false counts must not make the sum invalid
+    nodes_with_errors = [node for node in nodes if node.server_errors] or nodes
+    # Skip validation, so that a node that reports absurd counts cannot make the sum fail its range checks.
+    return RequestOutcomes.model_construct(
         requests=sum(node.requests for node in nodes),
         client_errors=sum(node.client_errors for node in nodes),
         server_errors=sum(node.server_errors for node in nodes),
-        requests_since=sum(node.requests_since for node in failed),
-        last_error_age_s=min((node.last_error_age_s for node in failed), default=0),
-        certificate_problem=max((node.certificate_problem for node in failed), default=""),
+        requests_since=sum(node.requests_since for node in nodes_with_errors),
+        last_error_age_s=min((node.last_error_age_s for node in nodes_with_errors), default=0),
+        certificate_problem=max((node.certificate_problem for node in nodes_with_errors), default=""),
     )
 
 
@@ -45,11 +47,14 @@ def sum_ports(nodes: Sequence[PortOutcomes]) -> tuple[PortOutcomes, ...]:
 def is_failing(outcomes: RequestOutcomes) -> bool:
     """Return whether no request succeeds, or server errors are frequent and have not stopped."""
     errors = outcomes.server_errors
-    since = outcomes.requests_since
+    requests_since_error = outcomes.requests_since
     if errors + outcomes.client_errors >= outcomes.requests:
         return errors > 0 or outcomes.client_errors >= CLIENT_ERRORS_MIN
-    is_over = since * errors >= MISSED_ERRORS_MIN * (outcomes.requests - since)
-    return errors >= max(SERVER_ERRORS_MIN, SERVER_ERROR_SHARE_MIN * outcomes.requests) and not is_over
+
+    # The errors have stopped if the requests since the last error would have produced `MISSED_ERRORS_MIN` errors at the
+    # earlier error rate. The comparison is multiplied out to avoid a division.
+    has_recovered = requests_since_error * errors >= MISSED_ERRORS_MIN * (outcomes.requests - requests_since_error)
+    return errors >= max(SERVER_ERRORS_MIN, SERVER_ERROR_SHARE_MIN * outcomes.requests) and not has_recovered
 
 
 def describe_outcomes(outcomes: RequestOutcomes, source: str) -> str:
@@ -69,7 +74,8 @@ def describe_port_failures(port: PortOutcomes) -> str:
 
 
 def describe_traffic_failures(facts: DiagnosisFacts, service: ServiceFacts) -> str:
-    """Describe a service's failing requests or connections. Return "" if tasks have become ready since."""
+    """Describe a service's failing requests or connections. Return "" if they failed only before it became ready."""
+    # Find when each task became ready, corrected for the clock skew of its node.
     ready_times = []
     for task in service.tasks:
         if task.is_desired and task.status and task.status.ready:
@@ -80,7 +86,7 @@ def describe_traffic_failures(facts: DiagnosisFacts, service: ServiceFacts) -> s
     if is_failing(service.requests) and min(ready_times, default=0) <= last_error_at:
         return describe_outcomes(service.requests, "through the ingress")
 
-    # Any task's restart resets its connections, so only failures after the latest one count.
+    # Restarting any task resets its connections, so only failures after the last task became ready count.
     last_ready_at = max(ready_times, default=0)
     for port in service.ports:
         if last_ready_at <= facts.at - port.last_failure_age_s and _is_port_failing(port):
@@ -89,7 +95,11 @@ def describe_traffic_failures(facts: DiagnosisFacts, service: ServiceFacts) -> s
 
 
 def _is_port_failing(port: PortOutcomes) -> bool:
+    """Return whether connections to a port fail frequently, and the failures have not stopped."""
     failures = port.unserved + port.reset
-    since = port.connections_since
-    is_over = since * failures >= MISSED_FAILURES_MIN * (port.connections - since)
-    return failures >= max(FAILED_CONNECTIONS_MIN, FAILED_CONNECTION_SHARE_MIN * port.connections) and not is_over
+    connections_since_failure = port.connections_since
+    # The failures have stopped if the later connections would have produced `MISSED_FAILURES_MIN` at the earlier rate.
+    has_recovered = connections_since_failure * failures >= MISSED_FAILURES_MIN * (
+        port.connections - connections_since_failure
+    )
+    return failures >= max(FAILED_CONNECTIONS_MIN, FAILED_CONNECTION_SHARE_MIN * port.connections) and not has_recovered

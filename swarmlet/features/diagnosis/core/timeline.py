@@ -8,31 +8,34 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from swarmlet.features.diagnosis.core import calls
-from swarmlet.features.diagnosis.core.cases import DISCONNECT, TaskUnderDiagnosis, build_task_case, failed_runs
+from swarmlet.features.diagnosis.core.cases import CLIENT_DISCONNECT, TaskUnderDiagnosis, build_task_case, failed_runs
 from swarmlet.features.diagnosis.core.circumstances import describe_changes
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, ServiceFacts
 from swarmlet.features.diagnosis.core.output import LineGroup, group_lines, list_logged_requests, normalize_line, quote
 from swarmlet.model.evidence import RECENT_WORK_S, OutputLine
 from swarmlet.model.quantities import format_duration
 
-# The window around a failure.
-BEFORE_S = 3.0
-AFTER_S = 2.0
+# A log line within this window around a failure counts as coinciding with the failure.
+WINDOW_BEFORE_FAILURE_S = 3.0
+WINDOW_AFTER_FAILURE_S = 2.0
 FAILURES_MAX = 20
 CANDIDATES_MAX = 30
 OWN_LINES_MAX = 4
 LAST_LINES_MAX = 3
 PEER_LINES_MAX = 5
+LINES_PER_PEER_MAX = 3
 PEERS_MAX = 8
+"""The limit on peers, which are the services that a failing service calls or is called by."""
 
 
 class RankedLine(NamedTuple):
-    """A message with its relevance and its description."""
+    """A log message, rated by its relevance to a failure."""
 
     relevance: int
     group: LineGroup
-    is_near: bool
+    is_near_failure: bool
     text: str
+    """The evidence line for the user, which quotes the message and says when it was printed."""
 
 
 def list_failure_times(case: TaskUnderDiagnosis) -> list[float]:
@@ -59,47 +62,53 @@ def list_failure_times(case: TaskUnderDiagnosis) -> list[float]:
 
 
 def rank_own_lines(case: TaskUnderDiagnosis) -> list[RankedLine]:
-    """Return the relevant messages of a failed run, or of a ready task's service since that task started."""
+    """Rank a failing task's log messages by relevance. For a ready task, rank the messages of its whole service."""
     lines = case.run.lines if case.is_failing else _collect_lines(case.service, case.run.started_at or 0)
     return _rank_lines(case, lines, list_failure_times(case))
 
 
 def describe_own_output(case: TaskUnderDiagnosis) -> Iterator[str]:
-    """Yield a task's most relevant lines, then its last ones, which may be in any language or format."""
+    """Yield a task's most relevant log lines, and then its last lines, in case their error was not recognized."""
     yield from (line.text for line in rank_own_lines(case)[:OWN_LINES_MAX])
-    for group in reversed(group_lines(case.run.lines)[: LAST_LINES_MAX if case.is_failing else 1]):
+    last_line_count = LAST_LINES_MAX if case.is_failing else 1
+    for group in reversed(group_lines(case.run.lines)[:last_line_count]):
         yield f"its output ends with: {quote(group.text)}"
     if not case.run.lines and case.run.started_at:
         yield f"not read: {'; '.join(map(quote, case.run.missing))}" if case.run.missing else "it printed nothing"
 
 
 def describe_first_exit(case: TaskUnderDiagnosis) -> Iterator[str]:
-    """Yield the first exit among a service's current tasks, unless the examined run repeats it."""
+    """Describe the earliest crash among a service's current tasks, which often caused the later crashes."""
     earliest_runs = []
     for task in case.service.tasks:
         if task.is_desired or task is case.task:
-            earliest_runs += failed_runs(task)[-1:]
-    first = min(earliest_runs, key=lambda run: run.at, default=None)
-    if first is None or first.end is None or first is case.run:
+            earliest_runs += failed_runs(task)[-1:]  # the list is ordered newest first
+    first_crash = min(earliest_runs, key=lambda run: run.at, default=None)
+    if first_crash is None or first_crash.end is None or first_crash is case.run:
         return
-    worst = max(group_lines(first.lines), key=lambda group: group.severity, default=None)
-    is_same_end = case.run.end and (case.run.end.by, case.run.end.exit_code) == (first.end.by, first.end.exit_code)
-    repeated = {normalize_line(line.text) for line in case.run.lines}
-    if not is_same_end or (worst and normalize_line(worst.text) not in repeated):
-        output = f", after it printed {quote(worst.text)}" if worst else ""
-        age = format_duration(max(case.facts.at + case.host.clock_ahead_s - first.at, 0))
-        yield f"its first exit was {age} ago: {quote(first.end.reason or first.end.by)}{output}"
+
+    # Mention the first crash only if it ended differently from the examined run, or printed a different error.
+    worst_message = max(group_lines(first_crash.lines), key=lambda group: group.severity, default=None)
+    is_same_end = case.run.end and (case.run.end.by, case.run.end.exit_code) == (
+        first_crash.end.by,
+        first_crash.end.exit_code,
+    )
+    examined_messages = {normalize_line(line.text) for line in case.run.lines}
+    if not is_same_end or (worst_message and normalize_line(worst_message.text) not in examined_messages):
+        output = f", after it printed {quote(worst_message.text)}" if worst_message else ""
+        age = format_duration(max(case.facts.at + case.host.clock_ahead_s - first_crash.at, 0))
+        yield f"its first exit was {age} ago: {quote(first_crash.end.reason or first_crash.end.by)}{output}"
 
 
 def describe_peers(case: TaskUnderDiagnosis) -> Iterator[str]:
     """Yield what a task's dependencies and callers printed around its failures, their exits and their changes."""
     peers = find_peers(case)
-    failures = list_failure_times(case)
-    since = min(failures, default=case.facts.at) - RECENT_WORK_S
+    failure_times = list_failure_times(case)
+    since = min(failure_times, default=case.facts.at) - RECENT_WORK_S
     ranked_lines = []
     for peer in peers:
-        peer_lines = _rank_lines(peer, _collect_lines(peer.service, since), failures)
-        for line in peer_lines[: PEER_LINES_MAX - 2]:
+        peer_lines = _rank_lines(peer, _collect_lines(peer.service, since), failure_times)
+        for line in peer_lines[:LINES_PER_PEER_MAX]:
             ranked_lines.append(line._replace(text=f"{peer.service.id}: {line.text}"))
     ranked_lines.sort(key=lambda line: -line.relevance)
     for line in ranked_lines[:PEER_LINES_MAX]:
@@ -120,6 +129,7 @@ def describe_history(case: TaskUnderDiagnosis) -> Iterator[str]:
 def find_peers(case: TaskUnderDiagnosis) -> list[TaskUnderDiagnosis]:
     """Return a task of each direct or indirect dependency, nearest first, and then of each caller."""
     services = case.facts.services
+    # Pick one task of each service that the task calls, and of each service in its stack.
     candidates = [services[service_id] for service_id in calls.find_called_services(case)]
     candidates += [service for service in services.values() if service.stack == case.service.stack]
     candidate_cases = {}
@@ -141,7 +151,7 @@ def find_peers(case: TaskUnderDiagnosis) -> list[TaskUnderDiagnosis]:
     for service_id, other in candidate_cases.items():
         if case.service.id in calls.find_called_services(other):
             reached[service_id] = other
-    return list(reached.values())[1 : PEERS_MAX + 1]
+    return list(reached.values())[1 : PEERS_MAX + 1]  # the first entry is the task itself
 
 
 def pick_case(facts: DiagnosisFacts, service: ServiceFacts) -> TaskUnderDiagnosis | None:
@@ -153,57 +163,70 @@ def pick_case(facts: DiagnosisFacts, service: ServiceFacts) -> TaskUnderDiagnosi
 
 
 def _collect_lines(service: ServiceFacts, since: float) -> list[OutputLine]:
-    """Merge a service's output task by task, so that stack traces stay whole."""
-    recorded: dict[tuple[float, str], OutputLine] = {}
+    """Return a service's log lines since a Unix time, from the log archive and from its tasks' snapshots.
+
+    The snapshots' lines are listed task by task and not sorted by time, so that stack traces stay in one piece.
+    """
+    snapshot_lines: dict[tuple[float, str], OutputLine] = {}
     for task in service.tasks:
         for run in (*reversed(task.crashes), task.now):
             if run:
-                recorded.update((_identify_line(line), line) for line in run.lines)
+                snapshot_lines.update((_identify_line(line), line) for line in run.lines)
 
-    lines = [line for line in service.archived_lines if _identify_line(line) not in recorded]
-    lines += recorded.values()
-    return [line for line in lines if line.at >= since and not DISCONNECT.match(line.text)]
+    lines = [line for line in service.archived_lines if _identify_line(line) not in snapshot_lines]
+    lines += snapshot_lines.values()
+    return [line for line in lines if line.at >= since and not CLIENT_DISCONNECT.match(line.text)]
 
 
 def _identify_line(line: OutputLine) -> tuple[float, str]:
+    """Return a key that is equal for the copies of one line in the log archive and in a snapshot."""
     return round(line.at, 3), line.text
 
 
-def _rank_lines(case: TaskUnderDiagnosis, lines: Sequence[OutputLine], failures: Sequence[float]) -> list[RankedLine]:
+def _rank_lines(
+    case: TaskUnderDiagnosis, lines: Sequence[OutputLine], failure_times: Sequence[float]
+) -> list[RankedLine]:
+    """Return the notable messages among `lines`, the most relevant to the failures at `failure_times` first."""
     ranked = []
     for group in group_lines(lines, case.healthy_output):
+        # A message is notable if it reads like a warning or error, if the last healthy revision did not print it, or if
+        # it recurs around the failures.
         times = [at - case.host.clock_ahead_s for at in group.times]
-        matched_failures, matched_lines = _count_coincidences(times, failures)
-        is_near = matched_failures > 0
-        is_repeated = len(times) > 1 and is_near and matched_failures >= min(2, len(failures))
+        matched_failure_count, matched_line_count = _count_coincidences(times, failure_times)
+        is_near_failure = matched_failure_count > 0
+        is_repeated = len(times) > 1 and is_near_failure and matched_failure_count >= min(2, len(failure_times))
         if not (group.severity or group.is_new or is_repeated):
             continue
 
-        # A line that is printed only around failures says more than a heartbeat, which is also printed then.
-        is_specific = len(times) > 1 and 2 * matched_lines > len(times)
-        relevance = 2 * (group.severity + group.is_new + is_near) + group.has_trace + is_specific
+        # A message that is printed mostly around failures ranks above a periodic message that merely coincides with
+        # them.
+        is_specific = len(times) > 1 and 2 * matched_line_count > len(times)
+        relevance = 2 * (group.severity + group.is_new + is_near_failure) + group.has_trace + is_specific
 
-        # Say how often and when it was printed.
-        count = f" {len(times)} times" if len(times) > 1 else ""
+        # Build the evidence line, which says how often and when the message was printed.
+        count_text = f" {len(times)} times" if len(times) > 1 else ""
         if lines is case.run.lines and case.run.end:
-            when = ""
-        elif is_near and set(times).isdisjoint(failures):  # otherwise these lines are the failures
-            when = f" around {matched_failures} of {len(failures)} failures"
+            time_text = ""
+        elif is_near_failure and set(times).isdisjoint(failure_times):
+            # The condition excludes messages that define the failure times, which would match trivially.
+            time_text = f" around {matched_failure_count} of {len(failure_times)} failures"
         else:
             age = format_duration(max(case.facts.at - max(times), 0))
-            when = f", last {age} ago" if count else f" {age} ago"
-        novelty = ", which the last healthy revision did not" if group.is_new else ""
-        text = f"it printed{count}{when}{novelty}: {quote(group.text)}"
-        ranked.append(RankedLine(relevance, group, is_near, text))
+            time_text = f", last {age} ago" if count_text else f" {age} ago"
+        novelty_text = ", which the last healthy revision did not" if group.is_new else ""
+        text = f"it printed{count_text}{time_text}{novelty_text}: {quote(group.text)}"
+        ranked.append(RankedLine(relevance, group, is_near_failure, text))
     return sorted(ranked, key=lambda line: -line.relevance)
 
 
-def _count_coincidences(times: Sequence[float], failures: Sequence[float]) -> tuple[int, int]:
-    """Return how many failures have a line in their window, and how many lines are in a failure's window."""
+def _count_coincidences(line_times: Sequence[float], failure_times: Sequence[float]) -> tuple[int, int]:
+    """Return how many failures have a log line close in time, and how many log lines have a failure close in time."""
     matched_failures = 0
-    for failure in failures:
-        matched_failures += any(-BEFORE_S <= at - failure <= AFTER_S for at in times)
+    for failure in failure_times:
+        matched_failures += any(-WINDOW_BEFORE_FAILURE_S <= at - failure <= WINDOW_AFTER_FAILURE_S for at in line_times)
     matched_lines = 0
-    for at in times:
-        matched_lines += any(-BEFORE_S <= at - failure <= AFTER_S for failure in failures)
+    for at in line_times:
+        matched_lines += any(
+            -WINDOW_BEFORE_FAILURE_S <= at - failure <= WINDOW_AFTER_FAILURE_S for failure in failure_times
+        )
     return matched_failures, matched_lines

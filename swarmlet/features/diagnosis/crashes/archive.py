@@ -42,7 +42,9 @@ class CrashIndexEntry(msgspec.Struct, frozen=True):
     created_at: float
     """When the task was created. A stack that is removed and redeployed may reuse a task id."""
     died_at: float
+    """When the task last exited."""
     has_failed: bool
+    """Whether any recorded exit was a failure."""
     size_bytes: int
 
 
@@ -55,6 +57,7 @@ class CrashArchive:
         self._folder = folder
         self._lock = threading.Lock()
         self._unwritten: dict[TaskId, TaskEvidence] = {}
+        """The records that are only in memory, because their task's file could not be read or written."""
 
     def load(self) -> None:
         """Load the index of crash records from disk, deleting corrupt files."""
@@ -74,11 +77,13 @@ class CrashArchive:
 
     def read(self, task: TaskId) -> TaskEvidence | None:
         """Return the crash records for a task id, or None if there are none."""
-        return self._load_records(self.index.get(task))[0]
+        evidence, _ = self._load_records(self.index.get(task))
+        return evidence
 
     def records_for_task(self, task: Task) -> TaskEvidence:
         """Return a task's crash records, which are empty if it has never exited."""
-        return self._load_records(self._entry_of(task))[0] or _empty_evidence(task)
+        evidence, _ = self._load_records(self._entry_of(task))
+        return evidence or _empty_evidence(task)
 
     def add_record(self, task: Task, crash: TaskSnapshot) -> TaskEvidence:
         """Add a crash record and return all of the task's records.
@@ -96,8 +101,8 @@ class CrashArchive:
             evidence = _merge_records(evidence, [crash])
             self._unwritten[task.id] = evidence
             body = evidence.model_dump_json(exclude_defaults=True).encode()
-            has_failed_unread = not is_complete and old_entry is not None and old_entry.has_failed
-            has_failed = has_failed_unread or any(record.is_failure for record in evidence.crashes)
+            has_failure_in_unreadable_file = not is_complete and old_entry is not None and old_entry.has_failed
+            has_failed = has_failure_in_unreadable_file or any(record.is_failure for record in evidence.crashes)
             entry = CrashIndexEntry(task.id, task.service, task.created_at, crash.at, has_failed, len(body))
             self.index = {**self.index, task.id: entry}
             if is_complete:  # otherwise, writing would lose the records in the unreadable file
@@ -113,18 +118,22 @@ class CrashArchive:
                     self._drop(entry.task)
 
     def _entry_of(self, task: Task) -> CrashIndexEntry | None:
+        """Return a task's index entry, ignoring the entry of an earlier task that had the same id."""
         entry = self.index.get(task.id)
         return entry if entry is not None and entry.created_at == task.created_at else None
 
     def _load_records(self, entry: CrashIndexEntry | None) -> tuple[TaskEvidence | None, bool]:
-        """Return a task's records from memory and disk, and whether they are complete."""
+        """Return a task's records from memory and disk, and whether they are complete.
+
+        They are incomplete if an I/O error prevented reading the file. A corrupt file is treated as empty.
+        """
         if entry is None:
             return None, True
         unwritten = self._unwritten.get(entry.task)
         try:
-            head, _, body = self._path(entry.task).read_bytes().partition(b"\n")
-            if msgspec.json.decode(head, type=CrashIndexEntry).created_at != entry.created_at:
-                return unwritten, True
+            index_line, _, body = self._path(entry.task).read_bytes().partition(b"\n")
+            if msgspec.json.decode(index_line, type=CrashIndexEntry).created_at != entry.created_at:
+                return unwritten, True  # the file belongs to an earlier task with the same id
             return _merge_records(TaskEvidence.model_validate_json(body), unwritten.crashes if unwritten else ()), True
         except FileNotFoundError:  # it was never written
             return unwritten, True
@@ -133,6 +142,7 @@ class CrashArchive:
             return unwritten, not isinstance(error, OSError)
 
     def _write(self, entry: CrashIndexEntry, body: bytes) -> None:
+        """Replace a task's file atomically. If that fails, its records stay in `_unwritten`."""
         temporary = self._folder / "new"
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
@@ -144,11 +154,13 @@ class CrashArchive:
             log.warning("crash_record_not_written", task=entry.task, error=error.strerror)
 
     def _evict(self, newest: TaskId) -> None:
+        """Drop the records of tasks until the archive is within its limits. `newest` is the task just recorded."""
         if len(self._unwritten) > UNWRITTEN_MAX:
             self._drop(next(iter(self._unwritten)))
         while len(self.index) > TASKS_MAX or sum(entry.size_bytes for entry in self.index.values()) > BYTES_MAX:
             others = [entry for entry in self.index.values() if entry.task != newest]
-            # Neither a rollout nor a frequently failing job may displace a rare crash of another service.
+            # Evict from the service with the most tasks, its normal exits first and then its oldest. A rollout or a
+            # frequently failing job then cannot displace the record of another service's rare crash.
             task_counts = Counter(entry.service for entry in others)
             ranks = [(-task_counts[entry.service], entry.has_failed, entry.died_at, entry.task) for entry in others]
             *_, victim = min(ranks)
@@ -157,7 +169,7 @@ class CrashArchive:
     def _drop(self, task: TaskId) -> None:
         self.index = {id_: entry for id_, entry in self.index.items() if id_ != task}
         self._unwritten.pop(task, None)
-        with suppress(OSError):  # it was never written, or the next start finds it again
+        with suppress(OSError):  # the file may not exist; a leftover is indexed again at the next start
             self._path(task).unlink()
 
     def _path(self, task: TaskId) -> Path:
@@ -172,6 +184,6 @@ def _merge_records(evidence: TaskEvidence, later: Sequence[TaskSnapshot]) -> Tas
     """Merge newer records into a task's evidence. `later` is ordered newest first and may contain duplicates."""
     crashes = [record for record in later if record not in evidence.crashes]
     crashes += evidence.crashes
-    # Keep the latest records and the very first, which often caused the others.
+    # Keep the latest records and the very first, whose crash often caused the others. The list is newest first.
     del crashes[CRASHES_PER_TASK_MAX - 1 : -1]
     return evidence.model_copy(update={"crashes": tuple(crashes)})

@@ -27,8 +27,8 @@ def read_node_pressure(folder: Path = PRESSURE_DIR) -> NodePressure:
     percents = {}
     for resource in NodePressure.model_fields:
         with suppress(OSError):
-            if some := re.match(r"some avg10=([\d.]+)", (folder / resource).read_text()):
-                percents[resource] = float(some[1])
+            if match := re.match(r"some avg10=([\d.]+)", (folder / resource).read_text()):
+                percents[resource] = float(match[1])
     return NodePressure(**percents)
 
 
@@ -37,12 +37,14 @@ class DiskMeter:
 
     def __init__(self) -> None:
         self._pending_since: dict[str, float] = {}
+        """By path: when a `statvfs` call began that has not returned yet."""
 
     async def measure(self, paths: Mapping[str, str], timeout_s: float = HANG_TIMEOUT_S) -> tuple[DiskSpace, ...]:
         """Return the disk space at each host path, given by display name. Missing or hanging paths are omitted."""
         disks: list[DiskSpace] = []
         if paths:
             done: Future[None] = Future()
+            # A running future cannot be cancelled, so the thread can still set its result after a timeout.
             done.set_running_or_notify_cancel()
             threading.Thread(target=self._measure, args=(paths, disks, done), daemon=True).start()
             with suppress(TimeoutError):
@@ -50,17 +52,19 @@ class DiskMeter:
         return tuple(disks)
 
     def _measure(self, paths: Mapping[str, str], disks: list[DiskSpace], done: Future[None]) -> None:
+        """Append the space of each path to `disks`, and then complete `done`. Runs in a thread, and may hang."""
         for name, path in islice(paths.items(), DISKS_MAX):
             now = time.monotonic()
+            # Skip a path on which an earlier call is still hanging, or this thread would hang on it too.
             if now - self._pending_since.setdefault(path, now) < HANG_TIMEOUT_S:
                 with suppress(OSError, ValueError):
                     if (disk := os.statvfs(path)).f_blocks:
-                        disks.append(_space(name, disk))
+                        disks.append(_to_disk_space(name, disk))
                 self._pending_since.pop(path, None)
         done.set_result(None)
 
 
-def _space(name: str, disk: os.statvfs_result) -> DiskSpace:
+def _to_disk_space(name: str, disk: os.statvfs_result) -> DiskSpace:
     return DiskSpace(
         path=name,
         size_bytes=disk.f_blocks * disk.f_frsize,

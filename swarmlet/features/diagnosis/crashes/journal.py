@@ -45,13 +45,13 @@ class TaskRunHistory:
     """Resource samples and probe results collected during one run of a task."""
 
     def __init__(self) -> None:
-        self.asked_at: float | None = None
+        self.start_requested_at: float | None = None
         """Unix time at which the agent started the container, or None if it adopted a running one."""
         self.address = ""
         self.was_ready = False
         self.kill_at: float | None = None
         """Monotonic time at which the stop grace period ends. None unless the stop signal was sent."""
-        self.sample_at: float | None = None
+        self.next_sample_at: float | None = None
         """Monotonic time of the next sample. None until the container runs."""
         self.gauges = TaskGauges()
         self.oom_killed_at: float | None = None
@@ -59,29 +59,36 @@ class TaskRunHistory:
         self.tmpfs: tuple[DiskSpace, ...] = ()
         self._running_since = 0.0
         self._memory: list[tuple[float, int]] = []
+        """The memory samples as (Unix time, bytes), oldest first."""
         self._probes: deque[_ProbeStreak] = deque(maxlen=PROBES_MAX)
 
     def schedule_sample(self, now: float) -> None:
         """Schedule the next resource sample, at an interval that grows with the run's age."""
-        if self.sample_at is None:
+        if self.next_sample_at is None:
             self._running_since = now
-        self.sample_at = now + min(max((now - self._running_since) / 4, SAMPLE_EVERY_S_MIN), SAMPLE_EVERY_S_MAX)
+        age_s = now - self._running_since
+        self.next_sample_at = now + min(max(age_s / 4, SAMPLE_EVERY_S_MIN), SAMPLE_EVERY_S_MAX)
 
-    def record_gauges(self, gauges: TaskGauges, at: float) -> None:
+    def record_gauges(self, usage: TaskGauges, at: float) -> None:
         """Record a sample of the task's resource metrics."""
-        if gauges.memory_events.get("oom_kill", 0) > self.gauges.memory_events.get("oom_kill", 0):
+        if usage.memory_events.get("oom_kill", 0) > self.gauges.memory_events.get("oom_kill", 0):
             self.oom_killed_at = at
-        self.gauges = self.gauges.model_copy(update=gauges.model_dump(exclude_defaults=True))
-        if gauges.memory_bytes is None:
+        # A metric that could not be read this time keeps its previous value.
+        self.gauges = self.gauges.model_copy(update=usage.model_dump(exclude_defaults=True))
+        if usage.memory_bytes is None:
             return
         samples = self._memory
-        samples.append((at, gauges.memory_bytes))
+        samples.append((at, usage.memory_bytes))
         if len(samples) > SAMPLES_MAX:
-            del samples[min(range(1, SAMPLES_MAX), key=lambda index: samples[index + 1][0] - samples[index - 1][0])]
+            # Drop the sample whose neighbours are closest in time, so that the history still spans the whole run.
+            times = [sampled_at for sampled_at, _ in samples]
+            densest_index = min(range(1, SAMPLES_MAX), key=lambda index: times[index + 1] - times[index - 1])
+            del samples[densest_index]
 
     def record_probe(self, result: ProbeFinished, at: float) -> None:
         """Record a probe result, counting consecutive identical results as one entry."""
         length = 1
+        # Find the latest entry of the same kind of probe (health or readiness), and extend it if the result is equal.
         for streak in reversed(self._probes):
             if streak.result.readiness == result.readiness:
                 if streak.result == result:
@@ -94,7 +101,7 @@ class TaskRunHistory:
         """Return the memory samples, oldest first."""
         return tuple(MemorySample(at=at, memory_bytes=size) for at, size in self._memory.copy())
 
-    def probe_results(self, mask: TaskOutputFilter) -> tuple[ProbeResult, ...]:
+    def probe_results(self, redact: TaskOutputFilter) -> tuple[ProbeResult, ...]:
         """Return the recent probe results, with secrets redacted."""
         results = []
         for result, at, count in self._probes.copy():  # copy, since this runs in a thread while probes are added
@@ -103,33 +110,37 @@ class TaskRunHistory:
                 verdict=result.verdict.value,
                 count=count,
                 is_readiness=result.readiness,
-                message=mask(result.message),
-                output=mask(result.output),
+                message=redact(result.message),
+                output=redact(result.output),
                 exit_code=result.exit_code,
             )
             results.append(redacted)
         return tuple(results)
 
-    def describe_termination(self, ended: RunOutcome, mask: TaskOutputFilter) -> TaskTermination:
+    def describe_termination(self, outcome: RunOutcome, redact: TaskOutputFilter) -> TaskTermination:
         """Describe how the run ended: its cause, exit code and signal."""
-        number = (ended.exit_code or 0) - SIGNAL_EXIT_BASE
-        is_overdue = self.kill_at is not None and ended.at >= self.kill_at
+        # A process that is killed by signal N has the exit code 128 + N.
+        signal_number = (outcome.exit_code or 0) - SIGNAL_EXIT_BASE
+        is_overdue = self.kill_at is not None and outcome.at >= self.kill_at
         return TaskTermination(
-            by=self._ended_by(ended, number),
-            exit_code=ended.exit_code,
-            signal=signal_name(number) if 0 < number <= SIGNAL_MAX else "",
-            reason=mask(ended.why),
-            is_image_unavailable=ended.is_image_unavailable,
-            ignored_stop_signal=number == signal.SIGKILL and is_overdue,
+            by=self._determine_termination_cause(outcome, signal_number),
+            exit_code=outcome.exit_code,
+            signal=signal_name(signal_number) if 0 < signal_number <= SIGNAL_MAX else "",
+            reason=redact(outcome.why),
+            is_image_unavailable=outcome.is_image_unavailable,
+            ignored_stop_signal=signal_number == signal.SIGKILL and is_overdue,
         )
 
-    def _ended_by(self, ended: RunOutcome, number: int) -> TerminationCause:
-        if ended.by is not None:
-            return ended.by
-        if OUT_OF_MEMORY in ended.why or (number == signal.SIGKILL and self.gauges.memory_events.get("oom_kill")):
+    def _determine_termination_cause(self, outcome: RunOutcome, signal_number: int) -> TerminationCause:
+        """Return what ended a run: the agent, the OOM killer, a signal from outside, or the program itself."""
+        if outcome.by is not None:
+            return outcome.by
+        if OUT_OF_MEMORY in outcome.why or (
+            signal_number == signal.SIGKILL and self.gauges.memory_events.get("oom_kill")
+        ):
             return TerminationCause.OUT_OF_MEMORY
-        if ended.exit_code is None:
+        if outcome.exit_code is None:
             return TerminationCause.UNKNOWN
-        if 0 < number <= SIGNAL_MAX and number not in CRASH_SIGNALS:
+        if 0 < signal_number <= SIGNAL_MAX and signal_number not in CRASH_SIGNALS:
             return TerminationCause.SIGNAL
         return TerminationCause.EXIT

@@ -37,12 +37,16 @@ RESPONSE_BYTES_MAX = 4 << 20
 
 
 class _WatchedTask(Struct):
-    known: LocalTaskState
-    journal: TaskRunHistory = field(default_factory=TaskRunHistory)
-    """The journal of the current or the next run."""
+    """The recorder's state for one task on this node."""
+
+    local_state: LocalTaskState
+    history: TaskRunHistory = field(default_factory=TaskRunHistory)
+    """The samples and probe results of the task's current run, or of its next run while it is not running."""
     is_ready: bool = False
     end: RunOutcome | None = None
+    """The outcome of the last run that has been recorded."""
     recording: asyncio.Task[None] | None = None
+    """The latest background job that writes or loads the task's crash records."""
     last_crash: LastCrash | None = None
 
 
@@ -52,14 +56,16 @@ class CrashRecorder:
     def __init__(
         self, sources: EvidenceSources, archive: CrashArchive, recorded: Callable[[TaskEvidence], None]
     ) -> None:
-        """Call `recorded` for each task that has a new record, or records from before the agent started."""
+        """Create a recorder that calls `recorded` whenever a task's crash records are written or loaded from disk."""
         self._sources = sources
         self._archive = archive
-        self._recorded = recorded
+        self._on_recorded = recorded
         self._watched: dict[TaskId, _WatchedTask] = {}
         self._scope = TaskScope("crash records")
         self._loaded = asyncio.Event()
+        """Set once the archive's index has been read from disk."""
         self._run_began = asyncio.Event()
+        """Wakes the sampling loop when a container starts."""
 
     async def run(self) -> None:
         """Load the archive, then sample tasks and expire old records until cancelled."""
@@ -81,27 +87,33 @@ class CrashRecorder:
 
     # Events from the node loop
 
-    def on_task_step(self, knowledge: LocalTaskState, event: events.Event) -> None:
+    def on_task_step(self, local_state: LocalTaskState, event: events.Event) -> None:
         """Observe a step of a task's state machine, and start a record if its run has ended.
 
         Call before the step's effects are executed, since they may remove the task's secrets and container.
         """
-        if knowledge.task is None:
+        if local_state.task is None:
             return
-        watched = self._watched.get(knowledge.task_id)
+        watched = self._watched.get(local_state.task_id)
         if watched is None:
-            watched = self._watched[knowledge.task_id] = _WatchedTask(knowledge)
-            if not self._loaded.is_set() or knowledge.task_id in self._archive.index:
-                watched.recording = self._scope.spawn(self._load_earlier_records(watched, knowledge.task))
-        watched.known = knowledge
-        if knowledge.last_end is not None and knowledge.last_end is not watched.end:
-            journal = watched.journal
-            watched.journal = TaskRunHistory()
-            watched.end = knowledge.last_end
+            watched = _WatchedTask(local_state)
+            self._watched[local_state.task_id] = watched
+            # The task may have crash records from before the agent restarted.
+            if not self._loaded.is_set() or local_state.task_id in self._archive.index:
+                watched.recording = self._scope.spawn(self._load_earlier_records(watched, local_state.task))
+        watched.local_state = local_state
+
+        # A run has just ended: write its crash record in the background, and start a new history for the next run.
+        if local_state.last_end is not None and local_state.last_end is not watched.end:
+            history = watched.history
+            watched.history = TaskRunHistory()
+            watched.end = local_state.last_end
             with log_and_suppress_errors("death_not_recorded"):
-                taker = TaskSnapshotCollector(self._sources, knowledge, journal, knowledge.last_end)
-                watched.recording = self._scope.spawn(self._record(watched, knowledge.task, taker, watched.recording))
-        self._note(watched.journal, knowledge, event)
+                collector = TaskSnapshotCollector(self._sources, local_state, history, local_state.last_end)
+                watched.recording = self._scope.spawn(
+                    self._record(watched, local_state.task, collector, watched.recording)
+                )
+        self._update_history(watched.history, local_state, event)
 
     def attach_last_crash(self, task: TaskId, status: TaskStatus | None) -> TaskStatus | None:
         """Return the status with a summary of the task's last crash. Call for every published status."""
@@ -110,63 +122,78 @@ class CrashRecorder:
             self._watched.pop(task, None)
             return status
         watched.is_ready = status.ready
-        watched.journal.was_ready |= status.ready
+        watched.history.was_ready |= status.ready
         return status.model_copy(update={"last_crash": watched.last_crash}) if watched.last_crash else status
 
-    def _note(self, journal: TaskRunHistory, knowledge: LocalTaskState, event: events.Event) -> None:
-        if isinstance(knowledge.busy, events.StartContainer) and journal.asked_at is None:
-            journal.asked_at = time.time()
-        if knowledge.state is not ContainerState.RUNNING:
+    def _update_history(self, history: TaskRunHistory, local_state: LocalTaskState, event: events.Event) -> None:
+        """Record in a run's history what one step of the task's state machine reveals: start, probe result or stop."""
+        if isinstance(local_state.busy, events.StartContainer) and history.start_requested_at is None:
+            history.start_requested_at = time.time()
+        if local_state.state is not ContainerState.RUNNING:
             return
-        journal.address = knowledge.address or journal.address
-        if journal.sample_at is None:
-            journal.schedule_sample(time.monotonic())
+        history.address = local_state.address or history.address
+        if history.next_sample_at is None:
+            history.schedule_sample(time.monotonic())
             self._run_began.set()
-        if isinstance(event, events.ProbeFinished) and event.run == knowledge.run.number:
-            journal.record_probe(event, time.time())
-        if isinstance(knowledge.busy, events.StopContainer) and knowledge.busy.grace_s and journal.kill_at is None:
-            journal.kill_at = time.monotonic() + knowledge.busy.grace_s
+        if isinstance(event, events.ProbeFinished) and event.run == local_state.run.number:
+            history.record_probe(event, time.time())
+        if isinstance(local_state.busy, events.StopContainer) and local_state.busy.grace_s and history.kill_at is None:
+            history.kill_at = time.monotonic() + local_state.busy.grace_s
 
     async def _load_earlier_records(self, watched: _WatchedTask, task: Task) -> None:
+        """Publish the crash records that the archive already has for a newly watched task."""
         await self._loaded.wait()
         await self._publish(watched, task, await run_in_diagnostic_thread(self._archive.records_for_task, task))
 
     async def _record(
-        self, watched: _WatchedTask, task: Task, taker: TaskSnapshotCollector, before: asyncio.Task[None] | None
+        self,
+        watched: _WatchedTask,
+        task: Task,
+        collector: TaskSnapshotCollector,
+        previous_recording: asyncio.Task[None] | None,
     ) -> None:
-        crash = await taker.collect(RECORD_TIMEOUT_S)
-        if before is not None:
-            await asyncio.wait([before])
+        """Snapshot an ended run, and archive it after the task's previous record so that the records stay in order."""
+        crash = await collector.collect(RECORD_TIMEOUT_S)
+        if previous_recording is not None:
+            await asyncio.wait([previous_recording])
         await self._publish(watched, task, await run_in_diagnostic_thread(self._archive.add_record, task, crash))
 
     async def _publish(self, watched: _WatchedTask, task: Task, evidence: TaskEvidence) -> None:
+        """Update the crash summary that goes into the task's status, and pass its records to the callback."""
         if evidence.crashes:
             watched.last_crash = await run_in_diagnostic_thread(_summarize_last_failure, task, evidence)
-            self._recorded(evidence)
+            self._on_recorded(evidence)
 
     async def _sample_loop(self) -> None:
-        ports_at = 0.0
+        """Sample the resource usage of running tasks forever, one task at a time."""
+        next_port_scan_at = 0.0
         while True:
             self._run_began.clear()
-            planned = (
-                (entry.journal.sample_at, id_) for id_, entry in self._watched.items() if entry.journal.sample_at
+            # Find the task whose sample is due first. If none is due, sleep until one is or until a container starts.
+            scheduled_samples = (
+                (entry.history.next_sample_at, id_)
+                for id_, entry in self._watched.items()
+                if entry.history.next_sample_at
             )
-            due_at, task = min(planned, default=(time.monotonic() + EXPIRE_EVERY_S, None))
+            due_at, task = min(scheduled_samples, default=(time.monotonic() + EXPIRE_EVERY_S, None))
             if task is None or due_at > time.monotonic():
                 with suppress(TimeoutError):
                     async with asyncio.timeout(due_at - time.monotonic()):
                         await self._run_began.wait()
                 continue
+
+            # Sample that task. Listing its ports is expensive, so it is done rarely and only while the task is not
+            # ready.
             watched = self._watched[task]
-            knowledge = watched.known
-            journal = watched.journal
-            journal.schedule_sample(time.monotonic())
-            if knowledge.task is not None and knowledge.container is not None:
-                if with_ports := not watched.is_ready and time.monotonic() >= ports_at:
-                    ports_at = time.monotonic() + PORT_SCAN_PAUSE_S
+            local_state = watched.local_state
+            history = watched.history
+            history.schedule_sample(time.monotonic())
+            if local_state.task is not None and local_state.container is not None:
+                if with_ports := not watched.is_ready and time.monotonic() >= next_port_scan_at:
+                    next_port_scan_at = time.monotonic() + PORT_SCAN_PAUSE_S
                 with log_and_suppress_errors("task_not_sampled"):
                     await sample_container(
-                        self._sources, knowledge.task, knowledge.container, journal, with_ports=with_ports
+                        self._sources, local_state.task, local_state.container, history, with_ports=with_ports
                     )
             await asyncio.sleep(SAMPLE_PAUSE_S)
 
@@ -177,7 +204,7 @@ class CrashRecorder:
         await self._loaded.wait()
         chosen = self._select_tasks(query)
         results, disks = await asyncio.gather(
-            asyncio.gather(*(self._evidence(task, query) for task in chosen[:ITEMS_MAX])),
+            asyncio.gather(*(self._collect_task_evidence(task, query) for task in chosen[:ITEMS_MAX])),
             self._sources.disks.measure({"": self._sources.data_dir}),
         )
         available = [evidence for evidence in results if evidence is not None]
@@ -191,40 +218,44 @@ class CrashRecorder:
         )
 
     def _select_tasks(self, query: EvidenceQuery) -> list[TaskId]:
+        """Return the ids of the archived and current tasks that match a query, the most important first."""
         index = self._archive.index
-        services = {}
+        service_by_task = {}
         for id_, entry in index.items():
             if entry.has_failed or not query.only_failures:
-                services[id_] = entry.service
+                service_by_task[id_] = entry.service
         for id_, watched in self._watched.items():
-            is_recorded_now = watched.recording is not None and not watched.recording.done()
-            if watched.known.task is not None and (query.include_live or is_recorded_now):
-                services[id_] = watched.known.task.service
+            is_being_recorded = watched.recording is not None and not watched.recording.done()
+            if watched.local_state.task is not None and (query.include_live or is_being_recorded):
+                service_by_task[id_] = watched.local_state.task.service
 
-        # The response may be truncated: named tasks come first, then current ones, then the latest exits.
-        named = [id_ for id_ in query.tasks if id_ in services]
-        others = [id_ for id_, service in services.items() if query.matches_service(service)]
+        # The response may be truncated, so tasks that the query names come first, then current tasks, then the tasks
+        # that exited most recently.
+        named = [id_ for id_ in query.tasks if id_ in service_by_task]
+        others = [id_ for id_, service in service_by_task.items() if query.matches_service(service)]
         others.sort(key=lambda id_: (id_ in self._watched, index[id_].died_at if id_ in index else 0.0), reverse=True)
         return list(dict.fromkeys(named + others))
 
-    async def _evidence(self, task_id: TaskId, query: EvidenceQuery) -> TaskEvidence | None:
+    async def _collect_task_evidence(self, task_id: TaskId, query: EvidenceQuery) -> TaskEvidence | None:
+        """Return one task's crash records, with a snapshot of its current run if the query asks for it."""
         watched = self._watched.get(task_id)
-        now = None
-        if watched is None or (task := watched.known.task) is None:
+        live_snapshot = None
+        if watched is None or (task := watched.local_state.task) is None:
             evidence = await run_in_diagnostic_thread(self._archive.read, task_id)
         else:
             deadline = time.monotonic() + query.timeout_s
             if query.include_live:
-                now = await TaskSnapshotCollector(self._sources, watched.known, watched.journal, None).collect(
-                    query.timeout_s
-                )
+                live_snapshot = await TaskSnapshotCollector(
+                    self._sources, watched.local_state, watched.history, end=None
+                ).collect(query.timeout_s)
+            # Wait for a record in progress, so that a client that has just seen the task fail finds the record.
             if watched.recording is not None:
                 await asyncio.wait([watched.recording], timeout=deadline - time.monotonic())
             evidence = await run_in_diagnostic_thread(self._archive.records_for_task, task)
         if evidence is None:
             return None
         crashes = tuple(record for record in evidence.crashes if record.is_failure or not query.only_failures)
-        return evidence.model_copy(update={"now": now, "crashes": crashes[: query.crashes_max]})
+        return evidence.model_copy(update={"now": live_snapshot, "crashes": crashes[: query.crashes_max]})
 
 
 def _summarize_last_failure(task: Task, evidence: TaskEvidence) -> LastCrash | None:
@@ -245,6 +276,7 @@ def _summarize_last_failure(task: Task, evidence: TaskEvidence) -> LastCrash | N
 
 
 def _truncate_to_size_limit(results: list[TaskEvidence]) -> tuple[TaskEvidence, ...]:
+    """Return as many leading results as fit into `RESPONSE_BYTES_MAX`."""
     size_bytes = 0
     for number, evidence in enumerate(results):
         size_bytes += len(evidence.model_dump_json(exclude_defaults=True).encode())

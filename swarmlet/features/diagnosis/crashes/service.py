@@ -47,9 +47,12 @@ class CrashReportService:
         self._membership = membership
         self._consensus = consensus
         self.call_notes: TaskNetworkLogClient | None = None
+        """Fetches DNS lookups and refused connections. Like `fetch_ports`, it is set only if there is a data plane."""
         self.recent_requests = RecentRequests()
         self.fetch_ports: Callable[[NodeId], Awaitable[list[PortStats]]] | None = None
-        sources = EvidenceSources(runtime, str(data_dir), self._dependencies, secrets.plaintext_secrets, self._notes)
+        sources = EvidenceSources(
+            runtime, str(data_dir), self._dependencies, secrets.plaintext_secrets, self._fetch_call_records
+        )
         self.recorder = CrashRecorder(sources, CrashArchive(data_dir / CRASHES_DIR), recorded)
         network.serve(EVIDENCE_RPC, self._collect)
 
@@ -66,21 +69,24 @@ class CrashReportService:
     def _is_acceptable(self, evidence: TaskEvidence, node: NodeId, query: EvidenceQuery) -> bool:
         """Return True if the evidence was requested and is not about another node's task."""
         stored = self._consensus.replica.state.tasks.get(evidence.task)
-        is_its_own = stored is None or (stored.value.node, stored.value.service) == (node, evidence.service)
-        return is_its_own and (evidence.task in query.tasks or query.matches_service(evidence.service))
+        belongs_to_node = stored is None or (stored.value.node, stored.value.service) == (node, evidence.service)
+        return belongs_to_node and (evidence.task in query.tasks or query.matches_service(evidence.service))
 
     async def _collect(self, _sender: NodeId, query: EvidenceQuery) -> NodeEvidence:
+        """Serve `EVIDENCE_RPC`: return this node's task evidence, with its request and connection counts by service."""
         requests = {}
         for id_ in query.requests_of:
             outcome = self.recent_requests.summarize(id_, time.monotonic())
             if outcome.requests:
                 requests[id_] = outcome
         evidence, ports = await asyncio.gather(
-            self.recorder.query_evidence(query), self._ports(query.requests_of, query.timeout_s)
+            self.recorder.query_evidence(query), self._fetch_port_outcomes(query.requests_of, query.timeout_s)
         )
         return evidence.model_copy(update={"requests": requests, "ports": ports})
 
-    async def _ports(self, services: tuple[str, ...], timeout_s: float) -> dict[str, tuple[PortOutcomes, ...]] | None:
+    async def _fetch_port_outcomes(
+        self, services: tuple[str, ...], timeout_s: float
+    ) -> dict[str, tuple[PortOutcomes, ...]] | None:
         """Return the services' used TCP ports, failing ones first, or None if the data plane does not respond."""
         try:
             async with asyncio.timeout(timeout_s):
@@ -93,16 +99,22 @@ class CrashReportService:
                 by_service[port.service].append(_port_outcomes(port))
         return {id_: tuple(outcomes) for id_, outcomes in by_service.items() if outcomes}
 
-    async def _notes(self, address: str, since: float) -> CallRecords | None:
+    async def _fetch_call_records(self, address: str, since: float) -> CallRecords | None:
+        """Fetch the DNS lookups and refused connections of a task's IP address. None without a data plane."""
         return await self.call_notes.fetch_records(address, since) if self.call_notes else None
 
     def _dependencies(self, task: Task) -> tuple[DependencyState, ...]:
+        """Return the current state of each service in a task's `depends_on`."""
         stored = self._consensus.replica.state.services.get(task.service)
         if stored is None:
             return ()
-        return tuple(self._state_of(ServiceId(f"{stored.value.stack}.{name}")) for name in stored.value.spec.depends_on)
+        return tuple(
+            self._summarize_dependency(ServiceId(f"{stored.value.stack}.{name}"))
+            for name in stored.value.spec.depends_on
+        )
 
-    def _state_of(self, service: ServiceId) -> DependencyState:
+    def _summarize_dependency(self, service: ServiceId) -> DependencyState:
+        """Count a service's ready, desired and completed tasks. Statuses from unreachable nodes are ignored."""
         state = self._consensus.replica.state
         observed = self._membership.observed()
         tasks = [stored_task.value for stored_task in state.tasks_of(service)]

@@ -54,95 +54,119 @@ class EvidenceSources(Struct, frozen=True):
     dependencies: Callable[[Task], tuple[DependencyState, ...]]
     secrets: Callable[[Task], list[bytes] | None]
     """Returns the contents of a task's secrets for `TaskOutputFilter`."""
-    notes: Callable[[str, float], Awaitable[CallRecords | None]]
+    call_records: Callable[[str, float], Awaitable[CallRecords | None]]
     """Returns the DNS lookups and refused connections of a task IP since a Unix time. None without a data plane."""
     disks: DiskMeter = field(default_factory=DiskMeter)
 
 
 async def sample_container(
-    sources: EvidenceSources, task: Task, container: ContainerId, journal: TaskRunHistory, *, with_ports: bool
+    sources: EvidenceSources, task: Task, container: ContainerId, history: TaskRunHistory, *, with_ports: bool
 ) -> RunDiagnostics:
-    """Sample a container's metrics, tmpfs usage and ports into its journal. Raises `ContainerRuntimeError`."""
-    vitals = await sources.runtime.read_diagnostics(container)
-    journal.record_gauges(vitals.gauges, time.time())
-    if vitals.pid:
-        targets = (mount.target for mount in task.template.mounts if mount.kind is MountKind.TMPFS)
+    """Sample a container's metrics, tmpfs usage and ports into its run's history. Raises `ContainerRuntimeError`."""
+    diagnostics = await sources.runtime.read_diagnostics(container)
+    history.record_gauges(diagnostics.gauges, time.time())
+    if diagnostics.pid:
+        # A container's tmpfs mounts exist only in its mount namespace, which the host reaches through /proc/PID/root.
+        tmpfs_targets = (mount.target for mount in task.template.mounts if mount.kind is MountKind.TMPFS)
         shared_memory = ["/dev/shm"] if with_ports else []  # nosec B108  # the container's, and only measured
-        inside = {target: f"/proc/{vitals.pid}/root{target}" for target in (*targets, *shared_memory)}
-        journal.tmpfs = await sources.disks.measure(inside) or journal.tmpfs
-        if with_ports and journal.address:
-            journal.listening_ports = await run_in_diagnostic_thread(listening_ports, vitals.pid)
-    return vitals
+        host_path_by_target = {
+            target: f"/proc/{diagnostics.pid}/root{target}" for target in (*tmpfs_targets, *shared_memory)
+        }
+        history.tmpfs = await sources.disks.measure(host_path_by_target) or history.tmpfs
+        if with_ports and history.address:
+            history.listening_ports = await run_in_diagnostic_thread(listening_ports, diagnostics.pid)
+    return diagnostics
 
 
 class TaskSnapshotCollector:
     """Collector of one diagnostic snapshot of a task: metrics, log lines, disks and network activity."""
 
     def __init__(
-        self, sources: EvidenceSources, knowledge: LocalTaskState, journal: TaskRunHistory, end: RunOutcome | None
+        self, sources: EvidenceSources, local_state: LocalTaskState, history: TaskRunHistory, end: RunOutcome | None
     ) -> None:
-        assert knowledge.task is not None
+        """Capture the task's in-memory state now. `end` is the ended run's outcome, or None for a live snapshot."""
+        assert local_state.task is not None
         self._sources = sources
-        self._task = knowledge.task
-        self._journal = journal
+        self._task = local_state.task
+        self._history = history
         self._end = end
-        self._at = time.time()
-        self._secrets = sources.secrets(knowledge.task)
-        has_run = end.has_run if end is not None else journal.sample_at is not None
-        self._container = knowledge.container if has_run else None
-        self._is_unseen = has_run and journal.asked_at is None and journal.sample_at is None
-        self._vitals = RunDiagnostics(started_at=journal.asked_at if has_run else None)
+        self._taken_at = time.time()
+        self._secrets = sources.secrets(local_state.task)
+        has_run = end.has_run if end is not None else history.next_sample_at is not None
+        self._container = local_state.container if has_run else None
+        # This agent neither started the container nor saw it running.
+        self._exited_while_agent_was_down = (
+            has_run and history.start_requested_at is None and history.next_sample_at is None
+        )
+        self._diagnostics = RunDiagnostics(started_at=history.start_requested_at if has_run else None)
         self._lines: list[LogLine] = []
-        self._notes: CallRecords = (), ()
-        self._missing = [AGENT_ABSENT_MESSAGE] if self._is_unseen else []
+        self._call_records: CallRecords = (), ()
+        self._missing = [AGENT_ABSENT_MESSAGE] if self._exited_while_agent_was_down else []
+        """The data that could not be collected, each with the reason."""
         self._fields: dict[str, Any] = {
-            "restarts": knowledge.restarts.count,
-            "image": knowledge.task.template.image,
-            "image_id": knowledge.image.id,
-            "image_digest": knowledge.image.digest or knowledge.task.image_digest,
-            "dependencies": () if self._is_unseen else sources.dependencies(knowledge.task)[:ITEMS_MAX],
+            "restarts": local_state.restarts.count,
+            "image": local_state.task.template.image,
+            "image_id": local_state.image.id,
+            "image_digest": local_state.image.digest or local_state.task.image_digest,
+            "dependencies": ()
+            if self._exited_while_agent_was_down
+            else sources.dependencies(local_state.task)[:ITEMS_MAX],
         }
+        """Further keyword arguments for the `TaskSnapshot`."""
 
     async def collect(self, within_s: float) -> TaskSnapshot:
         """Query all sources within the time limit and return the snapshot, with secrets redacted."""
-        end = asyncio.get_running_loop().time() + within_s
-        deadline = end - within_s / 4  # the second round needs the paths and times from the first
+        final_deadline = asyncio.get_running_loop().time() + within_s
+        # The sources are read in two rounds, because the second needs the volume paths and start time from the first. A
+        # quarter of the time is reserved for the second round.
+        deadline = final_deadline - within_s / 4
 
-        async def ask(what: str, source: Callable[[], Awaitable[None]]) -> None:
+        async def read_source(description: str, source: Callable[[], Awaitable[None]]) -> None:
+            """Read one source until the current deadline. If it fails, list it as missing and carry on."""
             try:
                 async with asyncio.timeout_at(deadline):
                     await source()
             except (SwarmletError, OSError) as error:
-                self._missing.append(f"{what}: {str(error) or 'timed out'}")
+                self._missing.append(f"{description}: {str(error) or 'timed out'}")
 
-        await asyncio.gather(ask("memory, processes and files", self._read_vitals), ask("log lines", self._read_lines))
-        deadline = end
-        if not self._is_unseen:
-            await asyncio.gather(
-                ask("disks", lambda: self._read_host(within_s / 5)),
-                ask("DNS lookups and connections", self._read_calls),
-            )
-        return await run_in_diagnostic_thread(self._snapshot)
-
-    def _mask(self) -> TaskOutputFilter:
-        # the template's values may be encrypted
-        actual = dict(assignment.partition("=")[::2] for assignment in self._vitals.environment)
-        values = {name: actual.get(name, value) for name, value in self._task.template.environment.items()}
-        template = self._task.template.model_copy(update={"entrypoint": self._vitals.command})
-        return TaskOutputFilter(
-            values, self._secrets if actual or not values else None, find_private_arguments(template)
+        await asyncio.gather(
+            read_source("memory, processes and files", self._read_diagnostics),
+            read_source("log lines", self._read_lines),
         )
+        deadline = final_deadline
+        if not self._exited_while_agent_was_down:
+            await asyncio.gather(
+                read_source("disks", lambda: self._read_host(within_s / 5)),
+                read_source("DNS lookups and connections", self._read_calls),
+            )
+        return await run_in_diagnostic_thread(self._build_snapshot)
+
+    def _build_redactor(self) -> TaskOutputFilter:
+        """Build the filter that removes the task's secrets, environment values and private arguments from text."""
+        # Prefer the container's actual environment, since the values in the task's template may be encrypted.
+        actual_values = {}
+        for assignment in self._diagnostics.environment:
+            variable, _, actual_value = assignment.partition("=")
+            actual_values[variable] = actual_value
+        values = {name: actual_values.get(name, value) for name, value in self._task.template.environment.items()}
+        template = self._task.template.model_copy(update={"entrypoint": self._diagnostics.command})
+        # Passing no secrets marks the filter as incomplete, so that the log lines are withheld.
+        is_environment_known = actual_values or not values
+        secrets = self._secrets if is_environment_known else None
+        return TaskOutputFilter(values, secrets, find_private_arguments(template))
 
     @property
-    def _since(self) -> float:
-        return self._journal.asked_at or (self._vitals.started_at or 0.0) - START_TIME_SLACK_S
+    def _run_started_at(self) -> float:
+        """The Unix time from which log lines and network activity belong to this run."""
+        return self._history.start_requested_at or (self._diagnostics.started_at or 0.0) - START_TIME_SLACK_S
 
-    async def _read_vitals(self) -> None:
+    async def _read_diagnostics(self) -> None:
+        """Read the container's resource usage, ports, command and environment from the runtime."""
         if self._container is not None:
-            self._vitals = await sample_container(
-                self._sources, self._task, self._container, self._journal, with_ports=True
+            self._diagnostics = await sample_container(
+                self._sources, self._task, self._container, self._history, with_ports=True
             )
-            if self._end is not None and self._vitals.gauges.memory_peak_bytes is None:
+            if self._end is not None and self._diagnostics.gauges.memory_peak_bytes is None:
                 self._missing.append("final metrics: its cgroup was gone before the agent could read it")
 
     async def _read_lines(self) -> None:
@@ -152,74 +176,83 @@ class TaskSnapshotCollector:
                 self._lines = [line async for line in lines]
 
     async def _read_host(self, timeout_s: float) -> None:
+        """Read the node's resource pressure, and the free space of the agent's disk and the task's mounts."""
         template = self._task.template
         self._fields["pressure"] = read_node_pressure()
-        disks = await self._sources.disks.measure({"": self._sources.data_dir, **self._vitals.paths}, timeout_s)
+        disks = await self._sources.disks.measure({"": self._sources.data_dir, **self._diagnostics.paths}, timeout_s)
         read_only = {"/": template.read_only} | {mount.target: mount.read_only for mount in template.mounts}
         self._fields["disks"] = [
             disk.model_copy(update={"read_only": read_only.get(disk.path, False)})
-            for disk in (*disks, *self._journal.tmpfs)
+            for disk in (*disks, *self._history.tmpfs)
         ]
 
     async def _read_calls(self) -> None:
-        if not self._journal.address:
+        """Fetch the run's DNS lookups and refused connections from the data plane."""
+        if not self._history.address:
             if self._container is not None:
                 self._missing.append("DNS lookups and connections: the task has no known IP address of its own")
-        elif (notes := await self._sources.notes(self._journal.address, self._since)) is None:
+        elif (call_records := await self._sources.call_records(self._history.address, self._run_started_at)) is None:
             self._missing.append("DNS lookups and connections: the data plane is not running")
         else:
-            self._notes = notes
+            self._call_records = call_records
 
-    def _redacted_lines(self, mask: TaskOutputFilter) -> tuple[OutputLine, ...]:
+    def _redacted_lines(self, redact: TaskOutputFilter) -> tuple[OutputLine, ...]:
+        """Return the run's last log lines with secrets redacted, or no lines if redaction is not possible."""
         # The log may also hold lines of earlier runs, and of the next one.
         lines = []
         for line in self._lines:
-            if line.at >= self._since and (not self._end or line.at <= self._at):
+            if line.at >= self._run_started_at and (not self._end or line.at <= self._taken_at):
                 lines.append(line)
-        if lines and not mask.is_complete:
+        if lines and not redact.is_complete:
             self._missing.append("log lines: the node could not redact secrets from them")
             return ()
 
+        # A "gap" entry is a notice of lost lines, and not output. The first notice is reported as missing data.
         redacted = []
         gaps = []
         for line in lines[-LINES_MAX:]:
             if line.stream == "gap":
                 gaps.append(line.text)
             else:
-                redacted.append(OutputLine(at=line.at, stream=line.stream, text=mask(line.text)))
+                redacted.append(OutputLine(at=line.at, stream=line.stream, text=redact(line.text)))
         self._missing += gaps[:1]
         return tuple(redacted)
 
-    def _snapshot(self) -> TaskSnapshot:
-        mask = self._mask()
-        lookups, refused = self._notes
+    def _build_snapshot(self) -> TaskSnapshot:
+        """Assemble the snapshot from the collected data, with secrets redacted."""
+        redact = self._build_redactor()
+        lookups, refused = self._call_records
         template = self._task.template
-        journal = self._journal
-        vitals = self._vitals
+        history = self._history
+        diagnostics = self._diagnostics
         limits = {
-            "memory_limit_bytes": journal.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
-            "pids_limit": journal.gauges.pids_limit or template.limits.pids or None,
+            "memory_limit_bytes": history.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
+            "pids_limit": history.gauges.pids_limit or template.limits.pids or None,
         }
-        end = journal.describe_termination(self._end, mask) if self._end else None
-        if end is not None and end.by is TerminationCause.OUT_OF_MEMORY and vitals.gauges.memory_peak_bytes is None:
-            limits["memory_peak_bytes"] = None  # the last sample predates the real peak
-        command = vitals.command or (*(template.entrypoint or ()), *(template.command or ()))
+        end = history.describe_termination(self._end, redact) if self._end else None
+        if (
+            end is not None
+            and end.by is TerminationCause.OUT_OF_MEMORY
+            and diagnostics.gauges.memory_peak_bytes is None
+        ):
+            limits["memory_peak_bytes"] = None  # the last sample was taken before the peak that caused the kill
+        command = diagnostics.command or (*(template.entrypoint or ()), *(template.command or ()))
         return TaskSnapshot(
-            at=(vitals.finished_at if self._is_unseen else None) or self._at,
+            at=(diagnostics.finished_at if self._exited_while_agent_was_down else None) or self._taken_at,
             end=end,
-            started_at=vitals.started_at,
-            was_ready=journal.was_ready,
-            command=tuple(map(mask, command[:ITEMS_MAX])),
-            gauges=journal.gauges.model_copy(update=limits),
-            oom_killed_at=journal.oom_killed_at,
-            memory_history=journal.memory_history(),
-            listening_ports=journal.listening_ports,
-            lines=self._redacted_lines(mask),
+            started_at=diagnostics.started_at,
+            was_ready=history.was_ready,
+            command=tuple(map(redact, command[:ITEMS_MAX])),
+            gauges=history.gauges.model_copy(update=limits),
+            oom_killed_at=history.oom_killed_at,
+            memory_history=history.memory_history(),
+            listening_ports=history.listening_ports,
+            lines=self._redacted_lines(redact),
             lookups=tuple(
-                DnsLookup(**fields | {"name": mask(fields["name"], is_lower_case=True)}) for fields in lookups
+                DnsLookup(**fields | {"name": redact(fields["name"], is_lower_case=True)}) for fields in lookups
             ),
             refused=tuple(RefusedConnection(**fields) for fields in refused),
-            probes=journal.probe_results(mask),
+            probes=history.probe_results(redact),
             missing=tuple(self._missing),
             **self._fields,
         )

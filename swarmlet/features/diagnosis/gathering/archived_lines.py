@@ -17,22 +17,31 @@ SEARCHED_LINES_MAX = 300
 async def add_archived_lines(
     logs: LogsComponent, state: ClusterState, facts: DiagnosisFacts, subjects: Iterable[str], timeout_s: float
 ) -> DiagnosisFacts:
-    """Search the logs of a few services: the subjects and their dependencies first. Gaps are added to `missing`."""
+    """Return the facts with lines from the log archive added for a few services.
+
+    `subjects` are the services that seem to cause a failure. They and their dependencies are searched first. Logs that
+    could not be searched are listed in the result's `missing`.
+    """
     services = dict(facts.services)
     gaps = set[str]()
 
     async def search(service: ServiceFacts) -> None:
+        """Fetch a service's recent lines, and its first and last lines in the last healthy stack revision."""
         stack = StackName(service.stack)
-        current = state.current_stack_revision(stack)
-        healthy = state.last_healthy_stack_revision(stack, current.value.number) if current else None
+        current_revision = state.current_stack_revision(stack)
+        healthy_revision = (
+            state.last_healthy_stack_revision(stack, current_revision.value.number) if current_revision else None
+        )
         query = LogSearchQuery(service=service.id, tail=SEARCHED_LINES_MAX)
         filters: list[dict[str, float]] = [{"since": facts.at - RECENT_WORK_S}]
-        if healthy:
-            filters.append({"revision": healthy.number, "from_start": True})
-            filters.append({"revision": healthy.number, "from_start": False})
+        if healthy_revision:
+            filters.append({"revision": healthy_revision.number, "from_start": True})
+            filters.append({"revision": healthy_revision.number, "from_start": False})
         try:
             async with asyncio.timeout(timeout_s):
-                replies = await asyncio.gather(*(logs.search(stack, query.model_copy(update=by)) for by in filters))
+                replies = await asyncio.gather(
+                    *(logs.search(stack, query.model_copy(update=search_filter)) for search_filter in filters)
+                )
         except TimeoutError:
             gaps.add(f"the search did not end within {timeout_s:g} s")
             return
@@ -41,14 +50,16 @@ async def add_archived_lines(
 
         latest_reply, *healthy_replies = replies
         latest_lines = tuple(OutputLine(at=line.at, stream="stdout", text=line.text) for line in latest_reply.lines)
-        healthy_texts = []
+        healthy_lines = []
         for reply in healthy_replies:
-            healthy_texts += [line.text[:TEXT_CHARS_MAX] for line in reply.lines]
-        if healthy_texts and healthy:  # a task that is older than that revision printed its first lines earlier
+            healthy_lines += [line.text[:TEXT_CHARS_MAX] for line in reply.lines]
+        # A task that was started before the healthy revision printed its startup lines under an earlier revision. Add
+        # those lines, so that they are not mistaken for new messages.
+        if healthy_lines and healthy_revision:
             for task in service.tasks:
                 if task.now:
-                    healthy_texts += [line.text for line in task.now.lines if line.at < healthy.created_at]
-        update = {"archived_lines": latest_lines, "healthy_lines": tuple(dict.fromkeys(healthy_texts))}
+                    healthy_lines += [line.text for line in task.now.lines if line.at < healthy_revision.created_at]
+        update = {"archived_lines": latest_lines, "healthy_lines": tuple(dict.fromkeys(healthy_lines))}
         services[service.id] = service.model_copy(update=update)
 
     preferred_ids: list[str] = []

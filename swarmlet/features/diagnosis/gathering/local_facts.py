@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from enum import IntEnum
 from functools import partial
 from itertools import islice
 
@@ -39,6 +40,7 @@ TASKS_OF_A_SERVICE_MAX = 50
 REVISIONS_MAX = 3
 CHANGES_MAX = 12
 VOLUME_FAULTS_MAX = 10
+SHORT_DIGEST_CHARS = len("sha256:") + 12
 FAULT_CAUSES = {
     FaultKind.NODE_LOST: RootCause.VOLUME_UNAVAILABLE,
     FaultKind.DATA_MISSING: RootCause.VOLUME_MISSING,
@@ -50,33 +52,48 @@ SpecDecryptor = Callable[[ServiceSpec], ServiceSpec]
 """Decrypts a spec. Encrypted values all look alike, so specs are decrypted before comparison."""
 
 
+class _Priority(IntEnum):
+    """The order in which a service's tasks are examined, lowest first."""
+
+    NOT_READY = 0
+    FAILED_ATTEMPT = 1
+    RESTARTED = 2
+    HEALTHY = 3
+    STOPPED = 4
+
+
 def collect_local_facts(
     snapshot: ClusterSnapshot, vault: Vault, scope: DiagnosisScope, principal: Principal
 ) -> DiagnosisFacts:
     """Collect diagnosis input on the selected services and on those that share their stacks or networks."""
-    visible = [stored.value for id_, stored in sorted(snapshot.state.services.items()) if principal.can_read(id_)]
+    readable_services = [
+        stored.value for id_, stored in sorted(snapshot.state.services.items()) if principal.can_read(id_)
+    ]
     in_scope = frozenset(scope.services)
-    stacks = {service.stack for service in visible if service.id in in_scope}
+    stacks = {service.stack for service in readable_services if service.id in in_scope}
     networks: set[str] = set()
-    published: list[int] = []
-    for service in visible:
+    published_ports: list[int] = []
+    for service in readable_services:
         if service.stack in stacks:
             networks.update(service.networks)
-        published += [port.published for port in service.spec.template.ports if port.published]
+        published_ports += [port.published for port in service.spec.template.ports if port.published]
 
-    # The number of services is limited, so those in scope come first, and then those that seem to fail.
-    chosen = [service for service in visible if not networks.isdisjoint(service.networks)]
+    # At most `SERVICES_MAX` services are examined: first the services in scope, and then the services that seem to
+    # fail.
+    chosen = [service for service in readable_services if not networks.isdisjoint(service.networks)]
     chosen.sort(key=lambda service: (service.id not in in_scope, _seems_healthy(snapshot, service)))
     services = {service.id: service_facts(snapshot, vault, service, scope) for service in chosen[:SERVICES_MAX]}
-    hosts = sorted((_host(snapshot, node, principal) for node in snapshot.state.nodes), key=lambda host: host.is_alive)
-    left_out = len(chosen) - len(services)
+    hosts = sorted(
+        (_host_facts(snapshot, node, principal) for node in snapshot.state.nodes), key=lambda host: host.is_alive
+    )
+    omitted_count = len(chosen) - len(services)
     return DiagnosisFacts(
         at=snapshot.now,
         scope=scope.model_copy(update={"services": tuple(id_ for id_ in services if id_ in in_scope)}),
         services={str(id_): facts for id_, facts in services.items()},
         hosts={host.name: host for host in hosts},
-        published_ports=(*published, *snapshot.http_ports),
-        missing=(f"{left_out} services were not examined: specify a stack or a service",) if left_out else (),
+        published_ports=(*published_ports, *snapshot.http_ports),
+        missing=(f"{omitted_count} services were not examined: specify a stack or a service",) if omitted_count else (),
     )
 
 
@@ -85,17 +102,21 @@ def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, sco
     state = snapshot.state
     spec = service.spec
     problem = snapshot.service_problem(service.id)
-    failure, attempt = _failed_attempt(snapshot, service)
-    tasks = _collect_tasks(snapshot, service, scope, attempt)
-    history = [stored.value for _, stored in sorted(state.history.get(service.id, {}).items(), reverse=True)]
-    opened = partial(decrypt_spec, state, vault, service.id)
+    failure, failed_attempt = _find_failed_attempt(snapshot, service)
+    tasks = _collect_tasks(snapshot, service, scope, failed_attempt)
+    revisions_newest_first = [
+        stored.value for _, stored in sorted(state.history.get(service.id, {}).items(), reverse=True)
+    ]
+    decrypt = partial(decrypt_spec, state, vault, service.id)
     policy = summarize_policy(state, service, snapshot.now)
-    deploy = state.current_stack_revision(service.stack)
-    is_counted = spec.mode is ServiceMode.REPLICATED and spec.job is None and not state.is_scaled_to_zero(service.id)
+    last_deploy = state.current_stack_revision(service.stack)
+    has_fixed_replica_count = (
+        spec.mode is ServiceMode.REPLICATED and spec.job is None and not state.is_scaled_to_zero(service.id)
+    )
     return ServiceFacts(
         id=service.id,
         revision=service.revision,
-        replicas=spec.replicas if is_counted else None,
+        replicas=spec.replicas if has_fixed_replica_count else None,
         is_job=spec.job is not None,
         is_stopped=service.is_stopped,
         has_routes=bool(spec.served_routes),
@@ -115,18 +136,21 @@ def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, sco
         closed_ports=tuple(describe_closed_ports(snapshot.observed, service, snapshot.http_ports)),
         failure=failure,
         revisions=tuple(
-            _revision(revision, history[at + 1 :], opened, policy)
-            for at, revision in enumerate(history[:REVISIONS_MAX])
+            _revision_facts(revision, revisions_newest_first[index + 1 :], decrypt, policy)
+            for index, revision in enumerate(revisions_newest_first[:REVISIONS_MAX])
         ),
         tasks=tuple(tasks[:TASKS_OF_A_SERVICE_MAX]),
-        is_in_last_deploy=deploy is not None and spec.name in deploy.value.changed,
+        is_in_last_deploy=last_deploy is not None and spec.name in last_deploy.value.changed,
     )
 
 
 def _collect_tasks(
     snapshot: ClusterSnapshot, service: Service, scope: DiagnosisScope, failed_attempt: str
 ) -> list[TaskFacts]:
-    """Return a service's relevant tasks: those that the scope names, and then a representative order of the rest."""
+    """Return the facts on a service's relevant tasks: first the tasks that the scope names, then a mix of the rest.
+
+    `failed_attempt` is the id of the service's failed job run or the hash of its rolled back revision, if any.
+    """
     tasks = [stored.value for stored in snapshot.state.tasks_of(service.id)]
     tasks.sort(key=lambda task: -task.created_at)
 
@@ -145,28 +169,30 @@ def _collect_tasks(
 def examination_priority(task: TaskFacts) -> int:
     """Return a task's priority for failure diagnosis. Tasks with lower values are examined first."""
     if not task.is_desired:
-        return 1 if task.is_of_failed_attempt else 4
+        return _Priority.FAILED_ATTEMPT if task.is_of_failed_attempt else _Priority.STOPPED
     if not task.is_ready:
-        return 0
-    return 2 if task.status and task.status.restarts else 3
+        return _Priority.NOT_READY
+    return _Priority.RESTARTED if task.status and task.status.restarts else _Priority.HEALTHY
 
 
 def _interleave_by_priority(tasks: list[TaskFacts]) -> list[TaskFacts]:
-    """Interleave tasks by priority, so that the first few are a representative sample."""
+    """Order tasks round-robin by priority, so that the first few include one task of each priority."""
     counts = Counter[int]()
-    places = {}
+    sort_keys = {}
     for task in tasks:
         priority = examination_priority(task)
         counts[priority] += 1
-        places[task.id] = counts[priority], priority
-    return sorted(tasks, key=lambda task: places[task.id])
+        sort_keys[task.id] = counts[priority], priority
+    return sorted(tasks, key=lambda task: sort_keys[task.id])
 
 
 def _volume_faults(snapshot: ClusterSnapshot, service: Service) -> Iterator[VolumeFaultFacts]:
+    """Yield the faults and blocking operations of the volumes that a service's replicas mount."""
     state = snapshot.state
     inputs = snapshot.reconcile_input
     claims = snapshot.volume_relations.usage.claims if state.volumes else {}
-    # A global service is not expected to run on a node that is down, so only its tasks' nodes count.
+    # The replicas of a global service are tied to nodes, and count only on live nodes where the service has a task.
+    # `NO_NODE` stands for the replicas that are not tied to a node.
     candidate_nodes = {NO_NODE}
     for task in state.tasks_of(service.id):
         if task.value.may_start:
@@ -201,10 +227,12 @@ def _volume_faults(snapshot: ClusterSnapshot, service: Service) -> Iterator[Volu
 
 
 def _is_relevant(snapshot: ClusterSnapshot, task: Task) -> bool:
+    """Return whether a task should be running, or was stopped recently and does not belong to a job run."""
     return task.desired is DesiredTaskState.RUN or (not task.run and snapshot.now - task.stopped_at < RELEVANT_FOR_S)
 
 
 def _seems_healthy(snapshot: ClusterSnapshot, service: Service) -> bool:
+    """Return whether a service has no reported problem, and all tasks that should run are ready."""
     if snapshot.service_problem(service.id).message:
         return False
     for stored in snapshot.state.tasks_of(service.id):
@@ -214,28 +242,36 @@ def _seems_healthy(snapshot: ClusterSnapshot, service: Service) -> bool:
     return True
 
 
-def _failed_attempt(snapshot: ClusterSnapshot, service: Service) -> tuple[str, str]:
-    """Return the reason for the latest failure, and its run id or revision hash."""
+def _find_failed_attempt(snapshot: ClusterSnapshot, service: Service) -> tuple[str, str]:
+    """Return the reason and the id of a service's failed job run or recently rolled back revision, or empty strings.
+
+    The id is a run id or a revision hash. A job run that is still running is returned without a reason.
+    """
     state = snapshot.state
+    # Only the latest job run counts.
     for run in (stored_run.value for stored_run in state.job_runs_of(service.id)[-1:]):
         if run.state in (RunState.FAILED, RunState.RUNNING):
             return run.reason if run.state is RunState.FAILED else "", run.id
-    stored = state.rollouts.get(service.id)
-    if stored is not None and stored.value.rollback and snapshot.now - stored.value.started_at < RELEVANT_FOR_S:
-        undone = state.history.get(service.id, {}).get(stored.value.number - 1)
-        if undone is not None and undone.value.outcome is RevisionOutcome.FAILED:
-            return stored.value.reason, undone.value.revision
+
+    # A rollback is a revision of its own, so the revision that failed has the preceding number.
+    rollout = state.rollouts.get(service.id)
+    if rollout is not None and rollout.value.rollback and snapshot.now - rollout.value.started_at < RELEVANT_FOR_S:
+        rolled_back = state.history.get(service.id, {}).get(rollout.value.number - 1)
+        if rolled_back is not None and rolled_back.value.outcome is RevisionOutcome.FAILED:
+            return rollout.value.reason, rolled_back.value.revision
     return "", ""
 
 
-def _revision(
-    revision: Revision, earlier: list[Revision], opened: SpecDecryptor, policy: Mapping[str, str]
+def _revision_facts(
+    revision: Revision, earlier: list[Revision], decrypt: SpecDecryptor, policy: Mapping[str, str]
 ) -> RevisionFacts:
+    """Compare a revision with the last healthy one in `earlier`, and their policies with the current `policy`."""
     healthy = next((entry for entry in earlier if entry.outcome is RevisionOutcome.HEALTHY), None)
-    changes = tuple(_changes(healthy, revision, opened)) if healthy else ()
+    changes = tuple(_describe_changes(healthy, revision, decrypt)) if healthy else ()
     if len(changes) > CHANGES_MAX:
         changes = (*changes[:CHANGES_MAX], f"and {len(changes) - CHANGES_MAX} more")
 
+    # A baseline records the nodes and the security policy under which a revision became healthy.
     baseline_by_number = {}
     for entry in (revision, healthy):
         if entry and entry.baseline:
@@ -256,12 +292,13 @@ def _revision(
     )
 
 
-def _changes(old: Revision, new: Revision, opened: SpecDecryptor) -> Iterator[str]:
+def _describe_changes(old: Revision, new: Revision, decrypt: SpecDecryptor) -> Iterator[str]:
+    """Yield the differences between two revisions. Values are shown only for the keys that viewers may see."""
     for architecture, digest in new.image_digests.items():
         if (before := old.image_digests.get(architecture, digest)) != digest:
-            yield f"image digest {before[:19]} -> {digest[:19]}"
-    fields = diff_service_specs(opened(old.spec), opened(new.spec))
-    # Variables and labels come last: many of them must not push a limit or a mount off the list.
+            yield f"image digest {before[:SHORT_DIGEST_CHARS]} -> {digest[:SHORT_DIGEST_CHARS]}"
+    fields = diff_service_specs(decrypt(old.spec), decrypt(new.spec))
+    # List variables and labels last. The list is truncated, and a changed limit or mount matters more.
     for field in sorted(fields, key=lambda field: field.key.startswith(("environment.", "labels."))):
         if field.key.startswith(VIEWER_VISIBLE_KEYS):
             yield f"{field.key} {field.before or 'unset'} -> {field.after or 'unset'}"
@@ -273,16 +310,18 @@ def _changes(old: Revision, new: Revision, opened: SpecDecryptor) -> Iterator[st
             yield f"{field.key} changed"
 
 
-def _host(snapshot: ClusterSnapshot, node: NodeId, principal: Principal) -> HostFacts:
-    seen = snapshot.observed.nodes.get(node)
-    problems = seen.node_problems if seen else NodeProblems()
-    public = tuple(filter(None, (problems.engine, *problems.firewall)))  # other messages name stacks
+def _host_facts(snapshot: ClusterSnapshot, node: NodeId, principal: Principal) -> HostFacts:
+    """Return a node's liveness and the problems of that node that `principal` may see."""
+    observed_node = snapshot.observed.nodes.get(node)
+    problems = observed_node.node_problems if observed_node else NodeProblems()
+    # The node's other problem messages may name stacks, so they need cluster-wide read permission.
+    public_problems = tuple(filter(None, (problems.engine, *problems.firewall)))
     return HostFacts(
         name=snapshot.node_name(node),
-        address=seen.address.host if seen else "",
-        is_alive=seen is not None and seen.liveness in (Liveness.ALIVE, Liveness.SUSPECT),
+        address=observed_node.address.host if observed_node else "",
+        is_alive=observed_node is not None and observed_node.liveness in (Liveness.ALIVE, Liveness.SUSPECT),
         changed_at=snapshot.state.nodes[node].value.status_since,
-        problems=problems.messages if principal.has_permission(Permission.READ) else public,
+        problems=problems.messages if principal.has_permission(Permission.READ) else public_problems,
         engine_problem=problems.engine,
         firewall_problems=problems.firewall,
     )

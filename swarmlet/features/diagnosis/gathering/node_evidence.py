@@ -44,8 +44,10 @@ ERROR_CHARS_MAX = 200
 
 
 class _NodeResponse(Struct, frozen=True):
+    """The evidence that one node returned, with the offset of its clock."""
+
     evidence: NodeEvidence
-    ahead_s: float
+    clock_ahead_s: float
     """A lower bound on how far the node's clock is ahead of ours."""
 
 
@@ -59,62 +61,64 @@ async def gather_diagnosis_facts(
     """Collect the facts for a diagnosis from local state and the nodes, limited to what `principal` may see."""
     snapshot = replace(snapshot, state=snapshot.state.copy())  # the live state keeps changing
     facts = await run_in_diagnostic_thread(collect_local_facts, snapshot, agent.vault, scope, principal)
-    questions, missing = _plan_queries(snapshot, facts)
+    tasks_by_node, missing = _plan_queries(snapshot, facts)
 
-    # Any node may have received a service's requests.
+    # A request to an ingress route or a published port may arrive at any node, so then query all live nodes.
     is_routed = any(service.has_routes or service.published_ports for service in facts.services.values())
     alive = []
     if is_routed:
         alive = [node for node in snapshot.state.nodes if snapshot.observed.liveness(node) is Liveness.ALIVE]
-    questions = {node: [] for node in alive[:INGRESS_NODES_MAX]} | questions
-    if skipped := len(set(alive) - questions.keys()):
+    tasks_by_node = {node: [] for node in alive[:INGRESS_NODES_MAX]} | tasks_by_node
+    if skipped := len(set(alive) - tasks_by_node.keys()):
         missing.append(f"the requests through {skipped} nodes were not examined")
 
+    # Query the nodes concurrently. For a node that fails, `_query_node` returns the reason as a string.
     query = EvidenceQuery(requests_of=tuple(facts.services), timeout_s=COLLECTION_SHARE * timeout_s)
     queries = []
-    for node, tasks in questions.items():
+    for node, tasks in tasks_by_node.items():
         node_query = query.model_copy(update={"tasks": tuple(tasks)})
         queries.append(_query_node(agent, snapshot, node, node_query, timeout_s))
 
-    answers = {}
-    for node, answer in zip(questions, await asyncio.gather(*queries), strict=True):
-        if isinstance(answer, str):
-            missing.append(f"{snapshot.node_name(node)} {answer}")
+    responses = {}
+    for node, response in zip(tasks_by_node, await asyncio.gather(*queries), strict=True):
+        if isinstance(response, str):
+            missing.append(f"{snapshot.node_name(node)} {response}")
             continue
-        answers[node] = answer
-        if answer.evidence.ports is None:
+        responses[node] = response
+        if response.evidence.ports is None:
             missing.append(f"{snapshot.node_name(node)}: connections: the data plane did not respond")
-        if answer.evidence.omitted:
-            missing.append(f"{snapshot.node_name(node)} omitted {answer.evidence.omitted} tasks: specify a service")
-    return await run_in_diagnostic_thread(_merge_evidence, snapshot, agent.vault, facts, answers, missing, principal)
+        if response.evidence.omitted:
+            missing.append(f"{snapshot.node_name(node)} omitted {response.evidence.omitted} tasks: specify a service")
+    return await run_in_diagnostic_thread(_merge_evidence, snapshot, agent.vault, facts, responses, missing, principal)
 
 
 def _plan_queries(snapshot: ClusterSnapshot, facts: DiagnosisFacts) -> tuple[dict[NodeId, list[TaskId]], list[str]]:
     """Return the tasks to query on each node, and notes about omitted tasks."""
-    # Voters are queried even without tasks, for their clocks.
+    # Raft voters are queried even if they run no examined task, because their median clock is the reference time.
     named_nodes = [node for node in snapshot.state.nodes if snapshot.node_name(node) in facts.scope.hosts]
-    questions: dict[NodeId, list[TaskId]] = {}
+    tasks_by_node: dict[NodeId, list[TaskId]] = {}
     for node in (*snapshot.voters, *named_nodes):
         if snapshot.observed.liveness(node) is Liveness.ALIVE:
-            questions[node] = []
+            tasks_by_node[node] = []
 
-    # Every service gets its first task examined before any gets its second.
+    # The number of examined tasks is limited, so take the first task of every service before any second task.
     candidates = []
     for service in facts.services.values():
-        for place, task in enumerate(service.tasks[:EXAMINED_OF_A_SERVICE_MAX]):
-            candidates.append((place, examination_priority(task), TaskId(task.id)))
+        for rank_in_service, task in enumerate(service.tasks[:EXAMINED_OF_A_SERVICE_MAX]):
+            candidates.append((rank_in_service, examination_priority(task), TaskId(task.id)))
     examined = set()
     for _, _, task_id in sorted(candidates)[:EXAMINED_MAX]:
         node = snapshot.state.tasks[task_id].value.node
-        questions.setdefault(node, []).append(task_id)
+        tasks_by_node.setdefault(node, []).append(task_id)
         examined.add(task_id)
 
+    # Tell the user if a task in scope was left out.
     if facts.scope.tasks is None:
         for service_id in facts.scope.services:
             if any(task.is_desired and task.id not in examined for task in facts.services[service_id].tasks):
                 note = f"{len(examined)} tasks were examined, the others judged by their status: specify a task"
-                return questions, [note]
-    return questions, []
+                return tasks_by_node, [note]
+    return tasks_by_node, []
 
 
 async def _query_node(
@@ -132,29 +136,36 @@ async def _query_node(
         return f"did not respond within {timeout_s:g} s"
     except SwarmletError as error:
         return f"did not respond: {' '.join(strip_terminal_escapes(str(error)[:ERROR_CHARS_MAX]).split())}"
+    # The node read its clock at some moment during the call. Only the distance by which its timestamp lies outside
+    # that interval is certain to be clock skew.
     # Host clock: this measures how far the other node's clock is from it.
-    return _NodeResponse(evidence, evidence.at - min(max(evidence.at, sent_at), time.time()))
+    nearest_time_during_call = min(max(evidence.at, sent_at), time.time())
+    return _NodeResponse(evidence, clock_ahead_s=evidence.at - nearest_time_during_call)
 
 
 def _merge_evidence(
     snapshot: ClusterSnapshot,
     vault: Vault,
     facts: DiagnosisFacts,
-    answers: Mapping[NodeId, _NodeResponse],
+    responses: Mapping[NodeId, _NodeResponse],
     missing: list[str],
     principal: Principal,
 ) -> DiagnosisFacts:
-    clocks = [answer.ahead_s for node, answer in answers.items() if node in snapshot.voters]
-    reference_s = median_low(clocks) if len(clocks) > 2 else 0.0
+    """Return the locally collected `facts` with the nodes' responses added: clocks, traffic, snapshots and crashes."""
+    # The median of the voters' clocks is taken as the correct time. With fewer than three, this node's clock is.
+    voter_clock_offsets_s = [response.clock_ahead_s for node, response in responses.items() if node in snapshot.voters]
+    reference_offset_s = median_low(voter_clock_offsets_s) if len(voter_clock_offsets_s) > 2 else 0.0
+
+    # Add each node's measurements, and index its evidence by task.
     hosts = dict(facts.hosts)
-    by_task = dict[tuple[str, str], TaskEvidence]()
-    for node, answer in answers.items():
+    evidence_by_node_and_task = dict[tuple[str, str], TaskEvidence]()
+    for node, response in responses.items():
         name = snapshot.node_name(node)
-        evidence = answer.evidence
-        by_task |= {(name, task_evidence.task): task_evidence for task_evidence in evidence.tasks}
+        evidence = response.evidence
+        evidence_by_node_and_task |= {(name, task_evidence.task): task_evidence for task_evidence in evidence.tasks}
         if name in hosts:
             measured = {
-                "clock_ahead_s": answer.ahead_s - reference_s,
+                "clock_ahead_s": response.clock_ahead_s - reference_offset_s,
                 "pressure": evidence.pressure,
                 "disk": evidence.disk,
             }
@@ -162,26 +173,31 @@ def _merge_evidence(
 
     services = {}
     for service_id, service in facts.services.items():
-        tasks = tuple(_attach_evidence(task, by_task.get((task.node, task.id)), principal) for task in service.tasks)
-        services[service_id] = _attach_traffic(service, answers).model_copy(update={"tasks": tasks})
+        tasks = tuple(
+            _attach_evidence(task, evidence_by_node_and_task.get((task.node, task.id)), principal)
+            for task in service.tasks
+        )
+        services[service_id] = _attach_traffic(service, responses).model_copy(update={"tasks": tasks})
 
-    # Each task's current run and last crash show what it called, and what its node could not read.
+    # From each task's current run and last crash, collect the services that it looked up in DNS and the data that its
+    # node could not read.
     called_ids = set()
     gaps = set()
-    for (node_name, _), task_evidence in by_task.items():
+    for (node_name, _), task_evidence in evidence_by_node_and_task.items():
         for run in (task_evidence.now, *task_evidence.crashes[:1]):
             if run:
                 called_ids.update(_list_looked_up_services(run))
             if run and run.started_at and not run.end:
                 gaps.update([f"{node_name}: {' '.join(gap.split())}" for gap in run.missing])
 
-    # A called service is not among the local facts if it shares no network.
+    # Add the called services that the facts lack, which happens if they share no network with their caller.
     for called_id in called_ids:
         if called_id not in services and called_id in snapshot.state.services and principal.can_read(called_id):
             called_service = snapshot.state.services[called_id].value
             services[called_id] = service_facts(snapshot, vault, called_service, facts.scope)
 
-    # A viewer of one stack may not see other nodes' health.
+    # The caller may be limited to one stack, so hide the health of nodes that are not in scope and run none of its
+    # tasks.
     shown_hosts = set(facts.scope.hosts)
     for service in services.values():
         shown_hosts.update(task.node for task in service.tasks)
@@ -189,7 +205,7 @@ def _merge_evidence(
         hosts[name] = HostFacts(**hosts[name].model_dump(include={"name", "address", "is_alive", "changed_at"}))
 
     update = {
-        "at": facts.at + reference_s,
+        "at": facts.at + reference_offset_s,
         "services": services,
         "hosts": hosts,
         "missing": (*facts.missing, *sorted(missing), *sorted(gaps)[:ITEMS_MAX]),
@@ -197,12 +213,12 @@ def _merge_evidence(
     return facts.model_copy(update=update)
 
 
-def _attach_traffic(service: ServiceFacts, answers: Mapping[NodeId, _NodeResponse]) -> ServiceFacts:
+def _attach_traffic(service: ServiceFacts, responses: Mapping[NodeId, _NodeResponse]) -> ServiceFacts:
     """Return the service with the sum of the requests and connections that the nodes counted."""
     requests = []
     ports: list[PortOutcomes] = []
-    for answer in answers.values():
-        evidence = answer.evidence
+    for response in responses.values():
+        evidence = response.evidence
         if service.id in evidence.requests:
             requests.append(evidence.requests[service.id])
         if evidence.ports:
@@ -211,7 +227,7 @@ def _attach_traffic(service: ServiceFacts, answers: Mapping[NodeId, _NodeRespons
 
 
 def _list_looked_up_services(run: TaskSnapshot) -> list[ServiceId]:
-    """Return the id STACK.SERVICE for each name that the run looked up, read as SERVICE.STACK."""
+    """Return a possible service id for each DNS lookup of a run: the name SERVICE.STACK has the id STACK.SERVICE."""
     service_ids = []
     for lookup in run.lookups:
         labels = lookup.name.split(".")
@@ -221,14 +237,15 @@ def _list_looked_up_services(run: TaskSnapshot) -> list[ServiceId]:
 
 
 def _attach_evidence(task: TaskFacts, evidence: TaskEvidence | None, principal: Principal) -> TaskFacts:
+    """Return a task's facts with its live snapshot and crash records, reduced to what `principal` may see."""
     if evidence is None:
         return task
     may_inspect = principal.has_permission(Permission.INSPECT, evidence.service.partition(".")[0])
 
-    def shown(run: TaskSnapshot) -> TaskSnapshot:
-        """Remove the command and probe output, which may contain passwords."""
+    def hide_private_fields(run: TaskSnapshot) -> TaskSnapshot:
+        """Remove the command and, without the inspect permission, the probe output. Both may contain passwords."""
         probes = (probe if may_inspect else probe.model_copy(update={"output": ""}) for probe in run.probes)
         return run.model_copy(update={"command": (), "probes": tuple(probes)})
 
-    now = evidence.now and shown(evidence.now)
-    return task.model_copy(update={"now": now, "crashes": tuple(map(shown, evidence.crashes))})
+    now = evidence.now and hide_private_fields(evidence.now)
+    return task.model_copy(update={"now": now, "crashes": tuple(map(hide_private_fields, evidence.crashes))})

@@ -42,7 +42,8 @@ async def list_crashes(snapshot: ClusterSnapshot, call: Call[None, CrashesQuery]
     concurrency = asyncio.Semaphore(CONCURRENT_NODES_MAX)
     dropped_counts: list[int] = []
 
-    async def ask(node: NodeId) -> None:
+    async def add_records_of(node: NodeId) -> None:
+        """Add one node's crash records to `view`, or note in `view.missing` why they are unavailable."""
         name = snapshot.node_name(node)
         if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT):
             view.missing.append(f"the records of {name}, which is down")
@@ -57,13 +58,14 @@ async def list_crashes(snapshot: ClusterSnapshot, call: Call[None, CrashesQuery]
             view.missing.append(f"the records of {evidence.omitted} more tasks on {name}: specify a service or a task")
         for task in evidence.tasks:
             if principal.can_read(task.service):
-                view.items += [_view(task, crash, name, principal) for crash in task.crashes]
+                view.items += [_build_record_view(task, crash, name, principal) for crash in task.crashes]
 
+        # Keep only the newest records after each node, so that memory use stays bounded in a large cluster.
         view.items.sort(key=lambda entry: -entry.record.at)
         dropped_counts.append(len(view.items[limit:]))
         del view.items[limit:]
 
-    await asyncio.gather(*map(ask, _nodes(snapshot, evidence_query)))
+    await asyncio.gather(*map(add_records_of, _select_nodes(snapshot, evidence_query)))
     if dropped_count := sum(dropped_counts):
         view.missing.append(f"{dropped_count} older records, beyond the limit of {limit}")
     return CrashReportsView(items=view.items, missing=sorted(view.missing))
@@ -79,10 +81,11 @@ async def get_snapshot(snapshot: ClusterSnapshot, call: Call) -> TaskSnapshotVie
     )
     if not evidence.tasks or (now := evidence.tasks[0].now) is None:
         raise NotFound(f"{name} has not received task {task.id} yet: try again shortly")
-    return _view(evidence.tasks[0], now, name, call.principal)
+    return _build_record_view(evidence.tasks[0], now, name, call.principal)
 
 
 def _build_evidence_query(options: CrashesQuery, principal: Principal) -> EvidenceQuery:
+    """Build the query for a task, service or stack, or else for all stacks that the caller's grants cover."""
     task = options.task
     service = options.service
     stack = options.stack
@@ -102,13 +105,14 @@ def _build_evidence_query(options: CrashesQuery, principal: Principal) -> Eviden
     )
 
 
-def _nodes(snapshot: ClusterSnapshot, query: EvidenceQuery) -> Iterable[NodeId]:
+def _select_nodes(snapshot: ClusterSnapshot, query: EvidenceQuery) -> Iterable[NodeId]:
     """Return the nodes to query: the task's node, or all nodes if the task is no longer known."""
     nodes = [snapshot.state.tasks[task].value.node for task in query.tasks if task in snapshot.state.tasks]
     return nodes or list(snapshot.state.nodes)
 
 
-def _view(task: TaskEvidence, record: TaskSnapshot, node: str, principal: Principal) -> TaskSnapshotView:
+def _build_record_view(task: TaskEvidence, record: TaskSnapshot, node: str, principal: Principal) -> TaskSnapshotView:
+    """Build the API view of a record. Its command and probe output are hidden without the inspect permission."""
     if not principal.has_permission(Permission.INSPECT, task.service.partition(".")[0]):
         probes = tuple(probe.model_copy(update={"output": probe.output and HIDDEN}) for probe in record.probes)
         record = record.model_copy(update={"command": (HIDDEN,), "probes": probes})

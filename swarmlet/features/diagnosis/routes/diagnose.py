@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 DIAGNOSES = web.AppKey("diagnoses at a time", asyncio.Semaphore)
 DIAGNOSES_MAX = 4
-"""The limit on concurrent diagnoses. Each makes nodes read logs, and holds those in memory."""
+"""The limit on concurrent diagnoses. Each diagnosis makes nodes read logs, and holds the logs in memory."""
 routes = Routes()
 
 
@@ -70,6 +70,7 @@ async def summarize_diagnosis(agent: AgentContext, service: ServiceId) -> str:
 
 
 async def _run_diagnosis(call: Call[None, TargetQuery]) -> "tuple[DiagnosisFacts, DiagnosisView]":
+    """Gather the facts about the request's target, and return them with the resulting diagnosis."""
     from swarmlet.features.diagnosis.core.findings import find_root_causes
     from swarmlet.features.diagnosis.gathering.archived_lines import add_archived_lines
     from swarmlet.features.diagnosis.gathering.node_evidence import gather_diagnosis_facts
@@ -80,12 +81,14 @@ async def _run_diagnosis(call: Call[None, TargetQuery]) -> "tuple[DiagnosisFacts
         timeout_s = call.query.timeout
         scope = _scope(snapshot, principal, call.query.target)
         facts = await gather_diagnosis_facts(call.agent, snapshot, scope, principal, timeout_s)
+        # A preliminary diagnosis chooses the services whose archived logs are fetched for the final diagnosis.
         subjects = [finding.subject for finding in await run_in_diagnostic_thread(find_root_causes, facts)]
         facts = await add_archived_lines(call.agent.get(LogsComponent), snapshot.state, facts, subjects, timeout_s)
         return facts, await run_in_diagnostic_thread(_build_view, facts)
 
 
 def _build_view(facts: "DiagnosisFacts") -> DiagnosisView:
+    """Diagnose the facts, and return the findings together with observations and remarks."""
     from swarmlet.features.diagnosis.core import remarks
     from swarmlet.features.diagnosis.core.findings import find_root_causes
 
@@ -104,29 +107,33 @@ def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "Dia
     from swarmlet.features.diagnosis.core.facts import DiagnosisScope
 
     state = snapshot.state
-    nodes = {}
+    name_by_node = {}
     if principal.has_permission(Permission.READ):
-        nodes = {node: snapshot.node_name(node) for node in state.nodes}
+        name_by_node = {node: snapshot.node_name(node) for node in state.nodes}
     if not target:
-        return DiagnosisScope(services=tuple(state.services), hosts=tuple(sorted(set(nodes.values()))))
+        return DiagnosisScope(services=tuple(state.services), hosts=tuple(sorted(set(name_by_node.values()))))
     if (task := state.tasks.get(TaskId(target))) is not None and principal.can_read(task.value.service):
         return DiagnosisScope(services=(task.value.service,), tasks=(target,))
     check_permission(principal, Permission.READ, target.partition(".")[0])
     if target in state.stacks:
         return DiagnosisScope(services=tuple(id_ for id_ in state.services if id_.startswith(f"{target}.")))
-    if matching := [node for node, name in nodes.items() if target in (node, name)]:
+    if matching_nodes := [node for node, name in name_by_node.items() if target in (node, name)]:
         tasks: list[Task] = []
-        for node in matching:
+        for node in matching_nodes:
             tasks += state.tasks_on(node)
-        services = tuple(sorted({placed.service for placed in tasks}))
+        services = tuple(sorted({node_task.service for node_task in tasks}))
         return DiagnosisScope(
-            services=services, tasks=tuple(placed.id for placed in tasks), hosts=(nodes[matching[0]],)
+            services=services,
+            tasks=tuple(node_task.id for node_task in tasks),
+            hosts=(name_by_node[matching_nodes[0]],),
         )
     if target in state.services:
         return DiagnosisScope(services=(target,))
+
+    # The only remaining form is STACK.SERVICE.REPLICA.
     service, _, slot = target.rpartition(".")
     service_tasks = state.tasks_of(ServiceId(service))
-    in_slot = tuple(stored.value.id for stored in service_tasks if str(stored.value.slot) == slot)
-    if in_slot:
-        return DiagnosisScope(services=(service,), tasks=in_slot)
+    replica_task_ids = tuple(stored.value.id for stored in service_tasks if str(stored.value.slot) == slot)
+    if replica_task_ids:
+        return DiagnosisScope(services=(service,), tasks=replica_task_ids)
     raise NotFound(f"no stack, service, task or node is named {quote_for_message(target)}: see 'swarmlet service ls'")

@@ -94,7 +94,7 @@ def logs(
     is_single_task = TASK_ID.fullmatch(target) is not None
     print_line = make_log_printer(timestamps, {} if is_single_task else names, color)
     if previous:
-        runs = select_previous_runs(fetch_crash_records(client, target, everything=True))
+        runs = select_previous_runs(fetch_crash_records(client, target, include_normal_exits=True))
         if not runs:
             raise ActionFailed("NoPreviousRun", f"no previous run of '{target}' found: omit --previous")
         names |= {crash.task: f"{crash.service}.{crash.slot}" for crash, _ in runs}

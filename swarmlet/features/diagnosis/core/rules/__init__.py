@@ -37,24 +37,28 @@ def diagnose_task(case: TaskUnderDiagnosis) -> Hypothesis | None:
         hypothesis = rule.examine(case)
         if hypothesis is None:
             continue
+        # A latent condition is normally not reported, but it is if the task visibly fails at its work.
         if case.malfunctions:
             hypothesis = replace(hypothesis, is_latent=False)
         hypotheses.append(hypothesis)
-    return _best(hypotheses)
+    return _select_best_hypothesis(hypotheses)
 
 
 def diagnose_service(service: ServiceFacts) -> Hypothesis | None:
     """Return the most likely root cause about a service as a whole, if any rule applies."""
-    return _best(rule(service) for rule in SERVICE_RULES)
+    return _select_best_hypothesis(rule(service) for rule in SERVICE_RULES)
 
 
 def diagnose_host(host: HostFacts) -> Hypothesis | None:
     """Return the most likely root cause about a node, if any rule applies."""
-    return _best(rule(host) for rule in HOST_RULES)
+    return _select_best_hypothesis(rule(host) for rule in HOST_RULES)
 
 
 def diagnose_crash(task: Task, crash: TaskSnapshot) -> str:
-    """Diagnose a crash from the node's own data, for gossip. Return "" if that adds nothing to the task's status."""
+    """Return a one-line diagnosis of a crash, which the task's node publishes with the task's status.
+
+    It uses only the node's own data. The result is "" if only the symptom is known, which the status already shows.
+    """
     if crash.end is None or not crash.end.is_failure or crash.end.by is TerminationCause.NOT_STARTED:
         return ""
     facts = DiagnosisFacts(at=crash.at)
@@ -67,7 +71,8 @@ def diagnose_crash(task: Task, crash: TaskSnapshot) -> str:
     return f"{'perhaps ' if hypothesis.confidence == 'low' else ''}{hypothesis.origin or 'it'} {hypothesis.summary}"
 
 
-def _best(hypotheses: Iterable[Hypothesis | None]) -> Hypothesis | None:
+def _select_best_hypothesis(hypotheses: Iterable[Hypothesis | None]) -> Hypothesis | None:
+    """Return the hypothesis with the highest score. A latent hypothesis wins only if there is no other."""
     return max(
         filter(None, hypotheses), key=lambda hypothesis: (not hypothesis.is_latent, hypothesis.score), default=None
     )

@@ -81,8 +81,8 @@ def examine_failed_attempt(service: ServiceFacts) -> Hypothesis | None:
     summary = "failed in its last run" if service.is_job else "was rolled back"
     command = f"swarmlet {'logs' if service.is_job else 'service history'} {service.id}"
     advice = UnexplainedFailureRule.advice
-    why = quote(service.failure)
-    return Hypothesis(RootCause.UNKNOWN, EvidenceStrength.NONE, summary, (why,), advice, command, why)
+    reason = quote(service.failure)
+    return Hypothesis(RootCause.UNKNOWN, EvidenceStrength.NONE, summary, (reason,), advice, command, quote=reason)
 
 
 def examine_node_down(host: HostFacts) -> Hypothesis | None:

@@ -5,22 +5,27 @@ import re
 from msgspec.structs import replace
 
 from swarmlet.features.diagnosis.core.calls import LOOPBACK_PREFIXES, is_port_reachable
-from swarmlet.features.diagnosis.core.cases import PROBE_SOURCE, SHORTAGES, TaskSymptom, TaskUnderDiagnosis
+from swarmlet.features.diagnosis.core.cases import PROBE_SOURCE, RESOURCE_SHORTAGES, TaskSymptom, TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, Hypothesis, RootCause
-from swarmlet.features.diagnosis.core.output import group_lines, quote
+from swarmlet.features.diagnosis.core.output import SEVERITY_ERROR, group_lines, quote
 from swarmlet.features.diagnosis.core.rules.rule import TaskDiagnosisRule
 from swarmlet.model.evidence import TerminationCause
 from swarmlet.model.observed import Phase
 from swarmlet.model.quantities import format_duration
 
 STARTUP_CRASH_WINDOW_S = 3.0
+LAST_LINES_CHECKED = 5
+LISTENERS_SHOWN_MAX = 3
+SLOW_START_SCORE = EvidenceStrength.SYMPTOM + 5
+"""Slightly above a bare symptom, so that a slow start outranks the probe failure that it causes."""
 FAULT_SIGNALS = ("SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE", "SIGSYS")
 """Signals that the kernel sends for program faults. SIGABRT is excluded: an aborting program usually logs why."""
-FATAL_CAUSES = (*SHORTAGES, RootCause.PIDS_LIMIT, RootCause.WRONG_ARCHITECTURE)
+FATAL_CAUSES = (*RESOURCE_SHORTAGES, RootCause.PIDS_LIMIT, RootCause.WRONG_ARCHITECTURE)
 """Logged causes that explain a fault signal. PID 1 is immune to its own SIGABRT, so `abort()` ends in SIGSEGV."""
 _HTTP_NOT_FOUND = re.compile(r"HTTP/\S+ 404")
 UNRUNNABLE_EXIT_CODES = (126, 127)
-_CLOSED = re.compile(r"(?i)refused|connect call failed|(can't|couldn't|failed to) connect")
+"""A shell's exit codes for a command that is not executable or not found."""
+_CONNECTION_REFUSED = re.compile(r"(?i)refused|connect call failed|(can't|couldn't|failed to) connect")
 
 
 class SignalRule(TaskDiagnosisRule):
@@ -35,11 +40,16 @@ class SignalRule(TaskDiagnosisRule):
         if end is None or not end.signal or end.by not in (TerminationCause.EXIT, TerminationCause.SIGNAL):
             return None
         if end.signal == "SIGKILL" and "oom_kill" not in case.run.gauges.memory_events:
-            doubt = "its node could not read whether the OOM killer sent it: check its memory limit first"
-            return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, "is killed by SIGKILL", doubt)
-        is_fault = end.signal in FAULT_SIGNALS and case.clues.keys().isdisjoint(FATAL_CAUSES)
+            caveat = "its node could not read whether the OOM killer sent it: check its memory limit first"
+            return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, "is killed by SIGKILL", caveat)
+
+        # A signal is the root cause if it came from outside the program, or if it reports a program fault that no
+        # logged error explains. Any other signal is only a symptom.
+        is_program_fault = end.signal in FAULT_SIGNALS and case.clues.keys().isdisjoint(FATAL_CAUSES)
         score = (
-            EvidenceStrength.CONFIRMED if is_fault or end.by is TerminationCause.SIGNAL else EvidenceStrength.SYMPTOM
+            EvidenceStrength.CONFIRMED
+            if is_program_fault or end.by is TerminationCause.SIGNAL
+            else EvidenceStrength.SYMPTOM
         )
         return self.build_hypothesis(case, score, f"is killed by {end.signal}")
 
@@ -59,8 +69,8 @@ class ExitZeroLoopRule(TaskDiagnosisRule):
             or _has_crashed(case)
         ):
             return None
-        is_final = case.task.status is not None and case.task.status.phase is Phase.EXITED
-        outcome = "nothing serves its port" if is_final else "is restarted repeatedly"
+        is_not_restarted = case.task.status is not None and case.task.status.phase is Phase.EXITED
+        outcome = "nothing serves its port" if is_not_restarted else "is restarted repeatedly"
         return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL + 1, f"exits with status 0, and {outcome}")
 
 
@@ -83,16 +93,22 @@ class FailingProbeRule(TaskDiagnosisRule):
         if not template.has_probe:
             summary = "fails the check of its port"
             advice = f"make the program listen on port {template.probed_port}, or correct `ports` or the route's port"
-        if mistake := _probe_misconfiguration(case):
-            hypothesis = self.build_hypothesis(case, EvidenceStrength.LOGGED, f"{summary}, which {mistake}", output)
-            bound = [address for address in case.run.listening_ports if address.endswith(f":{template.probed_port}")]
-            if bound and all(address.startswith(LOOPBACK_PREFIXES) for address in bound):
+
+        # A misconfigured probe is a root cause. Any other probe failure is only a symptom.
+        if misconfiguration := _describe_probe_misconfiguration(case):
+            hypothesis = self.build_hypothesis(
+                case, EvidenceStrength.LOGGED, f"{summary}, which {misconfiguration}", output
+            )
+            probed_addresses = [
+                address for address in case.run.listening_ports if address.endswith(f":{template.probed_port}")
+            ]
+            if probed_addresses and all(address.startswith(LOOPBACK_PREFIXES) for address in probed_addresses):
                 advice = "make the program listen on 0.0.0.0: only the container itself can reach its loopback address"
         else:
             failure = f"its probe failed: {message}"
             advice = f"read the quoted lines; if they show no fault, {advice}"
             hypothesis = self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary, failure, output)
-            message = "" if case.errors else message  # the program's error says more
+            message = "" if case.errors else message  # quote the program's own error instead, if there is one
         return replace(hypothesis, quote=message, advice=advice)
 
 
@@ -107,20 +123,26 @@ class SlowStartRule(TaskDiagnosisRule):
         run = case.run
         template = case.task.template
         is_unhealthy = _is_declared_unhealthy(case)
-        is_stuck = any(group.severity == 2 for group in group_lines(run.lines[-5:]))
-        if run.was_ready or is_stuck or not (is_unhealthy or case.symptom is TaskSymptom.UNREADY):
+        last_messages = group_lines(run.lines[-LAST_LINES_CHECKED:])
+        ends_with_error = any(group.severity == SEVERITY_ERROR for group in last_messages)
+        if run.was_ready or ends_with_error or not (is_unhealthy or case.symptom is TaskSymptom.UNREADY):
             return None
 
         probe = case.failed_probe
-        is_closed = _CLOSED.search(f"{probe.message}\n{probe.output}") if probe else template.probed_port
-        port_evidence = "it is not listening yet" if is_closed and not run.listening_ports else ""
+        is_port_closed = (
+            _CONNECTION_REFUSED.search(f"{probe.message}\n{probe.output}") if probe else template.probed_port
+        )
+        port_evidence = "it is not listening yet" if is_port_closed and not run.listening_ports else ""
         period_evidence = f"its start period is {template.start_period_s:g} s"
         summary = f"is still starting after {format_duration(case.run_duration_s)}"
-        hypothesis = self.build_hypothesis(case, EvidenceStrength.SYMPTOM + 5, summary, port_evidence, period_evidence)
+        hypothesis = self.build_hypothesis(case, SLOW_START_SCORE, summary, port_evidence, period_evidence)
 
+        # The health check has not given up yet: report a slow start while the port is closed or the start period lasts.
         if not is_unhealthy:
             is_starting = port_evidence or case.run_duration_s < template.start_period_s
             return hypothesis if case.run_duration_s and is_starting else None
+
+        # The health check has given up. That was too early if the program had not even opened its port.
         if not port_evidence:
             return None
         summary = "is declared unhealthy by its health check before it has started"
@@ -150,17 +172,20 @@ class UnexplainedFailureRule(TaskDiagnosisRule):
 
 
 def _has_crashed(case: TaskUnderDiagnosis) -> bool:
+    """Return whether the program itself ended the run with a non-zero exit status."""
     return case.run.end is not None and case.run.end.by is TerminationCause.EXIT and case.run.end.exit_code != 0
 
 
 def _is_declared_unhealthy(case: TaskUnderDiagnosis) -> bool:
+    """Return whether the task's health check has killed the task, or currently marks it as unhealthy."""
     is_unhealthy = case.task.status is not None and case.task.status.health == "unhealthy"
     return case.termination_cause is TerminationCause.HEALTH_CHECK or (
         case.symptom is TaskSymptom.UNREADY and is_unhealthy
     )
 
 
-def _probe_misconfiguration(case: TaskUnderDiagnosis) -> str:
+def _describe_probe_misconfiguration(case: TaskUnderDiagnosis) -> str:
+    """Describe why a probe that has never succeeded cannot succeed. Return "" if no mistake is evident."""
     probe = case.failed_probe
     port = case.task.template.probed_port
     listening = case.run.listening_ports
@@ -172,5 +197,6 @@ def _probe_misconfiguration(case: TaskUnderDiagnosis) -> str:
     if _HTTP_NOT_FOUND.match(probe.output):
         return "requests a path that the program does not serve"
     if port and listening and not is_port_reachable(listening, port):
-        return f"connects to port {port} from outside while the program listens on {', '.join(listening[:3])}"
+        addresses = ", ".join(listening[:LISTENERS_SHOWN_MAX])
+        return f"connects to port {port} from outside while the program listens on {addresses}"
     return ""

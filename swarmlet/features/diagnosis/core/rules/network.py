@@ -14,8 +14,13 @@ from swarmlet.features.diagnosis.core.rules.rule import TaskDiagnosisRule, score
 from swarmlet.model.evidence import DnsLookup, RefusalReason, RefusedConnection
 from swarmlet.model.ids import is_ip_address
 
+# These are added to a hypothesis's score, so that it outranks the rules that see only a consequence of its cause.
+EXPLANATION_BONUS = 2
+FIREWALL_BONUS = 3
+"""Higher than `EXPLANATION_BONUS`, so that a firewall outranks a throttled callee as the cause of a timeout."""
+LAST_LINES_CHECKED = 3
 OWN_NODE_NAMES = ("host.containers.internal", "host.docker.internal")
-LOOPBACK = frozenset({"localhost", "127.0.0.1"})
+LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1"})
 _REFUSED_BECAUSE = {
     RefusalReason.NO_TASKS: "it had no ready task",
     RefusalReason.UNREACHABLE: "no task accepted the connection",
@@ -35,28 +40,33 @@ class ForbiddenCallRule(TaskDiagnosisRule):
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a hypothesis if networks, `allow_from` or the egress policy block one of the task's calls."""
         clue = calls.find_connection_error_clue(case, *calls.CALL_ERRORS)
-        score = score_measurement(clue) + 2  # outrank the other network rules, whose symptoms this explains
+        score = score_measurement(clue) + EXPLANATION_BONUS  # a blocked call also triggers the other network rules
 
         # A refusal by the node is direct evidence.
         if (refused := calls.find_refused_connection(case, RefusalReason.NOT_ALLOWED)) is not None:
             summary = f"is not allowed to connect to {refused.to}"
-            score = max(score, EvidenceStrength.LOGGED + 2)
+            score = max(score, EvidenceStrength.LOGGED + EXPLANATION_BONUS)
             return self.build_hypothesis(case, score, summary, describe_refusal(refused), clue=clue)
+
+        # Without a refusal, this rule needs a ready task that logs a call error, or a failing task. A failing task's
+        # call error must be its main error.
         if (clue is None and not case.is_failing) or (clue and case.is_failing and not clue.is_dominant):
             return None
 
         # Otherwise, check the policy for the services that the task names in its error or has looked up.
         text = clue.text if clue else ""
         port = calls.extract_port(text)
-        named = calls.find_mentioned_services(case, text)
+        named_services = calls.find_mentioned_services(case, text)
         looked_up_names = " ".join(lookup.name for lookup in case.run.lookups)
-        for callee in named or calls.find_mentioned_services(case, looked_up_names):
-            if reason := _why_forbidden(case.service, callee, port):
+        for callee in named_services or calls.find_mentioned_services(case, looked_up_names):
+            if reason := _explain_forbidden_call(case.service, callee, port):
                 summary = f"is not allowed to connect to {callee.id}"
                 return self.build_hypothesis(case, score, summary, reason, clue=clue)
-        if clue and not named and (reason := _why_confined(case, clue)):
+
+        # The error names no service, so the task may be calling the internet or a node.
+        if clue and not named_services and (reason := _explain_blocked_egress(case, clue)):
             summary = "is not allowed to connect outside its networks"
-            return self.build_hypothesis(case, clue.weight + 2, summary, reason, clue=clue)
+            return self.build_hypothesis(case, clue.weight + EXPLANATION_BONUS, summary, reason, clue=clue)
         return None
 
 
@@ -68,23 +78,31 @@ class UnresolvedNameRule(TaskDiagnosisRule):
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the node saw a lookup fail, and the task's last error is about that."""
+        # Find the failed DNS lookup that the task's error, or else its last lines before a crash, mention.
         clue = case.clues.get(self.cause)
-        failed = calls.find_failed_lookups(case)
-        last_lines = case.run.lines[-3:] if case.symptom is TaskSymptom.CRASHES else ()
+        failed_lookups = calls.find_failed_lookups(case)
+        last_lines = case.run.lines[-LAST_LINES_CHECKED:] if case.symptom is TaskSymptom.CRASHES else ()
         text = clue.text if clue else " ".join(line.text for line in last_lines)
         words = set(calls.extract_hosts(text))
-        mentioned = (lookup for lookup in failed if words.issuperset(calls.extract_hosts(lookup.name)))
-        lookup = next(mentioned, failed[0] if clue and failed else None)
+        mentioned_lookups = (lookup for lookup in failed_lookups if words.issuperset(calls.extract_hosts(lookup.name)))
+        lookup = next(mentioned_lookups, failed_lookups[0] if clue and failed_lookups else None)
         if lookup is None or (clue and case.is_failing and not clue.is_dominant):
             return None
-        siblings = [service.name for service in case.facts.services.values() if service.stack == case.service.stack]
-        similar = (f"its stack has a service {name}" for name in get_close_matches(lookup.name, siblings, 1))
-        # A service with `endpoint_mode: dnsrr` does not resolve while it has no tasks.
+
+        # The name may be a misspelling of a service in the same stack.
+        stack_service_names = [
+            service.name for service in case.facts.services.values() if service.stack == case.service.stack
+        ]
+        spelling_hints = (
+            f"its stack has a service {name}" for name in get_close_matches(lookup.name, stack_service_names, n=1)
+        )
+        # The name is correct if such a service exists: with `endpoint_mode: dnsrr` it only fails to resolve while the
+        # service has no tasks.
         if calls.find_mentioned_services(case, lookup.name):
             return None
         score = score_measurement(clue) if clue else EvidenceStrength.LOGGED
         summary = "uses a name that does not resolve"
-        return self.build_hypothesis(case, score, summary, describe_lookup(lookup), *similar, clue=clue)
+        return self.build_hypothesis(case, score, summary, describe_lookup(lookup), *spelling_hints, clue=clue)
 
 
 class DependencyAbsentRule(TaskDiagnosisRule):
@@ -105,17 +123,18 @@ class DependencyAbsentRule(TaskDiagnosisRule):
         elif clue:
             port = calls.extract_port(clue.text)
 
-        # Take the callee from the node's refusal, or else from the task's error.
-        if refused is not None and (clue is not None or not calls.serves_at(case, refused.to, refused.port)):
+        # Determine the service that the task cannot reach. Take it from a connection that the node's proxy refused, or
+        # else from the task's main error, provided that the service named there does not serve the port.
+        if refused is not None and (clue is not None or not calls.is_serving_port(case, refused.to, refused.port)):
             target = refused.to
         elif clue is None or not clue.is_dominant or port is None or case.symptom is TaskSymptom.NOT_STARTED:
             return None
-        elif not (named := [service.id for service in calls.find_mentioned_services(case, clue.text)]):
+        elif not (named_ids := [service.id for service in calls.find_mentioned_services(case, clue.text)]):
             return self._examine_loopback(case, clue, port)
-        elif any(calls.serves_at(case, id_, port) for id_ in named):
+        elif any(calls.is_serving_port(case, id_, port) for id_ in named_ids):
             return None
         else:
-            target = named[0]
+            target = named_ids[0]
 
         listening = ", ".join(calls.find_listeners(case, target))
         evidence = (describe_refusal(refused), f"{target} listens on {listening}" if listening else "")
@@ -126,18 +145,24 @@ class DependencyAbsentRule(TaskDiagnosisRule):
         return replace(hypothesis, callees=(target,), command=command)
 
     def _examine_loopback(self, case: TaskUnderDiagnosis, clue: DiagnosticClue, port: int) -> Hypothesis | None:
-        servers = []
+        """Return a hypothesis if the task connects to localhost on a port that a service in its networks serves."""
+        server_ids = []
         for service in case.facts.services.values():
             if not calls.share_network(case.service, service):
                 continue
             addresses = calls.find_listeners(case, service.id)
             if any(address.endswith(f":{port}") for address in addresses):
-                servers.append(service.id)
+                server_ids.append(service.id)
 
-        is_local = not LOOPBACK.isdisjoint(calls.extract_hosts(clue.text))
-        if not is_local or not servers or case.service.id in servers or port == case.task.template.probed_port:
+        calls_localhost = not LOOPBACK_HOSTS.isdisjoint(calls.extract_hosts(clue.text))
+        if (
+            not calls_localhost
+            or not server_ids
+            or case.service.id in server_ids
+            or port == case.task.template.probed_port
+        ):
             return None
-        summary = f"connects to localhost, but it is {servers[0]} that listens on that port"
+        summary = f"connects to localhost, but it is {server_ids[0]} that listens on that port"
         return self.build_hypothesis(case, score_measurement(clue), summary, clue=clue)
 
 
@@ -173,9 +198,11 @@ class UpstreamTimeoutRule(TaskDiagnosisRule):
             return None
 
         for task in case.facts.services[suspects[0]].tasks:
-            if task.now and (fact := describe_cpu_throttling(task.now.gauges)):
+            if task.now and (throttling := describe_cpu_throttling(task.now.gauges)):
                 summary = f"times out waiting for {suspects[0]}"
-                hypothesis = self.build_hypothesis(case, clue.weight + 2, summary, f"{suspects[0]}: {fact}", clue=clue)
+                hypothesis = self.build_hypothesis(
+                    case, clue.weight + EXPLANATION_BONUS, summary, f"{suspects[0]}: {throttling}", clue=clue
+                )
                 return replace(hypothesis, callees=suspects)
         return None
 
@@ -191,17 +218,18 @@ class HostFirewallRule(TaskDiagnosisRule):
         """Return a root-cause hypothesis if a task on such a node times out, or resolves a name outside the cluster."""
         clue = calls.find_connection_error_clue(case, RootCause.UPSTREAM_TIMEOUT)
         if clue is not None and calls.find_mentioned_services(case, clue.text):
-            clue = None  # more likely a slow service
-        outside = []
+            clue = None  # a timeout that names a service more likely means that the service is slow
+        external_lookups = []
         for lookup in case.run.lookups:
             if lookup.answers and not lookup.service:
-                outside.append(describe_lookup(lookup))
+                external_lookups.append(describe_lookup(lookup))
         problems = case.host.firewall_problems
-        if not problems or not (clue or outside) or case.service.is_isolated:
+        if not problems or not (clue or external_lookups) or case.service.is_isolated:
             return None
-        score = clue.weight + 3 if clue else EvidenceStrength.SYMPTOM - 1  # outrank the timeout, but no other error
+        # Without a logged timeout the firewall is only a guess, which must rank below every other symptom.
+        score = clue.weight + FIREWALL_BONUS if clue else EvidenceStrength.SYMPTOM - 1
         summary = f"is blocked by a firewall on {case.task.node}"
-        return self.build_hypothesis(case, score, summary, *outside[:1], *problems, clue=clue)
+        return self.build_hypothesis(case, score, summary, *external_lookups[:1], *problems, clue=clue)
 
 
 def describe_lookup(lookup: DnsLookup) -> str:
@@ -217,7 +245,8 @@ def describe_refusal(refused: RefusedConnection | None) -> str:
     return f"its node refused {refused.count} of its connections to {refused.to}, port {refused.port}: {why}"
 
 
-def _why_forbidden(caller: ServiceFacts, callee: ServiceFacts, port: int | None) -> str:
+def _explain_forbidden_call(caller: ServiceFacts, callee: ServiceFacts, port: int | None) -> str:
+    """Return why networks or `allow_from` forbid a call between two services, or "" if the call may be allowed."""
     if not calls.share_network(caller, callee):
         return (
             f"they share no network: it is in {', '.join(caller.networks)}, the other in {', '.join(callee.networks)}"
@@ -232,17 +261,19 @@ def _why_forbidden(caller: ServiceFacts, callee: ServiceFacts, port: int | None)
     return f"allow_from of {callee.id} does not allow this connection"
 
 
-def _why_confined(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
-    hosts = set(calls.extract_hosts(clue.text)) - LOOPBACK
+def _explain_blocked_egress(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
+    """Return why the task may not reach the external host or node that its error names, or "" if it may."""
+    hosts = set(calls.extract_hosts(clue.text)) - LOOPBACK_HOSTS
     port = calls.extract_port(clue.text)
-    outside_names = {lookup.name for lookup in case.run.lookups if "." in lookup.name and not lookup.service}
-    if case.service.is_isolated and (hosts & outside_names or any(map(is_ip_address, hosts))):
+    external_names = {lookup.name for lookup in case.run.lookups if "." in lookup.name and not lookup.service}
+    if case.service.is_isolated and (hosts & external_names or any(map(is_ip_address, hosts))):
         return "all of its networks are internal"
 
-    nodes = {host.address for host in case.facts.hosts.values()}
-    is_node = hosts & {*nodes, *OWN_NODE_NAMES} or any(hostname.endswith(".node") for hostname in hosts)
-    allowed = case.service.node_ports
-    is_closed = port not in (*allowed, *case.facts.published_ports) if port else not allowed
-    if nodes and is_node and is_closed and clue.cause is not RootCause.UNKNOWN_HOSTNAME:
+    # Tasks may connect to a node only on published ports and on the ports in their `allow_to_nodes`.
+    node_addresses = {host.address for host in case.facts.hosts.values()}
+    calls_node = hosts & {*node_addresses, *OWN_NODE_NAMES} or any(hostname.endswith(".node") for hostname in hosts)
+    allowed_ports = case.service.node_ports
+    is_port_closed = port not in (*allowed_ports, *case.facts.published_ports) if port else not allowed_ports
+    if node_addresses and calls_node and is_port_closed and clue.cause is not RootCause.UNKNOWN_HOSTNAME:
         return "it connects to a node, whose ports are closed to tasks unless they are published or in allow_to_nodes"
     return ""

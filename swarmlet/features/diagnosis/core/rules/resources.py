@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.features.diagnosis.core.calls import find_suspected_callees, list_claims
+from swarmlet.features.diagnosis.core.calls import find_suspected_callees, list_logged_causes
 from swarmlet.features.diagnosis.core.cases import TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, Hypothesis, RootCause
 from swarmlet.features.diagnosis.core.rules.rule import TaskDiagnosisRule, score_measurement
@@ -21,19 +21,23 @@ LEAK_S_MIN = 30.0
 """How long memory must grow before a leak is suspected, since programs also grow while they start."""
 NEAR_LIMIT_FRACTION = 0.9
 THROTTLED_SHARE = 0.25
+DISKS_SHOWN_MAX = 3
 FULL_BYTES = 4 * 2**20
+"""A disk with less free space counts as full, if that is also at most 1% of its size."""
 NEARLY_FULL_BYTES = 64 * 2**20
 """A program often deletes the file that did not fit, so this much may be free again after its error."""
-HELD_CONNECTIONS_MIN = 3
+OPEN_CONNECTIONS_MIN = 3
+"""A "too many connections" error is believed only if the server has at least this many open connections."""
 
 
-class Reading(NamedTuple):
-    """The value of a counter, or the statement that it is unknown."""
+class UsageReading(NamedTuple):
+    """A task's measured usage of one limited resource, such as memory or open files."""
 
     text: str
+    """The evidence line that states the usage, or states that it could not be read."""
     is_exhausted: bool = False
     service: str = ""
-    """The service that has the counter, if that is another one."""
+    """The service whose usage was measured, if the measurement is about a server that the task may be calling."""
 
 
 class OutOfMemoryRule(TaskDiagnosisRule):
@@ -45,16 +49,18 @@ class OutOfMemoryRule(TaskDiagnosisRule):
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the OOM killer ended the task, or recently killed one of its processes."""
-        gauges = case.run.gauges
-        has_ended = case.termination_cause is TerminationCause.OUT_OF_MEMORY
-        kills = gauges.memory_events.get("oom_kill", 0)
-        limit = gauges.memory_limit_bytes
-        if not has_ended and (not kills or case.run.at - (case.run.oom_killed_at or case.run.at) > RECENT_WORK_S):
+        usage = case.run.gauges
+        was_oom_killed = case.termination_cause is TerminationCause.OUT_OF_MEMORY
+        kills = usage.memory_events.get("oom_kill", 0)
+        limit = usage.memory_limit_bytes
+        last_kill_age_s = case.run.at - (case.run.oom_killed_at or case.run.at)
+        if not was_oom_killed and (not kills or last_kill_age_s > RECENT_WORK_S):
             return None
-        peak = f"its peak was {format_size(gauges.memory_peak_bytes)}" if gauges.memory_peak_bytes else ""
+        peak = f"its peak was {format_size(usage.memory_peak_bytes)}" if usage.memory_peak_bytes else ""
         where = f"at its limit of {format_size(limit)}" if limit else "on its node"
         killed = f"the kernel's OOM killer killed {kills or 1} of its processes"
-        score = EvidenceStrength.MEASURED if has_ended or not case.is_failing else EvidenceStrength.LOGGED
+        # A failing task that survived the kill of one of its processes may fail for another reason, so it scores lower.
+        score = EvidenceStrength.MEASURED if was_oom_killed or not case.is_failing else EvidenceStrength.LOGGED
         return self.build_hypothesis(case, score, f"{self.summary} {where}", killed, peak)
 
 
@@ -71,7 +77,8 @@ class MemoryLeakRule(TaskDiagnosisRule):
         if len(history) < 3:
             return None
 
-        # Programs also grow while they start, so the growth must be large, long and steady.
+        # Programs also grow while they start, so the growth must be large, long and steady: over a quarter of the final
+        # size, for at least `LEAK_S_MIN`, and with at least a tenth of the growth in each third of the samples.
         boundaries = sorted({(len(history) - 1) * third // 3 for third in range(4)})
         sizes = [history[index].memory_bytes for index in boundaries]
         growth_bytes = sizes[-1] - sizes[0]
@@ -83,11 +90,13 @@ class MemoryLeakRule(TaskDiagnosisRule):
         growth = f"its memory grew steadily from {format_size(sizes[0])} to {format_size(sizes[-1])}"
         growth += f" in {format_duration(span_s)}"
         ceiling = f"its limit of {format_size(limit)}" if limit else "all available memory"
+        # Memory has run out. The leak explains the OOM kill, so it scores one point more.
         if case.is_failing and (shortage := OutOfMemoryRule().examine(case)):
             summary = f"leaks memory up to {ceiling}"
             return self.build_hypothesis(case, shortage.score + 1, summary, growth, *shortage.evidence)
 
-        # Memory has not run out yet: extrapolate, if the limit is near.
+        # Memory has not run out yet. Predict when it will, if it still grows and the remaining room is at most half of
+        # the growth so far.
         still_grows = history[-1].memory_bytes > history[-3].memory_bytes
         if case.run.end or not limit or limit - sizes[-1] > growth_bytes / 2 or not still_grows:
             return None
@@ -97,10 +106,10 @@ class MemoryLeakRule(TaskDiagnosisRule):
 
 
 class LimitRule(TaskDiagnosisRule):
-    """Diagnosis rule for a limit whose counter shows that it is reached."""
+    """Diagnosis rule for a resource limit that a task has reached. `read` measures the usage of that resource."""
 
     def __init__(
-        self, cause: RootCause, read: Callable[[TaskUnderDiagnosis], Reading], summary: str, advice: str
+        self, cause: RootCause, read: Callable[[TaskUnderDiagnosis], UsageReading], summary: str, advice: str
     ) -> None:
         self.cause = cause
         self.read = read
@@ -111,73 +120,92 @@ class LimitRule(TaskDiagnosisRule):
         """Return a root-cause hypothesis if the counter is at its limit, scored higher if the task says so too."""
         clue = case.clues.get(self.cause)
         reading = self.read(case)
-        gauges = case.run.gauges
+        usage = case.run.gauges
         if not reading.is_exhausted:
             return None
         hypothesis = self.build_hypothesis(case, score_measurement(clue), self.summary, reading.text, clue=clue)
-        # .NET reports a refused fork as a lack of memory.
-        is_stuck = is_near_limit(gauges.pids, gauges.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues
-        if self.cause is RootCause.PIDS_LIMIT and is_stuck:
+        # Refused forks are confirmed as the cause if the task is still near its pids limit, or if it logs a lack of
+        # memory, which is how .NET reports a refused fork.
+        still_lacks_pids = is_near_limit(usage.pids, usage.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues
+        if self.cause is RootCause.PIDS_LIMIT and still_lacks_pids:
             return replace(hypothesis, score=EvidenceStrength.CONFIRMED)
         return replace(hypothesis, origin=reading.service, is_latent=not case.is_failing and clue is None)
 
 
-def _read_memory(case: TaskUnderDiagnosis) -> Reading:
+def _read_memory(case: TaskUnderDiagnosis) -> UsageReading:
+    """Read the task's memory usage. It counts as exhausted only if the task also logs an out-of-memory error."""
     used = case.run.gauges.memory_bytes
     limit = case.run.gauges.memory_limit_bytes
     if used is None:
-        return Reading("its memory usage could not be read")
+        return UsageReading("its memory usage could not be read")
     text = f"it last used {format_size(used)} of memory; its limit is {format_size(limit) if limit else 'not set'}"
-    return Reading(text, RootCause.OUT_OF_MEMORY in case.clues and is_near_limit(used, limit))
+    return UsageReading(text, is_exhausted=RootCause.OUT_OF_MEMORY in case.clues and is_near_limit(used, limit))
 
 
-def _read_forks(case: TaskUnderDiagnosis) -> Reading:
+def _read_forks(case: TaskUnderDiagnosis) -> UsageReading:
     refused = case.run.gauges.forks_refused
     limit = case.run.gauges.pids_limit or "that of its node"
     if refused is None:
-        return Reading("its number of refused forks could not be read")
-    return Reading(f"the kernel refused {refused} of its forks; its limit is {limit}", refused > 0)
+        return UsageReading("its number of refused forks could not be read")
+    return UsageReading(f"the kernel refused {refused} of its forks; its limit is {limit}", is_exhausted=refused > 0)
 
 
-def _read_open_files(case: TaskUnderDiagnosis) -> Reading:
+def _read_open_files(case: TaskUnderDiagnosis) -> UsageReading:
     used = case.run.gauges.open_files
     limit = case.run.gauges.open_files_limit
     if used is None:
-        return Reading("its number of open files could not be read")
-    return Reading(f"it had {used} of {limit} files open when it was last sampled", is_near_limit(used, limit))
+        return UsageReading("its number of open files could not be read")
+    return UsageReading(
+        f"it had {used} of {limit} files open when it was last sampled", is_exhausted=is_near_limit(used, limit)
+    )
 
 
-def read_disks(case: TaskUnderDiagnosis) -> Reading:
+def read_disks(case: TaskUnderDiagnosis) -> UsageReading:
     """Read the free space of the file systems to which a task can write."""
+    # The disk with an empty path is the agent's data disk, which matters only if the container never started.
     disks = [disk for disk in case.run.disks if not disk.read_only and (disk.path or not case.run.started_at)]
     disks.sort(key=lambda disk: disk.free_bytes)
     for disk in disks:
-        is_tight = RootCause.DISK_FULL in case.clues and disk.free_bytes <= min(NEARLY_FULL_BYTES, disk.size_bytes / 2)
-        if text := describe_full_disk(disk) or (_describe_space(disk) if is_tight else ""):
-            return Reading(text, is_exhausted=True)
-    unread = sorted(set(case.task.template.writable_paths) - {disk.path for disk in disks})
-    gaps = [f"the free space of {', '.join(unread) or 'its disks'} could not be read"] if unread or not disks else []
-    return Reading("; ".join((*gaps, *map(_describe_space, disks[:3]))))
+        is_nearly_full = RootCause.DISK_FULL in case.clues and disk.free_bytes <= min(
+            NEARLY_FULL_BYTES, disk.size_bytes / 2
+        )
+        if text := describe_full_disk(disk) or (_describe_space(disk) if is_nearly_full else ""):
+            return UsageReading(text, is_exhausted=True)
+
+    # No disk is full: report the paths that could not be measured, and the disks with the least free space.
+    unmeasured_paths = sorted(set(case.task.template.writable_paths) - {disk.path for disk in disks})
+    gaps = (
+        [f"the free space of {', '.join(unmeasured_paths) or 'its disks'} could not be read"]
+        if unmeasured_paths or not disks
+        else []
+    )
+    return UsageReading("; ".join((*gaps, *map(_describe_space, disks[:DISKS_SHOWN_MAX]))))
 
 
-def _read_connections(case: TaskUnderDiagnosis) -> Reading:
-    """Count the connections of the server that claims to be full. Its limit is in its own configuration."""
+def _read_connections(case: TaskUnderDiagnosis) -> UsageReading:
+    """Count the open connections of the server behind a "too many connections" error.
+
+    The server's limit is in its own configuration, so the count cannot be compared with the limit.
+    """
     if (clue := case.clues.get(RootCause.DEPENDENCY_FULL)) is None:
-        return Reading("")
-    # Servers and clients print the same error, so the server is a callee that printed it too, or the only callee.
+        return UsageReading("")
+    # A server and its clients print the same error. The server is therefore the called service that printed it too, or
+    # else the only called service, or else the task's own service.
     callees = [case.facts.services[id_] for id_ in find_suspected_callees(case, clue)]
-    agreeing = [callee for callee in callees if RootCause.DEPENDENCY_FULL in list_claims(callee)]
-    server, *others = agreeing or callees or [case.service]
-    counts = []
+    callees_with_same_error = [callee for callee in callees if RootCause.DEPENDENCY_FULL in list_logged_causes(callee)]
+    server, *other_candidates = callees_with_same_error or callees or [case.service]
+    connection_counts = []
     for task in server.tasks:
         if task.now and task.is_desired and task.now.gauges.connections is not None:
-            counts.append(task.now.gauges.connections)
-    if others or not counts:
-        return Reading("the server's number of connections could not be read")
+            connection_counts.append(task.now.gauges.connections)
+    if other_candidates or not connection_counts:
+        return UsageReading("the server's number of connections could not be read")
 
-    held_count = max(counts)
-    text = f"{server.id} holds {held_count} open connections; its own limit cannot be read"
-    return Reading(text, held_count >= HELD_CONNECTIONS_MIN and clue.is_dominant, server.id)
+    connection_count = max(connection_counts)
+    text = f"{server.id} holds {connection_count} open connections; its own limit cannot be read"
+    return UsageReading(
+        text, is_exhausted=connection_count >= OPEN_CONNECTIONS_MIN and clue.is_dominant, service=server.id
+    )
 
 
 DISK_RULE = LimitRule(RootCause.DISK_FULL, read_disks, "has no space left on a disk",
@@ -194,12 +222,14 @@ LIMIT_RULES = (
 )  # fmt: skip
 
 
-def describe_unconfirmed_claims(case: TaskUnderDiagnosis, named: RootCause) -> Iterator[str]:
-    """Yield each line that claims a limit, followed by the counter that does not confirm it."""
+def describe_unconfirmed_claims(case: TaskUnderDiagnosis, diagnosed_cause: RootCause) -> Iterator[str]:
+    """Yield each logged error about an exhausted resource that the measured usage contradicts, with that usage."""
     for rule in LIMIT_RULES:
-        is_named = rule.cause is named or (named is RootCause.MEMORY_LEAK and rule.cause is RootCause.OUT_OF_MEMORY)
+        is_diagnosed = rule.cause is diagnosed_cause or (
+            diagnosed_cause is RootCause.MEMORY_LEAK and rule.cause is RootCause.OUT_OF_MEMORY
+        )
         clue = case.clues.get(rule.cause)
-        if not clue or is_named:
+        if not clue or is_diagnosed:
             continue
         reading = rule.read(case)
         if not reading.is_exhausted:

@@ -29,7 +29,8 @@ class TaskDiagnosisRule(ABC):
 
 
 def score_measurement(clue: DiagnosticClue | None) -> int:
-    """Return the score of a measured fault, which is higher if an error message links it to the failure."""
+    """Return the score of a measured fault, which is higher if a logged error (`clue`) links it to the failure."""
     if clue is None:
         return EvidenceStrength.CIRCUMSTANTIAL
+    # The measurement raises the clue from LOGGED to CONFIRMED. A weaker clue keeps its distance below that level.
     return min(clue.weight + EvidenceStrength.CONFIRMED - EvidenceStrength.LOGGED, EvidenceStrength.CONFIRMED)

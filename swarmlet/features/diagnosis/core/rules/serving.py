@@ -5,15 +5,17 @@ import re
 from msgspec.structs import replace
 
 from swarmlet.features.diagnosis.core.calls import CALL_ERRORS, find_called_services
-from swarmlet.features.diagnosis.core.cases import SHORTAGES, TaskUnderDiagnosis
+from swarmlet.features.diagnosis.core.cases import RESOURCE_SHORTAGES, TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, Hypothesis, RootCause
 from swarmlet.features.diagnosis.core.output import quote
 from swarmlet.features.diagnosis.core.rules.rule import TaskDiagnosisRule
 from swarmlet.model.databases import identify_image
 
-OWN_ERRORS = (*SHORTAGES, RootCause.PIDS_LIMIT, RootCause.DEPENDENCY_FULL, RootCause.UPSTREAM_TIMEOUT,
+SERVER_SIDE_ERRORS = (*RESOURCE_SHORTAGES, RootCause.PIDS_LIMIT, RootCause.DEPENDENCY_FULL, RootCause.UPSTREAM_TIMEOUT,
     RootCause.CERTIFICATE_EXPIRED, RootCause.CLOCK_SKEW)  # fmt: skip
-"""Claims that are not about a client's mistake, unlike a failed login or a connection that a client resets."""
+"""The logged errors that are the server's own problem. A failed login or a reset connection may be a client's fault."""
+EVIDENCE_BONUS = 5
+"""Added to the score for a stack trace, and again for failing requests."""
 _ALERT = re.compile(r"(?i)[^\"]{0,40}\[(alert|emerg)\]")
 """Matches the two highest syslog levels (RFC 5424), before any text that a client may control."""
 
@@ -28,26 +30,33 @@ class ApplicationErrorRule(TaskDiagnosisRule):
         """Return a root-cause hypothesis if a ready task repeats an error, or logs one while its requests fail."""
         if case.is_failing:
             return None
-        causes = (*OWN_ERRORS, *CALL_ERRORS) if find_called_services(case) else OWN_ERRORS
-        claims = (clue for clue in case.clues.values() if clue.is_dominant and clue.cause in causes)
-        # A database logs its clients' errors, which they may expect. A failing client's finding quotes them.
-        repeated = None if identify_image(case.task.template.image) else case.repeated_error
-        error = repeated or (next(iter(case.errors), None) if case.failed_requests else None)
-        if (shown := error or next(claims, None)) is None:
+        causes = (*SERVER_SIDE_ERRORS, *CALL_ERRORS) if find_called_services(case) else SERVER_SIDE_ERRORS
+        dominant_clues = (clue for clue in case.clues.values() if clue.is_dominant and clue.cause in causes)
+        # Ignore the repeated errors of a well-known database image: it logs its clients' mistakes, which those clients
+        # may expect and handle. If a client does fail, that client's finding quotes the database's log.
+        repeated_error = None if identify_image(case.task.template.image) else case.repeated_error
+        error = repeated_error or (next(iter(case.errors), None) if case.failed_requests else None)
+        if (error_to_quote := error or next(dominant_clues, None)) is None:
             return self._examine_alert(case)
         summary = "fails requests and logs an error" if case.failed_requests else "is ready, but keeps logging an error"
-        score = EvidenceStrength.SYMPTOM + 5 * bool(error and error.has_trace) + 5 * bool(case.failed_requests)
-        return replace(self.build_hypothesis(case, score, summary), quote=quote(shown.text))
+        score: int = EvidenceStrength.SYMPTOM
+        if error and error.has_trace:
+            score += EVIDENCE_BONUS
+        if case.failed_requests:
+            score += EVIDENCE_BONUS
+        return replace(self.build_hypothesis(case, score, summary), quote=quote(error_to_quote.text))
 
     def _examine_alert(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
-        """Recognise a server with clients that reports a change of state once, and not for each request."""
-        lines = [line.text for line in case.run.lines[-2:]]
+        """Return a hypothesis if a server has clients and its last log line is an alert, even a single one."""
+        last_two_lines = [line.text for line in case.run.lines[-2:]]
         has_clients = case.service.requests.requests or any(port.proxied for port in case.service.ports)
-        if not (has_clients and lines and _ALERT.match(lines[-1])):
+        if not (has_clients and last_two_lines and _ALERT.match(last_two_lines[-1])):
             return None
         summary = "is ready, but its last output is an alert"
-        evidence = f"it printed: {quote(lines[0])}"
-        return replace(self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary, evidence), quote=quote(lines[-1]))
+        evidence = f"it printed: {quote(last_two_lines[0])}"
+        return replace(
+            self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary, evidence), quote=quote(last_two_lines[-1])
+        )
 
 
 class FailingRequestsRule(TaskDiagnosisRule):

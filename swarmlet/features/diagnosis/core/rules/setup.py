@@ -53,11 +53,12 @@ class BadImageRule(TaskDiagnosisRule):
         """Return a root-cause hypothesis if the task did not start because its image is unavailable."""
         if case.run.end is None or not case.run.end.is_image_unavailable:
             return None
+        # Other rules explain a pull that failed for lack of disk space or of a matching CPU architecture.
         is_disk_full = RootCause.DISK_FULL in case.clues and read_disks(case).is_exhausted
         if is_disk_full or RootCause.WRONG_ARCHITECTURE in case.clues:
             return None
         summary = f"can't pull its image {case.task.template.image}"
-        message = case.reason.partition(": ")[2]  # without the image's name, which may contain any word
+        message = case.reason.partition(": ")[2]  # drop the image's name, which could match a pattern by chance
         hypothesis = self.build_hypothesis(case, EvidenceStrength.MEASURED, summary)
         for pattern, advice in PULL_ADVICE.items():
             if re.search(pattern, message):
@@ -73,7 +74,10 @@ class MessageRule(TaskDiagnosisRule):
     def __init__(
         self, cause: RootCause, summary: str, advice: str, *checks: Callable[[TaskUnderDiagnosis, DiagnosticClue], str]
     ) -> None:
-        """Each check describes the confirming fact, or returns "". Without one, only the engine's message counts."""
+        """Create a rule whose `checks` each return a fact that confirms the logged error, or "" if they find none.
+
+        If no check confirms the error, the rule applies only when the node, and not the program, has reported it.
+        """
         self.cause = cause
         self.summary = summary
         self.advice = advice
@@ -83,18 +87,20 @@ class MessageRule(TaskDiagnosisRule):
         """Return a root-cause hypothesis if the task's main error claims this cause, and a fact confirms it."""
         if (clue := case.clues.get(self.cause)) is None or not clue.is_dominant:
             return None
-        facts = {}
+        fact_by_check = {}
         for check in self._checks:
             if fact := check(case, clue):
-                facts[check] = fact
-        if not facts and clue.source != NODE_SOURCE:
+                fact_by_check[check] = fact
+        if not fact_by_check and clue.source != NODE_SOURCE:
             return None
-        score = clue.weight if facts.keys() == {_check_exit} else score_measurement(clue)
-        hypothesis = self.build_hypothesis(case, score, self.summary, *facts.values(), clue=clue)
+        # An exit right after the error is weak confirmation, so by itself it does not raise the score.
+        score = clue.weight if fact_by_check.keys() == {_check_exit} else score_measurement(clue)
+        hypothesis = self.build_hypothesis(case, score, self.summary, *fact_by_check.values(), clue=clue)
         return replace(hypothesis, is_latent=not case.is_failing and self.cause is not RootCause.READ_ONLY_PATH)
 
 
 def _check_exit(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
+    """Confirm an error if the program exited with a failure right after it, and healthy runs did not print it."""
     end = case.run.end
     if end is None or end.by is not TerminationCause.EXIT or end.signal or not end.exit_code:
         return ""
@@ -104,20 +110,24 @@ def _check_exit(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
 
 
 def _check_variable(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
-    named = VARIABLE.findall(clue.text)
-    is_unset = named and not set(named).intersection(case.task.template.variables)
-    return f"the service sets no value for {quote(named[0])}" if is_unset else ""
+    """Confirm a "variable is not set" error if the service sets none of the variables that the error names."""
+    named_variables = VARIABLE.findall(clue.text)
+    is_unset = named_variables and not set(named_variables).intersection(case.task.template.variables)
+    return f"the service sets no value for {quote(named_variables[0])}" if is_unset else ""
 
 
 def _check_secret(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
-    mounted = case.task.template.secrets
-    if ("/run/secrets/" not in clue.text and mounted) or any(path in clue.text for path in mounted):
+    """Confirm an error about a missing secret file if the service does not mount a secret at that path."""
+    mounted_paths = case.task.template.secrets
+    if ("/run/secrets/" not in clue.text and mounted_paths) or any(path in clue.text for path in mounted_paths):
         return ""
+    # Crash records show a variable's value as `${NAME}`, so `_FILE}` is a path from a `*_FILE` variable.
     is_secret = "/run/secrets/" in clue.text or "_FILE}" in clue.text
-    return f"the service's secrets: {', '.join(mounted) or 'none'}" if is_secret else ""
+    return f"the service's secrets: {', '.join(mounted_paths) or 'none'}" if is_secret else ""
 
 
 def _check_config(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
+    """Confirm a configuration error if it names a config file that the service mounts."""
     for path in case.task.template.configs:
         if path in clue.text:
             return f"{path} is one of its configs"
@@ -125,6 +135,7 @@ def _check_config(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
 
 
 def _check_read_only(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
+    """Confirm a "read-only file system" error if it names a path that the service mounts read-only."""
     template = case.task.template
     paths = [path for path in (*template.read_only_paths, *template.configs, *template.secrets) if path in clue.text]
     return f"{max(paths, key=len)} is mounted read-only" if paths else ""
@@ -147,6 +158,7 @@ class RawSocketsRule(TaskDiagnosisRule):
         return self.build_hypothesis(case, score_measurement(clue), summary, fact, clue=clue)
 
 
+# Each rule has a root cause, a summary, advice, and the checks that can confirm the logged error.
 MESSAGE_RULES = (
     MessageRule(RootCause.MISSING_MOUNT, "mounts a host path that does not exist on its node",
         "create the path on that node, correct it under `volumes`, or send the file along under `configs`"),
