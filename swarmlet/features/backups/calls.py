@@ -16,13 +16,13 @@ FileValue = bool | int | bytes | list[dict[str, str | int]] | None
 
 
 class Database(FrozenModel):
-    """The service that dumps and loads a volume."""
+    """The database service whose container dumps a volume for a backup, and loads the dump for a restore."""
 
     service: ServiceId
     template: TaskTemplate
-    """Decrypted, and with the contents of its secrets and configs."""
+    """The service's task template, decrypted and with the contents of its secrets and configs."""
     target: str
-    """Where it mounts the volume."""
+    """The path at which the service mounts the volume."""
     policy: BackupPolicy
 
 
@@ -30,8 +30,9 @@ class Grant(FrozenModel):
     """The secrets that the leader gives a node for the backup or restore of one volume."""
 
     access: RepositoryAccess
-    """With the password of the volume's own restic repository."""
+    """The repository's credentials, with the password of only this volume's restic repository."""
     database: Database | None = None
+    """Set if the backup is a database dump, and None if it is a copy of the volume's files."""
 
 
 class GrantRequest(Struct, frozen=True):
@@ -45,8 +46,11 @@ class FileCall(Struct, frozen=True):
 
     action: Action
     repository: str
+    """The name of the backup repository, such as `default`."""
     path: str
+    """The restic repository within it: `cluster` or `volumes/STACK/VOLUME`."""
     file: str
+    """The file or directory within the restic repository, such as `config`, `data/ID` or `locks/`."""
     offset: int = 0
     length: int = 0
     content: bytes = b""
@@ -58,7 +62,7 @@ class FileResult(Struct, frozen=True):
     value: FileValue
 
 
-# A member may call these only for a volume that it is told to back up or restore.
+# Any cluster member may make these calls, but only for a volume that it is assigned to back up or restore.
 GRANT_RPC = Rpc("backup.grant", GrantRequest, Grant, TrustLevel.MEMBER, timeout_s=10.0)
 RESULT_RPC = Rpc("backup.result", RunResult, EMPTY, TrustLevel.MEMBER, timeout_s=10.0)
 REPOSITORY_RPC = Rpc("backup.repository", FileCall, FileResult, TrustLevel.MEMBER, timeout_s=120.0)

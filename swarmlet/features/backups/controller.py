@@ -54,9 +54,12 @@ from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, ensure_state_key
 
+VOLUME_NAME_CHARS_MAX = 256
+"""The volume name in a node's request is cut to this length, since it is written to the audit log."""
+
 
 class BackupController:
-    """Serves the workers' calls, and has the steps of the duties for backups."""
+    """Serves the backup RPCs of worker nodes, and implements the leader's periodic backup tasks."""
 
     def __init__(
         self,
@@ -81,29 +84,31 @@ class BackupController:
         self._outbound = outbound
 
     async def grant(self, caller: NodeId, request: GrantRequest) -> Grant:
-        """Give a node the secrets for the run or restore that the committed state assigns to it."""
+        """Give a node a volume's credentials, if the committed state assigns it a backup or restore of that volume."""
         await self._consensus.read_barrier()
         state = self._state
-        name = request.volume[:256]
-        stored = records_of(state).get(name)
+        volume_name = request.volume[:VOLUME_NAME_CHARS_MAX]
+        stored = records_of(state).get(volume_name)
         identity = state.identities.get(caller)
         run = find_assigned_run(stored.value, caller) if stored else None
-        assignment = (stored.value, run) if stored and run else find_assigned_restore(state, name, caller)
+        assignment = (stored.value, run) if stored and run else find_assigned_restore(state, volume_name, caller)
 
         principal = f"node:{identity.value.name if identity else caller}"
-        self._audit.record(principal, GRANT_RPC.name, name, "read" if assignment else "denied")
+        self._audit.record(principal, GRANT_RPC.name, volume_name, "read" if assignment else "denied")
         if assignment is None:
             raise BackupFailed("this node has no backup or restore of that volume")
 
-        record, part = assignment
-        access = decrypt_access(state, self._vault, require_repository(state, part.repository).value)
-        database = self._decrypt_database(require_volume(state, name), record) if part.method.is_dump else None
+        record, run_or_backup = assignment
+        access = decrypt_access(state, self._vault, require_repository(state, run_or_backup.repository).value)
+        database = (
+            self._decrypt_database(require_volume(state, volume_name), record) if run_or_backup.method.is_dump else None
+        )
         return Grant(access=derive_access(access, record), database=database)
 
     async def record_result(self, caller: NodeId, result: RunResult) -> None:
-        """Commit the result of the caller's run. The caller repeats this until it sees the run end."""
-        if step := build_result(self._state, caller, result, self._clocks.now()):
-            await self._consensus.submit(step)
+        """Commit the result of the calling node's backup run. The node resends the result until it sees the run end."""
+        if transaction := build_result(self._state, caller, result, self._clocks.now()):
+            await self._consensus.submit(transaction)
 
     @property
     def _state(self) -> ClusterState:
@@ -114,8 +119,10 @@ class BackupController:
         return ReconcileInput(self._state, self._membership.observed(), self._clocks.now(), voters=voters)
 
     def _decrypt_database(self, volume: Volume, record: VolumeBackups) -> Database:
+        """Return the decrypted service, secrets and hooks that a node needs to dump or load a database volume."""
         state = self._state
         vault = self._vault
+        # A restore into a new volume carries the backup policy of the original volume, which has the load command.
         operation = self._state.operation_of(volume)
         policies = operation.restore_from.policies if operation and operation.restore_from else {}
         encrypted_policy = policies.get(volume.name) or policy_of(volume)
@@ -123,11 +130,12 @@ class BackupController:
         if list_encrypted_texts(policy):
             raise BackupFailed(f"the hooks of volume {volume.name} cannot be decrypted: deploy its stack again")
 
-        # A volume that is restored beside its original has no service of its own.
-        mounted = require_volume(state, record.name) if volume.stack == record.stack else volume
-        service, target = require_writer(state, mounted, policy)
+        # No service mounts a new volume that is restored next to its original, so use the original's service.
+        mounted_volume = require_volume(state, record.name) if volume.stack == record.stack else volume
+        service, target = require_writer(state, mounted_volume, policy)
         template = decrypt_spec(state, vault, service.id, service.spec).template
 
+        # Embed the contents of the service's secrets and configs, which the temporary load container mounts.
         files = []
         for file in template.files:
             value = state.tables[SECRET_VALUES].objects.get(file.value)
@@ -141,8 +149,9 @@ class BackupController:
         return Database(service=service.id, template=template, target=target, policy=policy)
 
     async def schedule(self) -> StepResult:
-        """Start the runs that are due, and advance runs, restores and tests."""
+        """Start the backup runs that are due, and advance the runs, restores and test restores in progress."""
         state = self._state
+        # The default repository is created on first use.
         if DEFAULT_REPOSITORY not in repositories_of(state) and DEFAULT_REPOSITORY in desired_repositories(state):
             access = RepositoryAccess(url=NODES_URL, password=new_password())
             creation = build_repository(state, self._vault, DEFAULT_REPOSITORY, access, is_password_exported=False)
@@ -155,12 +164,14 @@ class BackupController:
         if select_next_test(self._inputs()) is None:
             return StepResult()
         key = await ensure_state_key(self._consensus, self._vault)
+        # Read the state again, since it may have changed while waiting for the key.
         inputs = self._inputs()
         if stored := select_next_test(inputs):
             copier = StackCopier(inputs, self._vault, key, AdmissionContext(is_copy=True))
             try:
                 await term.submit(copier.build_test(stored))
-            except SwarmletError as error:  # this conflicts if the copy was deployed after all
+            except SwarmletError as error:
+                # If the copy was deployed despite the error, this failure result is rejected as a conflict.
                 return StepResult([build_test_result(inputs, stored, str(error))])
         return StepResult()
 
@@ -175,7 +186,7 @@ class BackupController:
     async def _save_and_record(self, term: Term, stored: Versioned[BackupRepository]) -> None:
         """Try to save the cluster state in a repository, and commit the outcome."""
         repository = stored.value
-        began = term.now()
+        started_at = term.now()
         failure = dict[str, object]()
         try:
             await self._save_state(repository)
@@ -186,24 +197,26 @@ class BackupController:
         if current is None:
             return
         if failure and current.value.access != repository.access:
-            return  # the failure is that of its former settings
-        outdated_at = 0.0 if current.revision == stored.revision else began  # by a backup meanwhile
+            return  # the repository's settings changed during the attempt, so the failure is obsolete
+        # If the repository's record changed during the save, as a new backup does, the saved state is outdated again.
+        outdated_at = 0.0 if current.revision == stored.revision else started_at
         success = {"state_outdated_at": outdated_at, "state_error": "", "state_saved_at": term.now()}
         await term.commit(current.build_update(**(failure or success)))
 
     async def _save_state(self, repository: BackupRepository) -> None:
+        """Store a backup of the cluster state and its image files in a repository. Raises `BackupFailed`."""
         consensus = self._consensus
         state = self._state
         if consensus.machine.is_diverged or not self._vault.is_ready(state):
             raise BackupFailed("the leader's state or keys are not complete")
 
         access = decrypt_access(state, self._vault, repository)
-        view = consensus.store.view()
+        store_view = consensus.store.view()
         stacks = sorted(stack for stack in state.stacks if not state.is_copy(stack))
-        head = BackupHeader(
+        header = BackupHeader(
             cluster=self._cluster,
             node=state.local_node_name,
-            revision=view.revision,
+            revision=store_view.revision,
             index=consensus.applied_index,
             term=consensus.raft.term,
             taken_at=self._clocks.now(),
@@ -214,23 +227,27 @@ class BackupController:
         nodes = find_state_nodes(self._inputs(), repository)
         if not nodes:
             if not has_backups(state, repository.name):
-                return  # the last one was removed
+                return  # the repository's last backup was removed, so there is no place to store the state
             raise BackupFailed("no node that stores its backups is available")
 
-        files = select_files(state)
+        image_files = select_files(state)
         failure = ""
         for node in nodes:
             opening = open_repository(self._network, self._outbound, repository.name, access, STATE_PATH, node)
             async with opening as restic:
                 images_id = ""
-                missing = list[str]()
+                missing_digests = list[str]()
                 try:
-                    if files:
-                        images_id, missing = await save_images(restic, self._cluster, self._images, files)
-                except SwarmletError as error:  # the state is needed to restore the volumes
+                    if image_files:
+                        images_id, missing_digests = await save_images(restic, self._cluster, self._images, image_files)
+                except SwarmletError as error:
+                    # Save the state even without the images, since restoring the volumes depends on it.
                     failure = f"it was saved without the images: {error}"
-                if missing:
-                    failure = f"it was saved, but no node had all files of {files[missing[0]]}: see 'swarmlet image ls'"
-                await save_state(restic, self._cluster, stacks, encode_backup(head, view.snapshot_chunks()), images_id)
+                if missing_digests:
+                    image = image_files[missing_digests[0]]
+                    failure = f"it was saved, but no node had all files of {image}: see 'swarmlet image ls'"
+                await save_state(
+                    restic, self._cluster, stacks, encode_backup(header, store_view.snapshot_chunks()), images_id
+                )
         if failure:
             raise BackupFailed(failure)

@@ -36,11 +36,11 @@ ERROR_LINES_MAX = 8
 ERROR_CHARS_MAX = 400
 QUEUED_FRAMES_MAX = 4
 INIT_SCRIPTS = "/docker-entrypoint-initdb.d"
-"""Database images run these on an empty volume. Their results are already in the dump."""
+"""Database images run the scripts in this directory on an empty volume. A dump already contains their results."""
 
 
 class DatabaseCommands:
-    """The `Containers` of the backup worker."""
+    """Runs database commands in containers for the backup worker. It implements the protocol `dumps.Containers`."""
 
     def __init__(
         self,
@@ -57,6 +57,7 @@ class DatabaseCommands:
         self._sessions = sessions
         self._bundles = bundles
         self._stager = stager
+        # The secrets of temporary load containers get their own directory, cleared of what a crashed agent left.
         self._files = SecretFiles(secrets_tmpfs_dir(NodeId(f"{node}-restores"), False), False)
         for leftover in self._files.tasks():
             self._files.remove(leftover)
@@ -67,8 +68,8 @@ class DatabaseCommands:
         for _ in range(int(READY_TIMEOUT_S / READY_POLL_S)):
             if (task := self._find_ready_task(service, volume)) and (container := self._tasks.container_of(task.id)):
                 request = ExecRequest(command=command.argv, environment=command.environment)
-                streams = _Streams(write, partial(self._tasks.redact, task=task))
-                await streams.run("dump", partial(engine.execute, container, request))
+                channel = _CommandChannel(write, partial(self._tasks.redact, task=task))
+                await channel.run("dump", partial(engine.execute, container, request))
                 return
             await asyncio.sleep(READY_POLL_S)
         raise SessionFailed(f"{service} has no ready task to dump: see 'swarmlet diagnose {service}'")
@@ -76,43 +77,51 @@ class DatabaseCommands:
     async def load_directory(self, database: Database, directory: Path, command: Command, produce: Producer) -> None:
         """Start a temporary container on a directory, run a command in it with the given input, and stop it."""
         engine = await self._sessions.require_engine()
-        template = _isolate(database)
-        owner = TaskId(secrets.token_hex(8))
+        template = _build_isolated_template(database)
+        temporary_task_id = TaskId(secrets.token_hex(8))
         request = ExecRequest(command=command.argv, environment=command.environment, stdin=True)
+        # Collect the secret values to redact from errors, and the indexes of the service's bundles, which are the files
+        # and directories that were uploaded with its stack.
         secret_contents = []
-        indexes = {}
+        bundle_indexes = {}
         for file in template.files:
             if file.secret:
                 secret_contents.append(file.content)
             if file.path:
-                indexes[file.value] = file.content
+                bundle_indexes[file.value] = file.content
         redact = TaskOutputFilter(template.environment, secret_contents)
         mounts = {database.target: str(directory)}
 
-        pins = ExitStack()
+        bundle_pins = ExitStack()
         try:
-            pins.enter_context(self._bundles.pin(indexes.keys()))
+            # Provide the service's secrets, configs and bundles. Pinning keeps the bundles in the cache meanwhile.
+            bundle_pins.enter_context(self._bundles.pin(bundle_indexes.keys()))
             for file in template.files:
                 if not file.path:
-                    self._files.write(owner, template.user, file, file.content)
-            self._files.link_bundles(owner, await self._bundles.unpack_all(template, indexes))
-            files_dir = str(self._files.files_dir_for(owner))
+                    self._files.write(temporary_task_id, template.user, file, file.content)
+            self._files.link_bundles(temporary_task_id, await self._bundles.unpack_all(template, bundle_indexes))
+            files_dir = str(self._files.files_dir_for(temporary_task_id))
             spec = ContainerSpec(TaskId(""), ServiceId(""), "", template, volume_dirs=mounts, files_dir=files_dir)
 
-            async with asyncio.timeout(LOAD_TIMEOUT_S), AsyncExitStack() as running:
-                async with self._stager.stage(owner, database.service, template.mounts) as staged_paths:
+            # Start the container, and pipe the dump into the load command. The staged host paths are needed only until
+            # the container has started.
+            async with asyncio.timeout(LOAD_TIMEOUT_S), AsyncExitStack() as container_cleanup:
+                async with self._stager.stage(temporary_task_id, database.service, template.mounts) as staged_paths:
                     temporary = engine.run_temporary(replace(spec, staged_paths=staged_paths))
-                    container = await running.enter_async_context(temporary)
-                await _Streams(_discard, redact).run("load", partial(engine.execute, container, request), produce)
+                    container = await container_cleanup.enter_async_context(temporary)
+                await _CommandChannel(_discard, redact).run(
+                    "load", partial(engine.execute, container, request), produce
+                )
         except TimeoutError:
             raise SessionFailed("the dump was not loaded in time") from None
         except OSError as error:
             raise SessionFailed(f"the service's secrets can't be written: {error}") from None
         finally:
-            self._files.remove(owner)
-            pins.close()
+            self._files.remove(temporary_task_id)
+            bundle_pins.close()
 
     def _find_ready_task(self, service: ServiceId, volume: VolumeId) -> Task | None:
+        """Return a ready task of the service that runs on this node and mounts the volume."""
         statuses = self._tasks.statuses()
         for stored in self._state().tasks_of(service):
             task = stored.value
@@ -122,11 +131,12 @@ class DatabaseCommands:
         return None
 
 
-def _isolate(database: Database) -> TaskTemplate:
-    """Return the service's template without a network, and with no way to write to its real data."""
+def _build_isolated_template(database: Database) -> TaskTemplate:
+    """Return the service's template for a temporary container that has no network and cannot write to real data."""
     template = database.template
     target = database.target
     mounts = [Mount(kind=MountKind.VOLUME, target=target)]
+    # Besides the volume being restored, keep only the tmpfs mounts and the read-only bind mounts.
     for mount in template.mounts:
         is_read_only_bind = mount.kind is MountKind.BIND and mount.read_only
         if mount.kind is MountKind.TMPFS or (is_read_only_bind and not mount.target.startswith(INIT_SCRIPTS)):
@@ -142,18 +152,20 @@ async def _discard(_chunk: bytes) -> None:
     pass
 
 
-class _Streams:
-    """The channel of one command: its input comes from a producer, and its output goes to a writer."""
+class _CommandChannel:
+    """The `Channel` of one exec session: stdin comes from a producer, stdout goes to a writer, and stderr is kept."""
 
     def __init__(self, write: Write, redact: Callable[[str], str]) -> None:
         self._write = write
         self._redact = redact
-        self._errors = b""
+        self._stderr_tail = b""
         self._input = asyncio.Queue[bytes](QUEUED_FRAMES_MAX)
 
     async def run(
         self, name: str, execute: Callable[[Channel], Awaitable[int]], produce: Producer | None = None
     ) -> None:
+        """Run the command, and raise `SessionFailed` with the redacted end of its stderr if it fails."""
+
         async def feed() -> None:
             if produce:
                 await produce(lambda chunk: self._input.put(FrameType.INPUT.frame(chunk)))
@@ -163,9 +175,9 @@ class _Streams:
             return await execute(self)
 
         if status := await run_with_background(wait(), feed()):
-            lines = self._errors.decode(errors="replace").splitlines()
-            if len(self._errors) == ERROR_BYTES_MAX:
-                lines = lines[1:]  # a cut secret is not recognized
+            lines = self._stderr_tail.decode(errors="replace").splitlines()
+            if len(self._stderr_tail) == ERROR_BYTES_MAX:
+                lines = lines[1:]  # the first line is truncated, and a partial secret would escape redaction
             redacted = " ".join(map(self._redact, lines[-ERROR_LINES_MAX:]))
             errors = escape_unprintable(" ".join(redacted.split()))[-ERROR_CHARS_MAX:]
             raise SessionFailed(f"the {name} command exited with status {status}: {errors or 'no message'}")
@@ -174,11 +186,13 @@ class _Streams:
         pass
 
     async def send(self, message: bytes) -> None:
+        """Handle a frame from the command: pass its stdout on, and keep the end of its stderr."""
         frame = SessionFrame.parse(message)
         if frame.type is FrameType.OUTPUT:
             await self._write(frame.payload)
         else:
-            self._errors = (self._errors + frame.payload)[-ERROR_BYTES_MAX:]
+            self._stderr_tail = (self._stderr_tail + frame.payload)[-ERROR_BYTES_MAX:]
 
     async def receive(self) -> bytes:
+        """Return the next frame of the command's input."""
         return await self._input.get()

@@ -19,7 +19,7 @@ from swarmlet.model.ids import ServiceId, VolumeId
 
 Write = Callable[[bytes], Awaitable[None]]
 Producer = Callable[[Write], Awaitable[None]]
-"""Writes a stream, and raises unless it was complete."""
+"""A function that passes a stream to a `Write` in chunks, and raises an error if the stream is incomplete."""
 
 
 class Command(NamedTuple):
@@ -39,12 +39,15 @@ class Containers(Protocol):
         """Start a temporary container on a directory, run a command in it with the given input, and stop it."""
 
 
-# Without pipefail, `dump | gzip` succeeds when the dump fails. Debian 12's sh lacks it.
-STRICT_SHELL = """
+# This prefix runs the script in `$1`, and on success the command that is appended to the prefix. It enables pipefail
+# where the shell has it (Debian 12's sh does not), since otherwise `dump | gzip` hides a failed dump.
+RUN_STRICTLY_THEN = """
 shell=$(command -v bash || echo sh) strict=-e
 if "$shell" -o pipefail -c : 2>/dev/null; then strict='-e -o pipefail'; fi
 "$shell" $strict -c "$1" && """
-CHECKS = r"""
+# Shell functions for the scripts below. Each dump script defines `is_covered PATH`, which says whether its dump
+# includes that entry of the data directory. `fail` and `find_mount` are defined in `FUNCTIONS`.
+CHECK_FUNCTIONS = r"""
 wait_until() {
   tries=0
   until "$@" >/dev/null 2>&1 </dev/null; do
@@ -70,7 +73,8 @@ require_no_other_files() {
 }
 """
 POSTGRES_FILES = "postgresql.conf postgresql.auto.conf pg_hba.conf pg_ident.conf"
-"""They precede the dump as comments, so that it remains a script for psql."""
+"""The configuration files that are stored before the dump as SQL comments, so that psql can still run the backup."""
+# Check that pg_dumpall would lose nothing, print the configuration files, and then dump all databases.
 POSTGRES_DUMP = rf"""
 is_covered() {{
   case " {POSTGRES_FILES} " in *" ${{1##*/}} "*) return 0 ;; esac
@@ -108,8 +112,9 @@ done
 echo '-- swarmlet-end'
 pg_dumpall -w --clean --if-exists --quote-all-identifiers
 """  # nosec # B608: only constants are inserted. With the ID, bandit warns about each other part of the string.
-# While the image initializes the volume, its temporary server does not listen on TCP.
-# The dump drops and creates every role, which fails for the one that loads it.
+# Wait for TCP, since the image's temporary server listens only on a socket while it initializes the volume. Then
+# extract the configuration files, load the SQL, and install those files. The dump drops and recreates every role, which
+# fails for the role that loads it, so sed removes those two statements.
 POSTGRES_LOAD = r"""
 wait_until pg_isready -h 127.0.0.1
 directory=$(sql -c 'SHOW data_directory' </dev/null)
@@ -129,6 +134,7 @@ export MYSQL_PWD
 client=$(command -v mariadb || echo mysql)
 sql() { "$client" --user=root --batch --skip-column-names "$@"; }
 """
+# Check that the dump would lose no files, no rows outside InnoDB and no FLOAT digits, and then dump all databases.
 MYSQL_DUMP = r"""
 directory=$(sql -e 'SELECT @@datadir')
 require_on_volume "${directory%/}"
@@ -152,7 +158,8 @@ dump=$(command -v mariadb-dump || echo mysqldump)
 case $("$dump" --help) in *set-gtid-purged*) set -- --set-gtid-purged=OFF ;; *) set -- ;; esac
 "$dump" --user=root --all-databases --single-transaction --routines --events --hex-blob --max-allowed-packet=1G "$@"
 """
-# MariaDB's image keeps a random password for its health check on the volume, and the dump has the former one.
+# MariaDB's image stores a random password for its health check on the new volume. The dump restores the old password,
+# so the script sets the new password again after loading.
 MYSQL_LOAD = r"""
 is_ready() { [ "$(sql -e 'SELECT @@skip_networking')" = 0 ]; }
 wait_until is_ready
@@ -169,35 +176,45 @@ check=$(sql -e 'SET GLOBAL max_allowed_packet = 1073741824; SELECT @@datadir')/.
   fi
 } | sql --max-allowed-packet=1G >/dev/null
 """
-SCRIPTS = {
-    BackupMethod.POSTGRES: (POSTGRES + POSTGRES_DUMP, POSTGRES + POSTGRES_LOAD),
-    BackupMethod.MYSQL: (MYSQL + MYSQL_DUMP, MYSQL + MYSQL_LOAD),
-}
+DUMP_SCRIPTS = {BackupMethod.POSTGRES: POSTGRES + POSTGRES_DUMP, BackupMethod.MYSQL: MYSQL + MYSQL_DUMP}
+LOAD_SCRIPTS = {BackupMethod.POSTGRES: POSTGRES + POSTGRES_LOAD, BackupMethod.MYSQL: MYSQL + MYSQL_LOAD}
 
 
 def build_load_command(method: BackupMethod, database: Database) -> Command:
     """Return the command that loads a dump from its standard input. Raises `BackupFailed`."""
-    script = database.policy.load if method is BackupMethod.HOOK else FUNCTIONS + CHECKS + SCRIPTS[method][1]
+    script = database.policy.load if method is BackupMethod.HOOK else FUNCTIONS + CHECK_FUNCTIONS + LOAD_SCRIPTS[method]
     if not script:
         raise BackupFailed("the backup was made by a hook: deploy the volume with 'backup.load' first")
-    return Command(("sh", "-c", STRICT_SHELL + "cat >/dev/null", "load", script), {"SWARMLET_VOLUME": database.target})
+    # After the script, `cat` consumes any input that it has left unread. "load" is the shell's `$0`.
+    return Command(
+        ("sh", "-c", RUN_STRICTLY_THEN + "cat >/dev/null", "load", script), {"SWARMLET_VOLUME": database.target}
+    )
 
 
 async def dump(
     execute: Callable[[Command, Write], Awaitable[None]], run: BackupRun, database: Database, write: Write
 ) -> None:
-    """Run a dump and write its output. Podman can drop the end of an output, so a marker must follow the dump."""
-    script = database.policy.dump if run.method is BackupMethod.HOOK else FUNCTIONS + CHECKS + SCRIPTS[run.method][0]
+    """Run a database dump and pass its output to `write`. Raises `BackupFailed` if the output is incomplete.
+
+    Podman can drop the end of a command's output. The command therefore prints a random marker after the dump, which
+    must arrive and is not written.
+    """
+    script = (
+        database.policy.dump
+        if run.method is BackupMethod.HOOK
+        else FUNCTIONS + CHECK_FUNCTIONS + DUMP_SCRIPTS[run.method]
+    )
     marker = secrets.token_hex(16)
     tail = b""
 
     async def write_all_but_tail(chunk: bytes) -> None:
+        """Write a chunk, but hold back the last bytes of the output so far, since they may be the marker."""
         nonlocal tail
         pending = tail + chunk
         tail = pending[-len(marker) :]
         await write(pending[: -len(marker)])
 
-    argv = ("sh", "-c", f"{STRICT_SHELL}printf {marker}", "dump", script)
+    argv = ("sh", "-c", f"{RUN_STRICTLY_THEN}printf {marker}", "dump", script)
     environment = {"SWARMLET_VOLUME": database.target, "SWARMLET_IS_AUTOMATIC": "1" if run.is_automatic else ""}
     await execute(Command(argv, environment), write_all_but_tail)
     if tail != marker.encode():

@@ -27,7 +27,7 @@ def build_repository(
     """Return the transaction that creates a repository or replaces its location and credentials."""
     data_key, encrypt = vault.prepare_encryption(state)
     stored = repositories_of(state).get(name)
-    # A failed save of the cluster state is repeated at once, since the new settings may be its remedy.
+    # Reset `state_failed_at`, so that a failed save of the cluster state is retried at once with the new settings.
     fields = {"url": access.url, "access": encrypt(encode(access)), "state_failed_at": 0.0, **flags}
     if stored and stored.value.is_on_nodes:
         fields["url_on_nodes"] = stored.value.url

@@ -37,10 +37,12 @@ from swarmlet.model.ids import NodeId
 CHUNK_BYTES = 1 << 20
 FILE_BYTES_MAX = 1 << 30
 ABANDONED_AFTER_S = 3600.0
-TYPES = ("data", "index", "keys", "locks", "snapshots")
+RESTIC_FILE_TYPES = ("data", "index", "keys", "locks", "snapshots")
 _NAME = r"[A-Za-z0-9][A-Za-z0-9_.~-]*"
 LOCATION_PATTERN = re.compile(rf"{_NAME}/(cluster|volumes/{_NAME}/{_NAME})")
-FILE_PATTERN = re.compile(rf"|config|({'|'.join(TYPES)})/([0-9a-f]{{64}})?")
+"""Matches the name of a backup repository, followed by the path of one restic repository within it."""
+FILE_PATTERN = re.compile(rf"|config|({'|'.join(RESTIC_FILE_TYPES)})/([0-9a-f]{{64}})?")
+"""Matches the paths in restic's REST protocol: the root, `config`, `TYPE/` and `TYPE/ID`."""
 LISTING_TYPE = "application/vnd.x.restic.rest.v2"
 
 
@@ -54,10 +56,12 @@ class RepositoryServer:
     async def serve(self, caller: NodeId, call: FileCall) -> FileResult:
         """Authorize and carry out one call."""
         if not self._is_allowed(caller, call):
+            # This node's copy of the state may lag behind the caller's assignment, so catch up and check again.
             await self._consensus.read_barrier()
             if not self._is_allowed(caller, call):
                 raise BackupFailed("the calling node has no backup or restore that uses this repository")
 
+        # Find the directory. A repository that has moved to S3 or SFTP keeps its older backups at `url_on_nodes`.
         repository = repositories_of(self._consensus.replica.state)[call.repository].value
         url = repository.url if repository.is_on_nodes else repository.url_on_nodes or repository.url
         directory = self._directory / call.repository if url == NODES_URL else Path(url)
@@ -76,24 +80,28 @@ class RepositoryServer:
 
 
 def apply_file_call(directory: Path, call: FileCall) -> FileValue:
-    """Carry out a call in a repository's directory. A file gets its name only when it is whole and synced."""
-    is_located = LOCATION_PATTERN.fullmatch(f"{call.repository}/{call.path}") and FILE_PATTERN.fullmatch(call.file)
-    kind, _, name = call.file.partition("/")
-    is_directory = not name and kind != "config"
+    """Carry out a file operation in a repository's directory.
+
+    An upload is written to the directory `partial`, and gets its final name only when it is complete and synced.
+    """
+    is_valid_path = LOCATION_PATTERN.fullmatch(f"{call.repository}/{call.path}") and FILE_PATTERN.fullmatch(call.file)
+    file_type, _, name = call.file.partition("/")
+    is_directory = not name and file_type != "config"
     needs_directory = call.action in ("create", "list")
-    if not is_located or is_directory != needs_directory or not 0 <= call.offset <= FILE_BYTES_MAX:
+    if not is_valid_path or is_directory != needs_directory or not 0 <= call.offset <= FILE_BYTES_MAX:
         raise BackupFailed("the request is malformed")
 
     root = directory / call.path
-    file = root / kind / (name[:2] if kind == "data" else "") / name
-    partial = root / "partial" / (name or kind)
+    # restic stores each data file in a subdirectory named after the first two characters of its id.
+    file = root / file_type / (name[:2] if file_type == "data" else "") / name
+    partial_file = root / "partial" / (name or file_type)
     match call.action:
         case "create":
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            for subdirectory in TYPES:
+            for subdirectory in RESTIC_FILE_TYPES:
                 (root / subdirectory).mkdir(parents=True, exist_ok=True)
         case "list":
-            if kind == "locks":  # as every run does first
+            if file_type == "locks":  # every backup begins by listing the locks, so clean up on that occasion
                 _remove_abandoned(root / "partial")
             entries = filter(strict_paths.is_file, file.rglob("*"))
             return [{"name": entry.name, "size": entry.stat().st_size} for entry in entries]
@@ -103,21 +111,22 @@ def apply_file_call(directory: Path, call: FileCall) -> FileValue:
             with file.open("rb") as opened:
                 return os.pread(opened.fileno(), min(call.length, CHUNK_BYTES), call.offset)
         case "write":
-            # A full disk must still take the lock and index that pruning needs.
-            if kind == "data":
+            # Only data files are refused on a nearly full disk, since pruning must still write locks and indexes.
+            if file_type == "data":
                 check_space(directory)
-            partial.parent.mkdir(exist_ok=True)
-            with partial.open("r+b" if call.offset else "wb") as opened:
+            partial_file.parent.mkdir(exist_ok=True)
+            with partial_file.open("r+b" if call.offset else "wb") as opened:
                 opened.seek(call.offset)
                 opened.write(call.content)
         case "commit":
-            _commit(partial, file, call.length)
+            _commit(partial_file, file, call.length)
         case "delete":
             file.unlink(missing_ok=True)
     return True
 
 
 def _commit(partial: Path, file: Path, size_bytes: int) -> None:
+    """Durably move a complete upload to its final name. An existing repository's `config` is never replaced."""
     if partial.stat().st_size != size_bytes or (file.name == "config" and strict_paths.exists(file)):
         raise BackupFailed(f"{file.name} is incomplete or exists already")
     file.parent.mkdir(exist_ok=True)
@@ -136,6 +145,7 @@ def _sync(path: Path) -> None:
 
 
 def _remove_abandoned(directory: Path) -> None:
+    """Delete the partial uploads that have not been written to for `ABANDONED_AFTER_S`."""
     for entry in directory.glob("*"):
         # Host clock: it is compared with a file's modification time.
         if time.time() - entry.stat().st_mtime > ABANDONED_AFTER_S:
@@ -143,6 +153,8 @@ def _remove_abandoned(directory: Path) -> None:
 
 
 class _Bridge:
+    """An HTTP handler for restic's REST protocol, which forwards each request to the node that stores the files."""
+
     def __init__(self, network: PeerNetwork, node: NodeId, repository: str, path: str) -> None:
         self._network = network
         self._node = node
@@ -155,6 +167,7 @@ class _Bridge:
         await self._call("stat", "config")
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Authenticate and serve one request from restic. A failed call to the node is saved in `last_error`."""
         expected = b"Basic " + b64encode(f"restic:{self.token}".encode())
         if not hmac.compare_digest(request.headers.get("Authorization", "").encode(errors="replace"), expected):
             return web.Response(status=401)
@@ -165,10 +178,11 @@ class _Bridge:
         except SwarmletError as error:
             self.last_error = str(error)
             if request.transport is not None:
-                request.transport.abort()  # the response may have begun
+                request.transport.abort()  # an error status may be too late, since the response may have begun
             return web.Response(status=502)
 
     async def _respond(self, request: web.BaseRequest, file: str) -> web.StreamResponse:
+        """Translate a request into file operations: upload, create the repository, delete, list or download."""
         if not FILE_PATTERN.fullmatch(file):
             return web.Response(status=404)
         if request.method == "POST" and file:
@@ -186,6 +200,7 @@ class _Bridge:
         return web.Response()
 
     async def _send_file(self, request: web.BaseRequest, file: str) -> web.StreamResponse:
+        """Respond to a GET or HEAD request for a file, or for a byte range of it."""
         if (size_bytes := await self._call("stat", file)) is None:
             return web.Response(status=404)
         offset, end, _ = request.http_range.indices(size_bytes)
@@ -205,17 +220,19 @@ class _Bridge:
 
 
 async def _read_chunk(request: web.BaseRequest) -> bytes:
+    """Read the next `CHUNK_BYTES` of a request's body, or the rest of it. The result is empty at its end."""
     try:
         return await request.content.readexactly(CHUNK_BYTES)
-    except asyncio.IncompleteReadError as end:  # a cut request raises another error
+    except asyncio.IncompleteReadError as end:  # the normal end; an aborted request raises a different error
         return end.partial
 
 
 @asynccontextmanager
 async def open_bridge(network: PeerNetwork, node: NodeId, repository: str, path: str) -> AsyncGenerator[str, None]:
-    """Yield a URL at which restic reaches a repository on a node.
+    """Yield a loopback URL at which restic reaches a repository that is stored on a node.
 
-    If the block fails after a call to that node has, the call's error is raised: restic sees only a broken connection.
+    If a call to that node fails, restic sees only a broken connection. So if the `with` block then fails, the call's
+    more informative error is raised in place of restic's.
     """
     bridge = _Bridge(network, node, repository, path)
     runner = web.ServerRunner(web.Server(bridge.handle, access_log=None), shutdown_timeout=1)

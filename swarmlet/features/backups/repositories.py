@@ -1,6 +1,6 @@
-"""Opening the restic repositories within a backup repository, and the copy of the cluster state in it.
+"""Opens the restic repositories within a backup repository, and saves and fetches the cluster state there.
 
-That copy is an ordinary cluster backup whose header also has the data keys. The repository's main password is therefore
+A saved state is a cluster backup whose header also has the data keys. The repository's main password is therefore
 enough to restore the cluster with its secrets.
 
 The files of pushed images are a snapshot of their own, which all saved states with the same images share.
@@ -31,13 +31,14 @@ from swarmlet.outbound.rules import OutboundRules
 
 STATE_FILE = "cluster.backup"
 DUMP_FILE = "dump"
-RECORD = "record"
-SEQUENCE = "sequence"
-"""The tag that orders saved states. By time, a state from a leader whose clock was ahead would stay the newest."""
-# A state has the tag `images=ID`, and the complete snapshot of its image files `holds=ID`.
+RECORD_TAG = "record"
+SEQUENCE_TAG = "sequence"
+"""The tag whose counter orders saved states. Timestamps would let a leader with a fast clock save an ever-newest state.
+"""
+# A saved state has the tag `images=ID`, and the restic snapshot with its image files has the tag `holds=ID`.
 IMAGES_FILE = "images"
-NEEDS_IMAGES = "images"
-HOLDS_IMAGES = "holds"
+NEEDS_IMAGES_TAG = "images"
+HOLDS_IMAGES_TAG = "holds"
 
 
 @asynccontextmanager
@@ -73,7 +74,7 @@ def derive_access(access: RepositoryAccess, record: VolumeBackups) -> Repository
 def format_backup_tag(backup: Backup) -> str:
     """Return the tag from which `list_backups` rebuilds a backup's record."""
     fields = backup.model_dump_json(exclude={"id", "repository", "node", "test"})
-    return f"{RECORD}={urlsafe_b64encode(fields.encode()).decode()}"
+    return f"{RECORD_TAG}={urlsafe_b64encode(fields.encode()).decode()}"
 
 
 async def list_backups(restic: Restic, repository: str, node: NodeId) -> list[Backup]:
@@ -82,10 +83,10 @@ async def list_backups(restic: Restic, repository: str, node: NodeId) -> list[Ba
     for snapshot in await restic.list_snapshots():
         if COMPLETE not in snapshot.tags:
             continue
-        with suppress(ValueError, TypeError):  # somebody else's snapshot
-            fields = json.loads(urlsafe_b64decode(snapshot.value_of(RECORD)))
-            untagged = {"id": snapshot.id, "repository": repository, "node": node, "test": None}
-            backups.append(Backup.model_validate({**fields, **untagged}))
+        with suppress(ValueError, TypeError):  # skip a snapshot that swarmlet did not create
+            fields = json.loads(urlsafe_b64decode(snapshot.value_of(RECORD_TAG)))
+            fields_not_in_tag = {"id": snapshot.id, "repository": repository, "node": node, "test": None}
+            backups.append(Backup.model_validate({**fields, **fields_not_in_tag}))
     return backups
 
 
@@ -99,7 +100,7 @@ async def add_unrecorded_backups(
     listings = {}
     for record in records:
         for node in nodes:
-            with suppress(BackupFailed):  # the restore reports it, if it needs this repository
+            with suppress(BackupFailed):  # the restore reports an unreadable repository later, if it needs it
                 async with open_volume(record, node) as restic:
                     listings[Location(record.name, repository, node)] = await list_backups(restic, repository, node)
     return merge_listings(records, listings)
@@ -108,7 +109,10 @@ async def add_unrecorded_backups(
 async def save_images(
     restic: Restic, cluster: str, distributor: Distributor, files: Mapping[str, str]
 ) -> tuple[str, list[str]]:
-    """Store the image files of a state unless an earlier one had the same. Return their id and the missing digests."""
+    """Store the image files for a saved cluster state, unless the repository already has the same set of files.
+
+    Returns the id of the set, and the digests of the files that no node could provide.
+    """
     images_id = hashlib.sha256(" ".join(sorted(files)).encode()).hexdigest()[:32]
     missing = list[str]()
 
@@ -118,43 +122,44 @@ async def save_images(
                 await write(chunk)
 
     await restic.prepare()
-    stored_images = _select_images(await restic.list_snapshots(), cluster)
-    if images_id not in {image.value_of(HOLDS_IMAGES) for image in stored_images}:
+    stored_images = _select_image_snapshots(await restic.list_snapshots(), cluster)
+    if images_id not in {image.value_of(HOLDS_IMAGES_TAG) for image in stored_images}:
         snapshot, _ = await restic.store_stream(IMAGES_FILE, f"{cluster}.images", produce)
-        images_id = snapshot[:32] if missing else images_id  # so that the next state tries again
-        await restic.run("tag", f"--add={HOLDS_IMAGES}={images_id}", snapshot)
+        # An incomplete set gets a different id, so that the next save does not reuse it and tries again.
+        images_id = snapshot[:32] if missing else images_id
+        await restic.run("tag", f"--add={HOLDS_IMAGES_TAG}={images_id}", snapshot)
     return images_id, missing
 
 
 async def fetch_images(restic: Restic, state: Snapshot, write: Write) -> None:
     """Pass the stream of a saved state's image files to `write`, if it has any."""
-    if images_id := state.value_of(NEEDS_IMAGES):
-        holders = []
+    if images_id := state.value_of(NEEDS_IMAGES_TAG):
+        image_snapshots = []
         for snapshot in await restic.list_snapshots():
-            if snapshot.value_of(HOLDS_IMAGES) == images_id:
-                holders.append(snapshot)
-        if holders:  # otherwise the caller reports the images as missing
-            await restic.read_stream(holders[-1].id, IMAGES_FILE, write)
+            if snapshot.value_of(HOLDS_IMAGES_TAG) == images_id:
+                image_snapshots.append(snapshot)
+        if image_snapshots:  # otherwise the caller reports the images as missing
+            await restic.read_stream(image_snapshots[-1].id, IMAGES_FILE, write)
 
 
-def _select_images(snapshots: Iterable[Snapshot], cluster: str) -> list[Snapshot]:
+def _select_image_snapshots(snapshots: Iterable[Snapshot], cluster: str) -> list[Snapshot]:
     return [snapshot for snapshot in snapshots if snapshot.host == f"{cluster}.images"]
 
 
 async def save_state(
-    restic: Restic, cluster: str, stacks: Iterable[str], parts: Iterable[bytes], images_id: str = ""
+    restic: Restic, cluster: str, stacks: Iterable[str], chunks: Iterable[bytes], images_id: str = ""
 ) -> None:
-    """Store a cluster backup, and delete this cluster's expired ones. The newest one with each stack is kept."""
+    """Store a backup of the cluster state, tagged with the names of its stacks, and delete the expired saved states."""
 
     async def produce(write: Write) -> None:
-        for part in parts:
-            await write(part)
+        for chunk in chunks:
+            await write(chunk)
             await asyncio.sleep(0)
 
     await restic.prepare()
     sequence = 1 + max(map(_sequence_of, await restic.list_snapshots()), default=0)
     snapshot, _ = await restic.store_stream(STATE_FILE, cluster, produce)
-    tags = [f"{SEQUENCE}={sequence}", f"{NEEDS_IMAGES}={images_id}"]
+    tags = [f"{SEQUENCE_TAG}={sequence}", f"{NEEDS_IMAGES_TAG}={images_id}"]
     for stack in stacks:
         tags.append(f"stack={stack}")
     await restic.mark_complete(snapshot, *tags)
@@ -165,29 +170,31 @@ async def _delete_expired_states(restic: Restic, cluster: str) -> None:
     """Delete a cluster's expired and incomplete states, and the image files that no remaining state needs."""
     snapshots = await restic.list_snapshots()
     own_states = sorted((snapshot for snapshot in snapshots if snapshot.host == cluster), key=_sequence_of)
-    times = {}
+    # Apply the default retention, but keep the newest state with each stack, so that a removed stack can be restored.
+    times_of_complete = {}
     newest_by_tag = {}
     for state in own_states:
         if COMPLETE in state.tags:
-            times[state.id] = state.created_at
+            times_of_complete[state.id] = state.created_at
         for tag in state.tags:
-            if not tag.startswith((SEQUENCE, NEEDS_IMAGES)):
+            if not tag.startswith((SEQUENCE_TAG, NEEDS_IMAGES_TAG)):
                 newest_by_tag[tag] = state.id
-    incomplete = {state.id for state in own_states} - times.keys()
-    expired = (select_expired(times, Retention()) - set(newest_by_tag.values())) | incomplete
+    incomplete = {state.id for state in own_states} - times_of_complete.keys()
+    expired = (select_expired(times_of_complete, Retention()) - set(newest_by_tag.values())) | incomplete
 
-    needed = set()
+    # Find the snapshots of image files that no remaining state refers to.
+    needed_image_ids = set()
     for snapshot in snapshots:
-        images_id = snapshot.value_of(NEEDS_IMAGES)
+        images_id = snapshot.value_of(NEEDS_IMAGES_TAG)
         if images_id and snapshot.id not in expired:
-            needed.add(images_id)
-    unneeded = set()
-    for image in _select_images(snapshots, cluster):
-        if image.value_of(HOLDS_IMAGES) not in needed:
-            unneeded.add(image.id)
+            needed_image_ids.add(images_id)
+    unneeded_image_snapshots = set()
+    for image in _select_image_snapshots(snapshots, cluster):
+        if image.value_of(HOLDS_IMAGES_TAG) not in needed_image_ids:
+            unneeded_image_snapshots.add(image.id)
 
-    if expired or unneeded:
-        await restic.forget(expired | unneeded)
+    if expired or unneeded_image_snapshots:
+        await restic.forget(expired | unneeded_image_snapshots)
 
 
 async def find_state(restic: Restic, stack: str = "", snapshot_id: str = "") -> Snapshot:
@@ -203,7 +210,7 @@ async def find_state(restic: Restic, stack: str = "", snapshot_id: str = "") -> 
 
 
 def _sequence_of(snapshot: Snapshot) -> int:
-    return int(snapshot.value_of(SEQUENCE) or 0)
+    return int(snapshot.value_of(SEQUENCE_TAG) or 0)
 
 
 @asynccontextmanager

@@ -40,9 +40,11 @@ from swarmlet.outbound.sockets import check_before_proxy
 from swarmlet.outbound.ssh import pin_ssh_server
 
 COMPLETE = "complete"
+"""The tag that marks a restic snapshot as a finished backup."""
 QUICK_TIMEOUT_S = 300.0
 LONG_TIMEOUT_S = 12 * 3600.0
 STALL_TIMEOUT_S = 900.0
+"""A streaming command is aborted if it transfers nothing for this long."""
 CHUNK_BYTES = 256 << 10
 ERROR_BYTES_MAX = 4096
 LISTING_BYTES_MAX = 16 << 20
@@ -54,6 +56,7 @@ SSH_OPTIONS = (
 )
 SSH_LOG = "ssh.log"
 SSH_LOG_LINES = 2
+SHORT_ID_CHARS = 8
 PRIVATE_TMP = "/dev/shm"  # nosec B108 # in memory, and only used through mkdtemp
 RESTIC_UID = 65_522
 """Neither Debian nor systemd assigns this number to an account (https://systemd.io/UIDS-GIDS)."""
@@ -65,7 +68,7 @@ class _InputClosed(Exception):
 
 
 class RepositoryNotFound(BackupFailed):
-    """restic has found no repository. It says the same if it cannot reach the storage."""
+    """restic has found no repository. It reports the same error if it cannot reach the storage."""
 
 
 class Snapshot(NamedTuple):
@@ -88,7 +91,11 @@ class Restic:
     """An opened restic repository. All methods raise `BackupFailed`."""
 
     def __init__(self, access: RepositoryAccess, directory: Path, guard: Guard | None, host_key_alias: str) -> None:
-        """Use `open_restic`. S3 needs a `guard`, and SFTP the server's name in `known_hosts` as `host_key_alias`."""
+        """Prepare restic's environment. Callers use `open_restic` instead.
+
+        An S3 repository needs `guard`, a local proxy that enforces the cluster's rules for outbound connections. An
+        SFTP repository needs `host_key_alias`, the server's name in `known_hosts`.
+        """
         proxy = guard.format_url("socks5") if guard else ""
         variables = {
             "RESTIC_REPOSITORY": access.url,
@@ -105,7 +112,9 @@ class Restic:
         files["host_key_alias"] = host_key_alias
         self.environment = {name: value for name, value in variables.items() if value}
         self.files = {name: content.rstrip() + "\n" for name, content in files.items() if content}
+        """The contents of the credential files that restic and ssh read, by file name."""
         self.helper_options = ("--cacert=/run/ca",) if access.ca else ()
+        """Extra options for a restic that runs in the sandboxed volume helper, which has `files` under /run."""
         self._access = access
         self._directory = directory
         self._guard = guard
@@ -116,13 +125,13 @@ class Restic:
         try:
             return await self._list_locks()
         except RepositoryNotFound:
-            await self.run("init")  # refuses an existing repository
+            await self.run("init")  # safe even if the storage was only unreachable: it refuses to overwrite
             return []
 
     async def prepare(self) -> None:
         """Create the repository if it is new, and remove the locks that interrupted runs have left."""
         if await self.ensure_exists():
-            await self.run("unlock")  # those that were not refreshed for 30 minutes
+            await self.run("unlock")  # removes the locks that were not refreshed for 30 minutes
             await self._remove_own_locks()
 
     async def list_snapshots(self) -> list[Snapshot]:
@@ -131,7 +140,7 @@ class Restic:
         snapshots = []
         for fields in json.loads(output) or ():
             snapshot = Snapshot(
-                id=fields["id"][:8],
+                id=fields["id"][:SHORT_ID_CHARS],
                 created_at=datetime.fromisoformat(fields["time"]).timestamp(),
                 host=fields.get("hostname", ""),
                 tags=tuple(fields.get("tags") or ()),
@@ -142,7 +151,7 @@ class Restic:
     async def store_stream(self, name: str, host: str, produce: Producer) -> tuple[str, int]:
         """Store a stream as one file, and return the snapshot's id and the size. It is not marked as complete."""
         loop = asyncio.get_running_loop()
-        size_bytes = 0
+        sent_bytes = 0
         snapshot = ""
         stored_bytes = 0
         arguments = ("backup", "--json", "--quiet", "--stdin", f"--stdin-filename={name}", f"--host={host}")
@@ -151,13 +160,13 @@ class Restic:
             stdout = process.stdout
 
             async def write(chunk: bytes) -> None:
-                nonlocal size_bytes
+                nonlocal sent_bytes
                 try:
                     stdin.write(chunk)
                     await stdin.drain()
-                except (ConnectionError, RuntimeError):  # uvloop raises the latter for a closed pipe
+                except (ConnectionError, RuntimeError):  # uvloop raises RuntimeError for a closed pipe
                     raise _InputClosed from None
-                size_bytes += len(chunk)
+                sent_bytes += len(chunk)
                 deadline.reschedule(loop.time() + STALL_TIMEOUT_S)
 
             with suppress(_InputClosed):  # restic's exit status gives the reason
@@ -165,23 +174,23 @@ class Restic:
                 stdin.close()
                 snapshot, stored_bytes = await read_summary(partial(stdout.read, CHUNK_BYTES))
 
-        if not size_bytes:
+        if not sent_bytes:
             raise BackupFailed("the dump is empty")
-        if not snapshot or stored_bytes != size_bytes:
-            raise BackupFailed(f"restic stored {stored_bytes} of {size_bytes} bytes")
-        return snapshot, size_bytes
+        if not snapshot or stored_bytes != sent_bytes:
+            raise BackupFailed(f"restic stored {stored_bytes} of {sent_bytes} bytes")
+        return snapshot, sent_bytes
 
     async def read_stream(self, snapshot: str, name: str, write: Write) -> None:
         """Pass the file that `store_stream` stored to `write`. It is complete only if this returns."""
         loop = asyncio.get_running_loop()
         async with self._start(("dump", "--no-lock", snapshot, f"/{name}"), STALL_TIMEOUT_S) as (process, deadline):
             while chunk := await process.stdout.read(CHUNK_BYTES):
-                deadline.reschedule(None)  # the reader has its own deadline
+                deadline.reschedule(None)  # a slow `write` is not restic's stall, and has its own deadline
                 await write(chunk)
                 deadline.reschedule(loop.time() + STALL_TIMEOUT_S)
 
     async def mark_complete(self, snapshot: str, *tags: str) -> None:
-        """Make a snapshot a backup. This gives it a new id."""
+        """Tag a snapshot as a finished backup. restic gives a snapshot a new id when its tags change."""
         await self.run("tag", *(f"--add={tag}" for tag in (COMPLETE, *tags)), snapshot)
 
     async def check(self) -> None:
@@ -198,14 +207,15 @@ class Restic:
             await self.run("forget", "--quiet", *sorted(snapshots), timeout_s=LONG_TIMEOUT_S)
         try:
             await self.run("prune", "--quiet", timeout_s=LONG_TIMEOUT_S)
-        except BackupFailed:  # repacking needs room, which a full repository gets only this way
+        except BackupFailed:
+            # Repacking needs free space. In a full repository, delete only the packs that are entirely unused.
             await self.run("prune", "--quiet", "--max-repack-size=0", timeout_s=LONG_TIMEOUT_S)
 
     async def run(self, *arguments: str, timeout_s: float = QUICK_TIMEOUT_S) -> bytes:
         """Run a command that takes no input, and return its output."""
         async with self._start(arguments, timeout_s) as (process, _):
             output = await _read_bounded(process.stdout, LISTING_BYTES_MAX)
-        if len(output) >= LISTING_BYTES_MAX:  # a part of a listing must not pass for all of it
+        if len(output) >= LISTING_BYTES_MAX:  # a truncated listing must not be taken as complete
             raise BackupFailed(f"the output of restic {arguments[0]} has more than {LISTING_BYTES_MAX} bytes")
         return output
 
@@ -220,23 +230,28 @@ class Restic:
             raise BackupFailed(self._redact(self._add_connection_failure(str(error)))) from None
 
     def _add_connection_failure(self, message: str) -> str:
-        """Add why the guard could not connect. restic knows only that it has not."""
+        """Prefix a message with the reason why the outbound proxy could not connect, which restic does not learn."""
         if self._guard is None or self._guard.failure is None:
             return message
         return f"the server cannot be used, because {self._guard.failure}. {message}"
 
     def _redact(self, message: str) -> str:
+        """Remove the repository's credentials from a message."""
         access = self._access
-        # The URL of a repository on a node has a token, which restic may also quote by itself.
+        # The URL of a repository on a node contains a token, which restic may also quote outside the URL.
         return Redactor([access.password, access.secret_key, *list_credentials(access.url)]).redact(message)
 
     async def _list_locks(self) -> list[str]:
         return (await self.run("list", "locks", "--no-lock", "--quiet")).decode().split()
 
     async def _remove_own_locks(self) -> None:
-        """Remove this host's locks. restic judges them by process id, which means nothing across reboots and jails."""
+        """Remove the locks that this host's interrupted runs have left. Raises if another host holds a lock.
+
+        restic detects stale locks by process id, which is meaningless across reboots and PID namespaces.
+        """
         locks = (await self._list_locks())[:LOCKS_INSPECTED_MAX]
-        # Nodes refuse a former writer. On S3 or SFTP one may still be running on another host.
+        # A node that stores a repository (`rest:`) rejects writes from earlier runs, so all its locks are stale.
+        # On S3 or SFTP, an earlier run may still be writing from another host.
         if not self._access.url.startswith("rest:"):
             for lock in locks:
                 details = json.loads(await self.run("cat", "lock", "--no-lock", "--quiet", lock))
@@ -248,11 +263,13 @@ class Restic:
         if locks:
             await self.run("unlock", "--remove-all")
 
-    def _confinement(self) -> list[str]:
-        """Return the commands that start restic with no more than it needs."""
+    def _build_sandbox_prefix(self) -> list[str]:
+        """Return the command prefix that restricts restic's privileges, and kills restic if the agent dies."""
         setpriv = ["setpriv", "--pdeathsig", "KILL", "--no-new-privs"]
         if not self._access.url.startswith("rest:"):
             return setpriv
+
+        # Another node controls the files of a `rest:` repository, so read them without root and with limited memory.
         if os.geteuid() == 0:
             setpriv += [f"--reuid={RESTIC_UID}", f"--regid={RESTIC_UID}", "--clear-groups"]
         memory_bytes = max(MEMORY_BYTES_MIN, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2)
@@ -260,17 +277,18 @@ class Restic:
         return ["choom", "-n", "1000", "--", "prlimit", f"--data={memory_bytes}", *setpriv]
 
     def _options(self) -> list[str]:
+        """Return restic's global options, including the CA file for S3 and the ssh command for SFTP."""
         access = self._access
         directory = self._directory
         options = ["--no-cache"]
         if access.ca:
             options.append(f"--cacert={directory}/ca")
         if access.url.startswith("sftp://"):
-            keys = f"-i {directory}/ssh_key -o UserKnownHostsFile={directory}/known_hosts"
-            keys += f" -o HostKeyAlias={self._host_key_alias}"
-            keys += f" -E {directory}/{SSH_LOG}"  # restic may exit before it has passed on ssh's stderr
+            ssh_arguments = f"-i {directory}/ssh_key -o UserKnownHostsFile={directory}/known_hosts"
+            ssh_arguments += f" -o HostKeyAlias={self._host_key_alias}"
+            ssh_arguments += f" -E {directory}/{SSH_LOG}"  # restic may exit before it has passed on ssh's stderr
             server = access.url.removeprefix("sftp://").partition("/")[0]
-            options.append(f"--option=sftp.command=ssh {SSH_OPTIONS} {keys} -s ssh://{server} sftp")
+            options.append(f"--option=sftp.command=ssh {SSH_OPTIONS} {ssh_arguments} -s ssh://{server} sftp")
         return options
 
     def _take_ssh_errors(self) -> bytes:
@@ -291,20 +309,20 @@ class Restic:
         if shutil.which("restic") is None:
             raise BackupFailed("restic is not installed: run 'apt-get install restic' on every node")
 
-        self._take_ssh_errors()  # of an earlier command
-        argv = (*self._confinement(), "restic", *self._options(), *arguments)
+        self._take_ssh_errors()  # discard the log of an earlier command
+        argv = (*self._build_sandbox_prefix(), "restic", *self._options(), *arguments)
         environment = {"PATH": os.environ.get("PATH", os.defpath), **self.environment}
         async with start_child(argv, env=environment, stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
-            errors = asyncio.create_task(_read_bounded(process.stderr, ERROR_BYTES_MAX))
+            stderr_reader = asyncio.create_task(_read_bounded(process.stderr, ERROR_BYTES_MAX))
             try:
                 async with asyncio.timeout(timeout_s) as deadline:
                     yield process, deadline
                     if status := await process.wait():
-                        raise self._build_failure(command, status, await errors)
+                        raise self._build_failure(command, status, await stderr_reader)
             except TimeoutError:
                 raise BackupFailed(f"{command} made no progress for {timeout_s:g} s") from None
             finally:
-                errors.cancel()
+                stderr_reader.cancel()
 
     def _build_failure(self, command: str, status: int, error_output: bytes) -> BackupFailed:
         """Build the error for a restic that has failed, without credentials."""
@@ -312,12 +330,12 @@ class Restic:
         final_lines = [line for line in lines if RETRY_NOTICE not in line] or lines
         words = " ".join(final_lines).split()
         cause = self._add_connection_failure(" ".join(words) or f"exit status {status}")
-        kind = RepositoryNotFound if MISSING_REPOSITORY in cause else BackupFailed
-        return kind(f"{command} failed: {escape_unprintable(self._redact(cause))}")
+        error_class = RepositoryNotFound if MISSING_REPOSITORY in cause else BackupFailed
+        return error_class(f"{command} failed: {escape_unprintable(self._redact(cause))}")
 
 
 def locate(access: RepositoryAccess, path: str) -> RepositoryAccess:
-    """Return the access to the restic repository at a path within an S3, SFTP or local repository."""
+    """Return a copy of `access` whose URL names the restic repository at `path` within the backup repository."""
     return access.model_copy(update={"url": f"{access.url}/{path}"})
 
 
@@ -348,16 +366,20 @@ async def open_restic(outbound: OutboundRules, access: RepositoryAccess) -> Asyn
 
 
 async def _start_s3_guard(outbound: OutboundRules, url: str, cleanup: AsyncExitStack) -> Guard:
+    """Start the local proxy that enforces the outbound rules for restic's connections to an S3 server."""
     location = url.removeprefix("s3:")
     server = URL(location if "://" in location else f"https://{location}")
-    # Go sends no request for `localhost` or a loopback address to a proxy, so the guard would not see those.
+    # Go programs such as restic bypass the proxy for `localhost` and loopback addresses, so check the server here too.
     host = "127.0.0.1" if server.host == "localhost" else server.host or ""
     await check_before_proxy(outbound, server.with_host(host))
     return await cleanup.enter_async_context(open_guard(outbound, server.scheme))
 
 
 async def _pin_sftp_server(outbound: OutboundRules, url: str) -> tuple[str, str]:
-    """Return an SFTP URL with its server's checked address, and the server's name in `known_hosts`."""
+    """Resolve an SFTP server's name to an address that the outbound rules allow.
+
+    Returns the URL with that address, and the server's name in `known_hosts`. Other URLs are returned unchanged.
+    """
     if not url.startswith("sftp://"):
         return url, ""
     authority, _, path = url.removeprefix("sftp://").partition("/")
@@ -368,6 +390,7 @@ async def _pin_sftp_server(outbound: OutboundRules, url: str) -> tuple[str, str]
 
 async def read_summary(read: Callable[[], Awaitable[bytes]]) -> tuple[str, int]:
     """Read the output of `restic backup --json`, and return the snapshot's id, if there is one, and its size."""
+    # The summary is at the end of the output, after any number of progress lines.
     tail = b""
     while chunk := await asyncio.wait_for(read(), STALL_TIMEOUT_S):
         tail = (tail + chunk)[-ERROR_BYTES_MAX:]

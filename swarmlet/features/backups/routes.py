@@ -75,7 +75,7 @@ from swarmlet.workloads.controllers.nodes.commands import find_stored_node
 
 REPOSITORIES_MAX = 16
 PASSWORD_CHARACTERS_MIN = 32
-"""A worker could test guesses of the main password against its volume's, which is derived from it."""
+"""The main password must resist offline guessing, since worker nodes receive passwords that are derived from it."""
 CHECK_TIMEOUT_S = 45.0
 URL_FORMS = f"s3:HOST/BUCKET, s3:http://HOST:PORT/BUCKET, sftp://USER@HOST//PATH, /PATH or {NODES_URL}"
 routes = Routes()
@@ -96,6 +96,7 @@ def get_volume_backups(snapshot: ClusterSnapshot, call: Call) -> VolumeBackupsVi
     """List a volume's backups."""
     state = snapshot.state
     name = call.path["volume"]
+    # The record of a removed volume remains, so that its backups can still be listed.
     if name in state.volumes or name not in records_of(state):
         volume = require_volume(state, name)
         record = record_of(state, volume) or VolumeBackups(name=name, stack=volume.stack, created_at=0)
@@ -105,21 +106,23 @@ def get_volume_backups(snapshot: ClusterSnapshot, call: Call) -> VolumeBackupsVi
 
 
 def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list[BackupProblem]) -> VolumeBackupsView:
+    """Build the API view of one volume's backups. The volume itself may have been removed."""
     stored = snapshot.state.volumes.get(record.name)
     volume = stored.value if stored and stored.value.stack == record.stack else None
     own_problems = [problem for problem in problems if problem.is_about(record.stack, record.name)]
     usage = snapshot.volume_relations.usage
     newest = volume and record.newest_of(volume.id)
-    members = find_members(snapshot.state, volume, usage) if volume else []
+    group_volumes = find_members(snapshot.state, volume, usage) if volume else []
+    # List the data that the newest backup lacks: unmanaged volumes, and volumes that joined the group after it.
     uncovered = list_uncovered_data(snapshot.state, usage, volume) if volume else []
     if newest:
-        for member in find_left_out(snapshot.state, newest, members):
+        for member in find_left_out(snapshot.state, newest, group_volumes):
             uncovered.append(member.name)
     latest = record.latest_for(volume.id if volume else None)
     test = record.last_test_of(volume.id) if volume else latest and record.last_test_of(record.owner_of(latest))
 
-    # The first state that holds is shown.
-    states = {
+    # The view shows the first state whose condition is true.
+    condition_by_state = {
         "restoring": record.pending_restore or record.restore_operation,
         "running": record.run,
         "requested": record.request,
@@ -132,6 +135,7 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
         "ok": newest,
     }
 
+    # Report whether the cluster state has been saved since the newest backup, into that backup's repository.
     repository = repositories_of(snapshot.state).get(record.backups[-1].repository) if record.backups else None
     cluster_state = "saved"
     if repository and repository.value.state_outdated_at:
@@ -140,14 +144,14 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
     return VolumeBackupsView.from_sources(
         record,
         cluster_state=cluster_state,
-        group=[member.name for member in members] or [record.name],
+        group=[member.name for member in group_volumes] or [record.name],
         uncovered=uncovered,
         latest=latest.id if latest else "",
         unrelated=[backup.id for backup in record.backups if volume and record.owner_of(backup) != volume.id],
         missing=list(record.missing),
         volume=record.name,
         schedule=volume.options.backup.schedule if volume and volume.options.backup else "",
-        state=next((state for state, holds in states.items() if holds), "none"),
+        state=next((state for state, applies in condition_by_state.items() if applies), "none"),
         problem="; ".join(problem.message for problem in own_problems),
         backups=[build_backup_view(snapshot, backup) for backup in record.backups],
         last_test=test and RestoreTestView.from_sources(test),
@@ -173,12 +177,12 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
     await call.catch_up()
     name = call.path["volume"]
     request = call.body
-    started: dict[str, str] = {}
+    reply_fields: dict[str, str] = {}
 
     def build(state: ClusterState) -> Transaction:
         node = find_stored_node(state, request.node).value.id if request.node else NO_NODE
         inputs = call.agent.take_snapshot().reconcile_input
-        backup = require_backup(state, name, request.backup)[1]
+        _, backup = require_backup(state, name, request.backup)
         if request.name:
             restore = build_restore_as(inputs, name, backup.id, request.name, node)
             stack = restore.operation.stack
@@ -186,11 +190,11 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
                 raise web.HTTPForbidden(text=f"choose a name that begins with '{stack}_' and has no '~'")
         else:
             restore = build_backup_restore(inputs, name, backup.id, node)
-        started.update(operation=restore.operation.id, backup=backup.id)
+        reply_fields.update(operation=restore.operation.id, backup=backup.id)
         return restore.transaction
 
     await call.commit(build)
-    return BackupRestoreReply(revision=call.revision, **started)
+    return BackupRestoreReply(revision=call.revision, **reply_fields)
 
 
 @routes.handle(endpoints.TEST_BACKUP)
@@ -198,10 +202,10 @@ async def request_test(call: Call[BackupTestRequest]) -> WriteReply:
     """Restore a backup into an isolated copy of its stack, and start the services that use it there."""
     await call.catch_up()
     name = call.path["volume"]
-    chosen = call.body
+    request = call.body
 
     def build(state: ClusterState) -> Transaction:
-        return build_test_request(call.agent.take_snapshot().reconcile_input, name, chosen.backup)
+        return build_test_request(call.agent.take_snapshot().reconcile_input, name, request.backup)
 
     return await call.commit(build)
 
@@ -226,13 +230,14 @@ async def download_backup(call: Call[BackupDownloadRequest]) -> web.Response:
     name = call.path["volume"]
     await call.catch_up()
     state = call.state
-    chosen = call.body
-    record, backup = require_backup(state, name, chosen.backup)
+    request = call.body
+    record, backup = require_backup(state, name, request.backup)
     check_readable(agent.take_snapshot().reconcile_input, name, backup)
 
-    if backup.method.is_dump and chosen.path:
+    if backup.method.is_dump and request.path:
         raise web.HTTPBadRequest(text=f"backup {backup.id} is a dump, which has no paths: download all of it")
-    path = DUMP_FILE if backup.method.is_dump else f"data{normpath('/' + chosen.path.lstrip('/'))}".rstrip("/")
+    # A snapshot holds either one dump file, or the volume's files under /data. `normpath` removes any `..`.
+    path = DUMP_FILE if backup.method.is_dump else f"data{normpath('/' + request.path.lstrip('/'))}".rstrip("/")
     access = decrypt_access(state, agent.vault, require_repository(state, backup.repository).value)
 
     async def send(client: Channel) -> None:
@@ -281,24 +286,32 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         former_password = decrypt_access(state, agent.vault, stored.value).password if stored and is_readable else ""
         if stored is None and len(repositories_of(state)) >= REPOSITORIES_MAX:
             raise refuse(name, f"there are {REPOSITORIES_MAX} repositories already: remove one")
-        is_used = bool(stored and has_backups(state, name))
-        if is_used:
+
+        # A repository that holds backups must keep its password, and may move only to S3 or SFTP.
+        holds_backups = bool(stored and has_backups(state, name))
+        if holds_backups:
             if former_password and requested.password not in ("", former_password):
                 raise refuse(name, f"the backups in repository {name} need its present password: use another name")
             if stored and requested.url != stored.value.url and not requested.url.startswith(("s3:", "sftp:")):
                 raise refuse(name, f"repository {name} has backups at {stored.value.url}: use another name")
 
+        # Try the credentials before storing them.
         access = requested.model_copy(update={"password": requested.password or former_password or generated_password})
-        is_exported = bool(requested.password or (former_password and stored and stored.value.is_password_exported))
+        is_password_known_to_user = bool(
+            requested.password or (former_password and stored and stored.value.is_password_exported)
+        )
         outbound = call.agent.outbound
         is_single_node = len(state.nodes) == 1
-        has_states = not call.is_dry_run and await _check_access(outbound, access, is_single_node=is_single_node)
+        holds_saved_states = not call.is_dry_run and await _check_access(
+            outbound, access, is_single_node=is_single_node
+        )
 
-        # The states in a new location are another cluster's, unless this one's backups were moved there.
-        is_known = stored is not None and (is_used or stored.value.url == access.url)
-        is_read_only = stored.value.is_read_only if stored and is_known else has_states
+        # Saved cluster states in a new location belong to another cluster, so the repository becomes read-only. That
+        # does not apply if this repository already holds backups, which were then moved to the new location.
+        is_own_location = stored is not None and (holds_backups or stored.value.url == access.url)
+        is_read_only = stored.value.is_read_only if stored and is_own_location else holds_saved_states
         return build_repository(
-            state, agent.vault, name, access, is_password_exported=is_exported, is_read_only=is_read_only
+            state, agent.vault, name, access, is_password_exported=is_password_known_to_user, is_read_only=is_read_only
         )
 
     await call.catch_up()
@@ -314,7 +327,7 @@ async def _check_access(outbound: OutboundRules, access: RepositoryAccess, *, is
     if access.url.startswith("/") and not await asyncio.to_thread(strict_paths.is_dir, Path(access.url)):
         if is_single_node:
             raise BackupFailed(f"{access.url} is not a directory on the node: mount its disk, or create it")
-        return False  # only the nodes with data need it
+        return False  # the directory must exist only on the nodes whose volumes are backed up
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S), open_restic(outbound, locate(access, STATE_PATH)) as restic:
             await restic.ensure_exists()

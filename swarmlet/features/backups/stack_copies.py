@@ -53,7 +53,7 @@ class SourceCluster(NamedTuple):
         return self.vault.load_envelope(self.state, stored.value)
 
     def build_isolation(self, request: "CopyRequest") -> Isolation:
-        """Return the mapping from the decrypted services of a stack to its copy."""
+        """Return the `Isolation` that rewrites a stack's services and names for the requested copy."""
         clone = request.clone and decrypt_restrictions(self.state, self.vault, request.clone)
         return Isolation(self.state, request.stack, request.name, request.replicas, clone)
 
@@ -78,19 +78,22 @@ class SnapshotSource(NamedTuple):
 
 
 class CopyRequest(NamedTuple):
-    """What to copy, and under which name."""
+    """The description of an isolated copy of a stack: its source, its name, its services and its data."""
 
     stack: StackName
+    """The original stack."""
     name: StackName
+    """The name of the copy."""
     backups: Mapping[str, Backup]
-    """By the name of the original volume. Volumes with neither a backup nor a snapshot start empty."""
+    """The backups to restore, by original volume name. Volumes with neither a backup nor a snapshot start empty."""
     services: Collection[str] | None = None
-    """None copies all."""
+    """The names of the services to copy. None copies all services."""
     replicas: Collection[Replica] = ()
     starts: bool = True
+    """Whether the copied services are started."""
     snapshots: Mapping[str, SnapshotSource] = {}
     specs: Mapping[str, ServiceSpec] | None = None
-    """The stored specs to copy, if not the present ones."""
+    """The stored service specs to copy. None copies the stack's current specs."""
     clone: Clone | None = None
     release: Release = ANONYMOUS_RELEASE
 
@@ -99,25 +102,26 @@ class StackCopier:
     """Builds the transactions that deploy copies. Its methods raise `AdmissionError` or `BackupFailed`."""
 
     def __init__(self, inputs: ReconcileInput, vault: Vault, key: StateKey | None, context: AdmissionContext) -> None:
-        """Without a key (dry run), private fields stay plaintext."""
+        """Create a copier. `key` encrypts the copy's private fields; a dry run passes None to keep them plaintext."""
         self._inputs = inputs
         self._vault = vault
         self._key = key
         self._context = context
 
     def build_test(self, stored: Versioned[RestoreTestRun]) -> Transaction:
-        """Begin a test restore, with the services that its stack has now."""
+        """Begin a test restore: deploy a copy of the stack's current services on the backups under test."""
         state = self._inputs.state
         test = stored.value
-        tested = find_set(state, test.stack, test.set_id)
-        if not tested:
+        tested_backups = find_set(state, test.stack, test.set_id)
+        if not tested_backups:
             raise BackupFailed("the backup was removed")
-        for backup in tested.values():
+        for backup in tested_backups.values():
             if backup.warning and not backup.size_bytes:
                 raise BackupFailed(backup.warning)
 
+        # The test starts the stack's running services that write to the tested volumes.
         writers = {}
-        for name in tested:
+        for name in tested_backups:
             if name in state.volumes:
                 for writer in find_writers(state, state.volumes[name].value):
                     writers[writer.service.id] = writer.service
@@ -125,21 +129,24 @@ class StackCopier:
         for service in writers.values():
             if service.stack == test.stack and service.spec.job is None:
                 servers.append(service)
-        started = []
+        services_to_start = []
         if test.mode is RestoreTestMode.START:
-            started = [service for service in servers if service.spec.replicas and not service.is_stopped]
+            services_to_start = [service for service in servers if service.spec.replicas and not service.is_stopped]
         # A dump needs its service to load it, even if the test starts none.
-        loaders = servers if any(backup.method.is_dump for backup in tested.values()) else []
-        services = select_services(state, test.stack, [service.id for service in started or loaders])
+        dump_loaders = servers if any(backup.method.is_dump for backup in tested_backups.values()) else []
+        services = select_services(state, test.stack, [service.id for service in services_to_start or dump_loaders])
 
-        replicas = VolumeUsage(state).group_of(volumes=tested).replicas
-        backups = dict(find_newest_backups(state, test.stack)) if started else {}
-        backups.update(tested)
-        request = CopyRequest(test.stack, test.name, backups, services, replicas, starts=bool(started))
-        copy = self.build_copy(SourceCluster(state, self._vault), request, required=tested)
-        ids = tuple(service_id(test.name, service.spec.name) for service in started)
+        # The started services may need other volumes too, which are filled from their newest backups.
+        replicas = VolumeUsage(state).group_of(volumes=tested_backups).replicas
+        backups = dict(find_newest_backups(state, test.stack)) if services_to_start else {}
+        backups.update(tested_backups)
+        request = CopyRequest(test.stack, test.name, backups, services, replicas, starts=bool(services_to_start))
+        copy = self.build_copy(SourceCluster(state, self._vault), request, required=tested_backups)
+        started_service_ids = tuple(service_id(test.name, service.spec.name) for service in services_to_start)
         return copy.merge(
-            stored.build_update(step=RestoreTestStep.RESTORING, step_since=self._inputs.now, services=ids)
+            stored.build_update(
+                step=RestoreTestStep.RESTORING, step_since=self._inputs.now, services=started_service_ids
+            )
         )
 
     def build_copy(self, source: SourceCluster, request: CopyRequest, required: Collection[str] = ()) -> Transaction:
@@ -152,20 +159,21 @@ class StackCopier:
         isolation = source.build_isolation(request)
         specs = source.decrypt_services(request.stack, request.specs)
         selected_names = specs if request.services is None else request.services
-        copies = isolation.isolate({service: specs[service] for service in selected_names})
-        check_names_are_free(state, name, copies)
+        copied_specs = isolation.isolate({service: specs[service] for service in selected_names})
+        check_names_are_free(state, name, copied_specs)
 
-        mapping = {volume: CopiedVolume(isolation.names.rename(volume)) for volume in required}
-        filled = {*request.backups, *request.snapshots}
-        for volume, copy in isolation.map_volumes(specs, copies):
-            if volume in filled:
-                mapping[volume] = copy
+        # Determine the volumes to fill, and their names in the copy.
+        copy_by_original = {volume: CopiedVolume(isolation.names.rename(volume)) for volume in required}
+        volumes_with_source = {*request.backups, *request.snapshots}
+        for volume, copy in isolation.map_volumes(specs, copied_specs):
+            if volume in volumes_with_source:
+                copy_by_original[volume] = copy
 
-        deploy = self._build_deploy(source, request, copies) if copies else Transaction((), ())
-        limited = set[str]()
-        for spec in copies.values():
-            limited.update(spec.volume_options)
-        restores = merge_all(self._build_restores(source, request, mapping, limited, deploy))
+        deploy = self._build_deploy(source, request, copied_specs) if copied_specs else Transaction((), ())
+        size_limited_volumes = set[str]()
+        for spec in copied_specs.values():
+            size_limited_volumes.update(spec.volume_options)
+        restores = merge_all(self._build_restores(source, request, copy_by_original, size_limited_volumes, deploy))
         return replace(deploy.merge(restores), reason=f"restore a copy of stack {request.stack} as {name}")
 
     def build_update(self, source: SourceCluster, request: CopyRequest) -> Transaction:
@@ -179,25 +187,27 @@ class StackCopier:
         return self._build_deploy(source, request, copies)
 
     def _build_deploy(
-        self, source: SourceCluster, request: CopyRequest, copies: Mapping[str, ServiceSpec]
+        self, source: SourceCluster, request: CopyRequest, copied_specs: Mapping[str, ServiceSpec]
     ) -> Transaction:
+        """Build the transaction that deploys the copied services, with their own copies of the secrets and configs."""
         state = self._inputs.state
         now = self._inputs.now
         writes = SecretWrites(state, self._vault, now)
         services = {}
 
-        def store(kind: SecretKind, name: str, value: str) -> str:
+        def copy_secret(kind: SecretKind, name: str, value: str) -> str:
+            """Store the source cluster's value under the copy's secret name, and return the new value's id."""
             return value and writes.set(Secret(kind=kind, name=name), source.load_envelope(value))
 
-        for name, spec in copies.items():
+        for name, spec in copied_specs.items():
             files = []
             for file in spec.template.files:
-                files.append(file.with_secret_reference(file.source, store(file.kind, file.source, file.value)))
+                files.append(file.with_secret_reference(file.source, copy_secret(file.kind, file.source, file.value)))
             mounts = []
             for mount in spec.template.mounts:
-                seed_value = store(SecretKind.CONFIG, mount.seed, mount.seed_value)
+                seed_value = copy_secret(SecretKind.CONFIG, mount.seed, mount.seed_value)
                 mounts.append(mount.model_copy(update={"seed_value": seed_value}))
-            # Production may preempt a test or a clone, and never the other way round.
+            # A test restore or a clone gets the lowest priority, so that it can never preempt a production service.
             priority = -PRIORITY_MAX if self._context.is_copy else 0
             services[name] = spec.with_files(files).with_mounts(mounts).model_copy(update={"priority": priority})
 
@@ -209,105 +219,120 @@ class StackCopier:
         self,
         source: SourceCluster,
         request: CopyRequest,
-        mapping: Mapping[str, CopiedVolume],
-        limited: Collection[str],
+        copy_by_original: Mapping[str, CopiedVolume],
+        size_limited_volumes: Collection[str],
         deploy: Transaction,
     ) -> Iterator[Transaction]:
-        """Yield one operation for each placement group of the copy. `limited` has its volumes with a size limit."""
+        """Yield the operations that create and fill the copy's volumes, one for each group that must share a node."""
         inputs = self._inputs
-        volumes = dict[str, tuple[str, Volume]]()
-        for original, copy in mapping.items():
+        # Define the copy's volumes. Each entry maps the new name to the original's name and the new volume.
+        new_volumes = dict[str, tuple[str, Volume]]()
+        for original, copy in copy_by_original.items():
             is_backup = original in request.backups
             if is_backup:
                 check_readable(inputs, original, request.backups[original])
-            if copy.name in volumes:
-                raise BackupFailed(f"volumes {original} and {volumes[copy.name][0]} would have one name in a copy")
-            restored_class = VolumeClass.BTRFS if copy.name in limited else VolumeClass.LOCAL
+            if copy.name in new_volumes:
+                raise BackupFailed(f"volumes {original} and {new_volumes[copy.name][0]} would have one name in a copy")
+            restored_class = VolumeClass.BTRFS if copy.name in size_limited_volumes else VolumeClass.LOCAL
             fields = {
                 "service": copy.service,
                 "target": copy.target,
                 "slot": int(bool(copy.service)),
                 "is_external": False,
-                # A snapshot is instant only within btrfs.
+                # A copy from a snapshot keeps the original's class, since copying a snapshot is instant only within
+                # btrfs.
                 "volume_class": restored_class if is_backup else inputs.state.volumes[original].value.volume_class,
             }
-            volumes[copy.name] = original, new_volume(inputs, copy.name, request.name).model_copy(update=fields)
+            new_volumes[copy.name] = original, new_volume(inputs, copy.name, request.name).model_copy(update=fields)
 
-        # Find the groups in the state that the copy would lead to.
+        # Placement groups depend on the copy's services, so compute them on the state as it will be after the deploy.
         steps = [deploy]
-        for _, volume in volumes.values():
+        for _, volume in new_volumes.values():
             steps.append(build_write(volume, None))
         planned = merge_all(steps)
-        after = replace(inputs, state=inputs.state.after(planned))
-        usage = VolumeUsage(after.state)
+        planned_inputs = replace(inputs, state=inputs.state.after(planned))
+        usage = VolumeUsage(planned_inputs.state)
 
-        while volumes:
-            group = usage.group_of(volumes=[next(iter(volumes))])
-            members = {}
+        # Take the volumes out group by group, and start one restore operation for each group.
+        while new_volumes:
+            group = usage.group_of(volumes=[next(iter(new_volumes))])
+            copies_in_group = {}
             for name in group.volumes:
-                if name in volumes:
-                    original, volume = volumes.pop(name)
-                    members[original] = volume
+                if name in new_volumes:
+                    original, volume = new_volumes.pop(name)
+                    copies_in_group[original] = volume
 
             if request.snapshots:
-                restore_from = self._describe_snapshots(request, members)
+                restore_from = self._build_snapshot_source(request, copies_in_group)
                 node = restore_from.node
             else:
-                restore_from = self._describe_source(source, request, members)
-                node = self._choose_node(after, group, members)
-            created = [volume.model_copy(update={"node": node}) for volume in members.values()]
+                restore_from = self._build_backup_source(source, request, copies_in_group)
+                node = self._choose_node(planned_inputs, group, copies_in_group)
+            created = [volume.model_copy(update={"node": node}) for volume in copies_in_group.values()]
             fields = {"target": node, "restore_from": restore_from}
             yield start_operation(inputs.state, OperationKind.RESTORE, created, inputs.now, **fields).transaction
 
-    def _choose_node(self, after: ReconcileInput, group: PlacementGroup, members: Mapping[str, Volume]) -> NodeId:
-        """Choose the node with the fewest volumes, unless the original's has files or images that others may lack."""
-        state = after.state
-        original = after.state.volumes.get(next(iter(members)))
-        is_tied = False
+    def _choose_node(
+        self, planned_inputs: ReconcileInput, group: PlacementGroup, copies: Mapping[str, Volume]
+    ) -> NodeId:
+        """Choose the node for a group of the copy's volumes. `copies` is keyed by the names of the original volumes.
+
+        The node with the fewest volumes is chosen, unless the services may depend on the original's node.
+        """
+        state = planned_inputs.state
+        original = planned_inputs.state.volumes.get(next(iter(copies)))
+        # Host paths, and images that are not pinned by digest, may exist only on the original's node.
+        may_need_original_node = False
         for service in group.services:
             template = state.services[service].value.spec.template
             has_host_files = any(mount.kind is MountKind.BIND for mount in template.mounts)
             has_digest = "@" in template.image
             if has_host_files or not has_digest:
-                is_tied = True
+                may_need_original_node = True
 
-        refusals = find_refusals(after, group)
-        home = original.value.node if original else NO_NODE
-        # The copy may lack the services whose constraints keep the data from a node.
-        owners = VolumeUsage(state).group_of(volumes=members)
+        refusals = find_refusals(planned_inputs, group)
+        original_node = original.value.node if original else NO_NODE
+        # The original's placement constraints apply to its data, even if the copy omits the services that declare them.
+        original_group = VolumeUsage(state).group_of(volumes=copies)
         for node in refusals:
-            if not may_hold_data(after, owners, node):
+            if not may_hold_data(planned_inputs, original_group, node):
                 refusals[node] = "is excluded by the constraints of the original"
 
-        is_usable = is_available(after, home) and not refusals[home]
-        return home if is_tied and is_usable else choose_node(after, list(members.values()), refusals, NO_NODE)
+        is_usable = is_available(planned_inputs, original_node) and not refusals[original_node]
+        return (
+            original_node
+            if may_need_original_node and is_usable
+            else choose_node(planned_inputs, list(copies.values()), refusals, NO_NODE)
+        )
 
-    def _describe_snapshots(self, request: CopyRequest, members: Mapping[str, Volume]) -> RestoreSource:
-        node, *others = {request.snapshots[original].node for original in members}
-        if others:
-            raise refuse(request.name, f"the data of {', '.join(members)} is on several nodes: move it together first")
+    def _build_snapshot_source(self, request: CopyRequest, copies: Mapping[str, Volume]) -> RestoreSource:
+        """Return the source for filling a group of the copy's volumes from snapshots, which must be on one node."""
+        node, *other_nodes = {request.snapshots[original].node for original in copies}
+        if other_nodes:
+            raise refuse(request.name, f"the data of {', '.join(copies)} is on several nodes: move it together first")
 
         names = {}
         origins = {}
-        for original, volume in members.items():
+        for original, volume in copies.items():
             names[volume.name] = request.snapshots[original].name
             origins[volume.name] = self._inputs.state.volumes[original].value.ref
         return RestoreSource(kind=RestoreSourceKind.SNAPSHOT, node=node, names=names, origins=origins)
 
-    def _describe_source(
-        self, source: SourceCluster, request: CopyRequest, members: Mapping[str, Volume]
+    def _build_backup_source(
+        self, source: SourceCluster, request: CopyRequest, copies: Mapping[str, Volume]
     ) -> RestoreSource:
+        """Return the source for filling a group of the copy's volumes from backups."""
         backup_ids = {}
         records = {}
         policies = {}
-        for original, volume in members.items():
+        for original, volume in copies.items():
             backup = request.backups[original]
             backup_ids[volume.name] = backup.id
             records[volume.name] = original
             if backup.method.is_dump and original in source.state.volumes:
                 policies[volume.name] = policy_of(source.state.volumes[original].value)
 
-        # The policies are encrypted for the original stack, and the copy needs them under its own name.
+        # Loading a dump needs the backup policy. It is encrypted for the original stack, so re-encrypt it for the copy.
         policies = decrypt_texts(policies, request.stack, partial(decrypt_text, source.state, source.vault))
         key = self._key
         encrypt = partial(encrypt_text, self._inputs.state, self._vault, key, request.name) if key else str
@@ -328,7 +353,7 @@ def find_newest_backups(state: ClusterState, stack: StackName, until: float = in
         if volume.stack == stack and (record := record_of(state, volume)):
             backups_by_volume[volume.name] = record.backups_of(volume.id)
 
-    # A set is one instant of several volumes, so it is taken whole or not at all.
+    # Backups that were taken together (a set) are consistent only as a whole, so skip a set if any part is too late.
     later_sets = set()
     for backups in backups_by_volume.values():
         for backup in backups:

@@ -33,7 +33,7 @@ from swarmlet.features.backups.core.recovery import (
     build_pending_restore,
     build_volume_import,
     choose_repository,
-    describe_doubt,
+    describe_suspect_backup,
     find_stack_volumes,
     select_saved_records,
 )
@@ -76,10 +76,12 @@ class SavedStack(NamedTuple):
     cluster: SourceCluster
     saved_at: float
     volumes: list[tuple[Volume, list[Backup]]]
-    """Those that had data, each with its backups in that repository."""
+    """The stack's volumes that had data, each with its usable backups, oldest first."""
 
 
 class _RestoringDeployment(Deployment):
+    """A deploy whose transaction also marks the stack's volumes for a restore from `backups`."""
+
     backups: dict[str, Backup]
 
     @override
@@ -89,10 +91,10 @@ class _RestoringDeployment(Deployment):
 
     @override
     def _build_restore_changes(self, state: ClusterState) -> Transaction:
-        step = Transaction((), ())
+        transaction = Transaction((), ())
         for name, backup in self.backups.items():
-            step = step.merge(build_pending_restore(state, name, backup))
-        return step
+            transaction = transaction.merge(build_pending_restore(state, name, backup))
+        return transaction
 
 
 async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestoreReply:
@@ -104,36 +106,41 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
     if request.name:
         return await _restore_copy(call, saved_stack, stack, StackName(request.name))
 
-    saved = saved_stack.cluster
+    saved_cluster = saved_stack.cluster
     volumes = saved_stack.volumes
     specs = saved_stack.cluster.decrypt_services(stack)
-    files = {}
+    # Collect the secrets and configs that the services mount. A file with a `path` is an uploaded bundle instead.
+    files_by_secret_id = {}
     for spec in specs.values():
         for file in spec.template.files:
             if not file.path:
-                files[file.secret_id] = file
+                files_by_secret_id[file.secret_id] = file
 
     def build_imports(state: ClusterState) -> Transaction:
+        """Record the stack's volumes and their backups, and create the external secrets that the cluster lacks."""
         now = call.now()
-        step = Transaction((), (), reason=f"prepare the restore of stack {stack}")
+        transaction = Transaction((), (), reason=f"prepare the restore of stack {stack}")
         writes = SecretWrites(state, agent.vault, now)
-        for id_, file in files.items():
-            if file.is_external and id_ not in state.tables[SECRETS].objects:
-                writes.set(Secret(kind=file.kind, name=file.source, stacks=(stack,)), saved.load_envelope(file.value))
+        for secret_id, file in files_by_secret_id.items():
+            if file.is_external and secret_id not in state.tables[SECRETS].objects:
+                writes.set(
+                    Secret(kind=file.kind, name=file.source, stacks=(stack,)), saved_cluster.load_envelope(file.value)
+                )
         for volume, backups in volumes:
-            step = step.merge(build_volume_import(state, volume, backups, now))
-        return writes.merge_into(step)
+            transaction = transaction.merge(build_volume_import(state, volume, backups, now))
+        return writes.merge_into(transaction)
 
     await call.commit(build_imports)
 
+    # Deploy the saved services with the saved values of their own secrets, configs and bundles.
     envelopes = {}
-    for id_, file in files.items():
+    for secret_id, file in files_by_secret_id.items():
         if not file.is_external:
-            envelopes[id_] = saved.load_envelope(file.value)
+            envelopes[secret_id] = saved_cluster.load_envelope(file.value)
     deployment = _RestoringDeployment(agent, call.principal, ParsedStack(stack, specs, (), ()), envelopes, ())
     deployment.saved_bundles = {}
-    for name, value in _find_bundles(saved.state, stack).items():
-        deployment.saved_bundles[name] = saved.vault.load_envelope(saved.state, value)
+    for name, value in _find_bundles(saved_cluster.state, stack).items():
+        deployment.saved_bundles[name] = saved_cluster.vault.load_envelope(saved_cluster.state, value)
     deployment.backups = _select_newest_backups(saved_stack)
     deployment.images.refuses_missing = False
     reply = await deployment.apply(partial(note_for_audit, call.request))
@@ -142,7 +149,7 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
     return StackRestoreReply(
         revision=reply.revision,
         saved_at=saved_stack.saved_at,
-        data_at=_find_data_time(saved_stack),
+        data_at=_find_oldest_backup_time(saved_stack),
         volumes={name: backup.id for name, backup in deployment.backups.items()},
         revisions=reply.revisions,
         warnings=[*_warn_about_backups(saved_stack), *deployment.images.warnings],
@@ -150,6 +157,7 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
 
 
 async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: StackName) -> StackRestoreReply:
+    """Restore a saved stack as an isolated copy under another name, leaving the original stack as it is."""
     agent = call.agent
     if name == stack or is_test_copy(name) or is_rehearsal(name) or name in call.state.clones:
         raise web.HTTPBadRequest(text=f"a copy cannot be named {name}: choose another name")
@@ -172,6 +180,7 @@ async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: S
 
     await call.commit(build)
 
+    # Report the volume operations that this commit has created.
     state = agent.consensus.replica.state
     operation_ids = []
     backup_ids = dict[str, str]()
@@ -183,7 +192,7 @@ async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: S
     return StackRestoreReply(
         revision=call.revision,
         saved_at=saved.saved_at,
-        data_at=_find_data_time(saved),
+        data_at=_find_oldest_backup_time(saved),
         operations=operation_ids,
         volumes=backup_ids,
         revisions={id_: stored.value.revision for id_, stored in services_of_stack(state, name).items()},
@@ -192,9 +201,10 @@ async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: S
 
 
 def _warn_about_backups(saved: SavedStack, *, is_copy: bool = False) -> Iterator[str]:
+    """Yield a warning for each volume whose newest backup is suspect, or that had data but has no backup."""
     for volume, backups in saved.volumes:
-        if backups and (doubt := describe_doubt(volume.name, backups[-1])):
-            yield doubt
+        if backups and (warning := describe_suspect_backup(volume.name, backups[-1])):
+            yield warning
         elif volume.node and not backups:
             policy = volume.options.backup
             place = f" here (its policy names the repository {policy.repository})" if policy else ""
@@ -213,7 +223,8 @@ def _select_newest_backups(saved: SavedStack) -> dict[str, Backup]:
     return newest
 
 
-def _find_data_time(saved: SavedStack) -> float | None:
+def _find_oldest_backup_time(saved: SavedStack) -> float | None:
+    """Return when the oldest of the backups to restore was taken."""
     return min((backups[-1].created_at for _, backups in saved.volumes if backups), default=None)
 
 
@@ -224,35 +235,39 @@ async def _fetch_saved_stack(call: Call, stack: StackName, request: StackRestore
     inputs = agent.take_snapshot().reconcile_input
     repository = require_repository(inputs.state, request.repository or choose_repository(inputs.state, stack)).value
     access = decrypt_access(inputs.state, agent.vault, repository)
-    open_on = partial(open_repository, network, agent.outbound, repository.name, access, STATE_PATH)
+    open_on_node = partial(open_repository, network, agent.outbound, repository.name, access, STATE_PATH)
 
     candidates = []
-    failure = BackupFailed(f"no available node has backups of repository {repository.name}")
-    # A disk from another cluster holds backups that this one does not know yet.
+    last_failure = BackupFailed(f"no available node has backups of repository {repository.name}")
+    # Look for saved states on the nodes known to store this repository. If none is known, try all nodes, since one may
+    # have a disk from another cluster.
     nodes = find_state_nodes(inputs, repository) or [node.id for node in agent.take_snapshot().nodes_up()]
     for node in nodes:
         try:
-            async with open_on(node) as restic:
+            async with open_on_node(node) as restic:
                 candidates.append((await find_state(restic, stack, request.state), node))
         except BackupFailed as error:
-            failure = error
+            last_failure = error
     if not candidates:
-        raise failure
+        raise last_failure
 
+    # Each candidate is a restic snapshot with its node. Load the newest.
     snapshot, node = max(candidates, key=lambda candidate: candidate[0].created_at)
-    async with open_on(node) as restic, fetch_state(restic, snapshot) as file:
-        saved, saved_at = await asyncio.to_thread(_load, file)
+    async with open_on_node(node) as restic, fetch_state(restic, snapshot) as file:
+        saved, saved_at = await asyncio.to_thread(_load_saved_cluster, file)
         await _restore_images(call, saved.state, stack, partial(fetch_images, restic, snapshot))
 
+    # Find the volumes' backups. Unless the user chose an older state, add the backups made after the state was saved.
+    # Unless the user chose a repository either, also add the backups in this cluster's other repositories.
     former_name = find_repository_by_password(saved.state, saved.vault, access, repository.name).name
     records = select_saved_records(saved.state, stack, former_name, repository.name, inputs.state.nodes)
     if not request.state:
         records = await add_unrecorded_backups(
             records,
             repository.name,
-            [holder for _, holder in candidates],
-            lambda record, holder: open_volume_repository(
-                network, agent.outbound, access, record, repository.name, holder
+            [storage_node for _, storage_node in candidates],
+            lambda record, storage_node: open_volume_repository(
+                network, agent.outbound, access, record, repository.name, storage_node
             ),
         )
     if not (request.state or request.repository):
@@ -263,9 +278,9 @@ async def _fetch_saved_stack(call: Call, stack: StackName, request: StackRestore
 async def _restore_images(
     call: Call, saved: ClusterState, stack: StackName, fetch: Callable[[Write], Awaitable[None]]
 ) -> None:
-    """Bring back the services' images that no upstream has, with their artifacts and the tags that are free."""
+    """Restore the stack's images that exist only in the cluster's own registry, with their attached artifacts."""
     agent = call.agent
-    backed_up = select_files(saved)
+    backed_up_files = select_files(saved)
     state = agent.consensus.replica.state
     store = agent.get(ImageServices).store
     images = []
@@ -274,29 +289,33 @@ async def _restore_images(
     for value in _find_bundles(saved, stack).values():
         if bundle := value.bundle:
             images.append(find_manifest(saved, bundle.repository, bundle.manifest))
-    roots = [image for image in images if image and image.digest in backed_up]
-    parts = list(walk_manifests(saved, roots, with_referrers=True))
+    backed_up_images = [image for image in images if image and image.digest in backed_up_files]
+    manifests = list(walk_manifests(saved, backed_up_images, with_referrers=True))
 
-    lacking = set()
-    for digest in list_files(parts):
+    # Download the image files that no available node has.
+    lacking_digests = set()
+    for digest in list_files(manifests):
         if not count_file_copies(state, digest).available:
-            lacking.add(digest)
-    if lacking:
-        await fetch(FileRestorer(store, lacking).write)
-    for digest in lacking - (await store.list_blobs()).keys():
-        raise BackupFailed(f"the backup lacks an image of {backed_up.get(digest)}: push it again, and repeat this")
+            lacking_digests.add(digest)
+    if lacking_digests:
+        await fetch(FileRestorer(store, lacking_digests).write)
+    for digest in lacking_digests - (await store.list_blobs()).keys():
+        raise BackupFailed(
+            f"the backup lacks an image of {backed_up_files.get(digest)}: push it again, and repeat this"
+        )
 
-    free_tags = []
-    for part in parts:
-        for name in tags_of(saved, part):
-            tag = saved.image_tags[part.repository][name].value
+    # Restore a tag only if the cluster does not use it already.
+    unused_tags = []
+    for manifest in manifests:
+        for name in tags_of(saved, manifest):
+            tag = saved.image_tags[manifest.repository][name].value
             if not find_manifest(state, tag.repository, tag.tag):
-                free_tags.append(tag)
-    await record_images(call, parts, free_tags)
+                unused_tags.append(tag)
+    await record_images(call, manifests, unused_tags)
 
 
 def _find_bundles(state: ClusterState, stack: StackName) -> dict[str, SecretValue]:
-    """Return the versions of the relative paths that a stack's services mount, by name."""
+    """Return by name the bundles of a stack: the uploaded contents of the relative paths that its services mount."""
     values = state.tables[SECRET_VALUES].objects
     bundles = {}
     seeds = set()
@@ -309,14 +328,16 @@ def _find_bundles(state: ClusterState, stack: StackName) -> dict[str, SecretValu
             if mount.seed_value:
                 seeds.add(mount.seed)
 
+    # A seed is a bundle that provides the initial content of a volume.
     for name in seeds:
         if value := find_desired_seed(state, name):
             bundles[name] = value
     return bundles
 
 
-def _load(file: Path) -> tuple[SourceCluster, float]:
-    head, store = load_backup(file)
-    saved = SourceCluster(build_state_from_store(store), load_vault_from_header(head) or Vault())
+def _load_saved_cluster(file: Path) -> tuple[SourceCluster, float]:
+    """Read a cluster backup file, and return its state with its keys, and the time at which it was taken."""
+    header, store = load_backup(file)
+    saved = SourceCluster(build_state_from_store(store), load_vault_from_header(header) or Vault())
     saved.state.use_text_keys(partial(StateKeyring.load, saved.vault))
-    return saved, head.taken_at
+    return saved, header.taken_at

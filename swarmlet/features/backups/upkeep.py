@@ -26,27 +26,27 @@ CHECK_INTERVAL_MAX_S = 24 * 3600.0
 CHECK_INTERVAL_BYTES = 5 << 30
 """Larger backups are checked less often, in proportion to their size."""
 RECHECK_S = 60.0
-"""The time until the first check of a new leader, and until the next one after a failure."""
+"""The delay before a new leader's first check, and before the next check after a failed or skipped check."""
 PRUNE_RETRY_S = 600.0
 
 
 class RepositoryUpkeep:
-    """Checks and prunes the restic repositories of volumes. It lasts for one term."""
+    """Checks and prunes the restic repositories of volumes. An instance lasts for one term of the Raft leader."""
 
     def __init__(self, term: Term, network: PeerNetwork, outbound: OutboundRules, vault: Vault) -> None:
         self._term = term
         self._network = network
         self._vault = vault
         self._outbound = outbound
-        self._check_at: dict[StackName, float] = {}
-        self._prune_at: dict[str, float] = {}
+        self._next_check_at: dict[StackName, float] = {}
+        self._prune_retry_at: dict[str, float] = {}
 
     async def check_backups(self) -> StepResult:
-        """Compare the records of each stack that is due with its repositories."""
+        """Verify for each stack whose check is due that its repositories still contain the recorded backups."""
         stacks = {stored.value.stack for stored in records_of(self._state).values() if stored.value.backups}
-        self._check_at = {stack: self._check_at.get(stack, self._term.now() + RECHECK_S) for stack in stacks}
+        self._next_check_at = {stack: self._next_check_at.get(stack, self._term.now() + RECHECK_S) for stack in stacks}
 
-        due_stacks = [stack for stack, due_at in self._check_at.items() if due_at <= self._term.now()]
+        due_stacks = [stack for stack, due_at in self._next_check_at.items() if due_at <= self._term.now()]
         for stack in due_stacks:
             records = []
             is_idle = True
@@ -61,22 +61,25 @@ class RepositoryUpkeep:
                 if record.backups:
                     size_bytes += record.backups[-1].size_bytes
 
+            # Larger backups are checked less often. A stack with a backup or a prune in progress is retried soon.
             interval_s = min(CHECK_INTERVAL_S * max(1.0, size_bytes / CHECK_INTERVAL_BYTES), CHECK_INTERVAL_MAX_S)
             has_passed = is_idle and await self._check(records)
-            self._check_at[stack] = self._term.now() + (interval_s if has_passed else RECHECK_S)
-        return StepResult(wake_at=min(self._check_at.values(), default=inf))
+            self._next_check_at[stack] = self._term.now() + (interval_s if has_passed else RECHECK_S)
+        return StepResult(wake_at=min(self._next_check_at.values(), default=inf))
 
     async def prune(self) -> StepResult:
         """Delete the data of discarded backups, while no run or restore uses their repositories."""
-        # Those that a former leader has left come first, since they keep runs from starting.
+        # Finish the prunes that a former leader left unfinished first, since `is_pruning` blocks new backup runs.
         records = records_of(self._state)
         names = sorted(records, key=lambda name: not records[name].value.is_pruning)
         for name in names:
             stored = records_of(self._state).get(name)
             if stored and (stored.value.is_pruning or self._may_prune(stored.value)):
                 await self._prune(stored)
-        self._prune_at = {name: due_at for name, due_at in self._prune_at.items() if due_at > self._term.now()}
-        return StepResult(wake_at=min(self._prune_at.values(), default=inf))
+        self._prune_retry_at = {
+            name: due_at for name, due_at in self._prune_retry_at.items() if due_at > self._term.now()
+        }
+        return StepResult(wake_at=min(self._prune_retry_at.values(), default=inf))
 
     @property
     def _state(self) -> ClusterState:
@@ -88,17 +91,17 @@ class RepositoryUpkeep:
         return open_volume_repository(self._network, self._outbound, access, record, location.repository, location.node)
 
     def _is_writable(self, backup: Backup) -> bool:
-        """Return whether a backup is in a place that this cluster still has and controls."""
+        """Return whether a backup's repository and node still exist, and the repository is not read-only."""
         repository = repositories_of(self._state).get(backup.repository)
         has_node = not backup.node or backup.node in self._state.nodes
         return has_node and repository is not None and not repository.value.is_read_only
 
     async def _check(self, records: Sequence[Versioned[VolumeBackups]]) -> bool:
-        """Record what the repositories of a stack lack, and return whether all could be read."""
+        """Check a stack's restic repositories, record missing backups and errors, and return whether that succeeded."""
         listings = {}
         errors = dict[str, str]()
-        unchecked = [stored.value for stored in records]
-        for record in unchecked:
+        old_records = [stored.value for stored in records]
+        for record in old_records:
             locations = {location_of(record, backup) for backup in record.backups if self._is_writable(backup)}
             for location in locations:
                 try:
@@ -106,25 +109,30 @@ class RepositoryUpkeep:
                         await restic.check()
                         listings[location] = await list_backups(restic, location.repository, location.node)
                 except SwarmletError as error:
-                    # A node with older backups may be down for a while, which is reported elsewhere.
+                    # Ignore an unreachable node that stores only older backups. A node that is down is reported
+                    # elsewhere.
                     if not location.node or location == location_of(record, record.backups[-1]):
                         errors[record.name] = str(error)[:ERROR_CHARACTERS_MAX]
 
-        merged = merge_listings(unchecked, listings)
-        checked = []
+        merged = merge_listings(old_records, listings)
+        updated_records = []
         for record in merged:
-            checked.append(record.model_copy(update={"check_error": errors.get(record.name, "")}))
-        if checked == unchecked:
+            updated_records.append(record.model_copy(update={"check_error": errors.get(record.name, "")}))
+        if updated_records == old_records:
             return not errors
-        # This conflicts if a run or a prune has begun meanwhile, whose files may have confused the check.
-        step = merge_all(map(build_write, checked, records), f"checked the backups of stack {checked[0].stack}")
-        return await self._term.commit(step) and not errors
+        # The commit fails with a conflict if a backup or a prune began during the check, and may have distorted it.
+        transaction = merge_all(
+            map(build_write, updated_records, records), f"checked the backups of stack {updated_records[0].stack}"
+        )
+        return await self._term.commit(transaction) and not errors
 
     def _may_prune(self, record: VolumeBackups) -> bool:
+        """Return whether a volume has discarded backups, no backup or restore under way, and no pending retry delay."""
         is_idle = not (record.run or record.request or any(find_backups_in_use(self._state, record)))
-        return bool(record.discarded) and is_idle and self._prune_at.get(record.name, 0.0) <= self._term.now()
+        return bool(record.discarded) and is_idle and self._prune_retry_at.get(record.name, 0.0) <= self._term.now()
 
     async def _prune(self, stored: Versioned[VolumeBackups]) -> None:
+        """Delete the data of a volume's discarded backups. `is_pruning` blocks new backup runs meanwhile."""
         record = stored.value
         error = ""
         if not await self._term.commit(stored.build_update(is_pruning=True)):
@@ -136,7 +144,7 @@ class RepositoryUpkeep:
             if self._is_writable(backup):
                 locations.add(location_of(record, backup))
             else:
-                deleted.add(backup)  # only its record can be deleted
+                deleted.add(backup)  # its data is out of this cluster's reach, so only forget the backup
 
         for location in locations:
             backups = [backup for backup in record.discarded if location_of(record, backup) == location]
@@ -145,27 +153,30 @@ class RepositoryUpkeep:
                 deleted.update(backups)
             except SwarmletError as failure:
                 error = str(failure)[:ERROR_CHARACTERS_MAX]
-                self._prune_at[record.name] = self._term.now() + PRUNE_RETRY_S
+                self._prune_retry_at[record.name] = self._term.now() + PRUNE_RETRY_S
 
-        if current := records_of(self._state).get(record.name):  # after a conflict, the next step repeats this
+        # If this commit conflicts, `is_pruning` stays set, and the next round repeats the prune.
+        if current := records_of(self._state).get(record.name):
             remaining = tuple(backup for backup in current.value.discarded if backup not in deleted)
             await self._term.commit(current.build_update(is_pruning=False, discarded=remaining, prune_error=error))
 
     async def _forget(self, record: VolumeBackups, location: Location, backups: Sequence[Backup]) -> None:
-        """Delete backups, and the snapshots that interrupted runs of their volumes have left."""
-        sets = set()
-        volumes = set()
+        """Delete backups from one restic repository, and the incomplete snapshots left by interrupted runs."""
+        set_tags = set()
+        volume_ids = set()
         for backup in backups:
-            sets.add(f"set={backup.set_id}")
-            volumes.add(backup.volume_id)
+            set_tags.add(f"set={backup.set_id}")
+            volume_ids.add(backup.volume_id)
 
-        # If the repository was only out of reach, a later check finds these backups, and they expire again.
+        # Treat a missing repository as already deleted. If it was only unreachable, a later check finds these backups
+        # again, and they expire again.
         with suppress(RepositoryNotFound):
             async with self._open(record, location) as restic:
                 forgotten_ids = set()
                 for snapshot in await restic.list_snapshots():
-                    is_incomplete = snapshot.host in volumes and COMPLETE not in snapshot.tags
-                    is_discarded = not sets.isdisjoint(snapshot.tags)
+                    # A backup uses the volume's id as its restic host name.
+                    is_incomplete = snapshot.host in volume_ids and COMPLETE not in snapshot.tags
+                    is_discarded = not set_tags.isdisjoint(snapshot.tags)
                     if is_incomplete or is_discarded:
                         forgotten_ids.add(snapshot.id)
                 await restic.prepare()

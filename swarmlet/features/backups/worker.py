@@ -23,7 +23,7 @@ from swarmlet.features.backups import dumps
 from swarmlet.features.backups.calls import GRANT_RPC, RESULT_RPC, Database, Grant, GrantRequest
 from swarmlet.features.backups.core.access import find_assigned_restore, volume_path
 from swarmlet.features.backups.core.methods import BackupFailed, policy_of
-from swarmlet.features.backups.core.results import Parts, RunResult, find_runs
+from swarmlet.features.backups.core.results import RunParts, RunResult, find_runs
 from swarmlet.features.backups.repositories import DUMP_FILE, format_backup_tag, list_backups, open_repository
 from swarmlet.features.backups.restic import LONG_TIMEOUT_S, Restic, read_summary
 from swarmlet.features.volumes.core.requests import require_volume
@@ -50,20 +50,20 @@ FAILED_RESTORES_MAX = 64
 LOADED_SIZE_FACTOR = 2
 """A low estimate of a database's size with its indexes and logs, relative to its dump."""
 UNKNOWN_ID = "00000000"
-"""A snapshot gets its final id only when it is tagged."""
+"""The placeholder for a new backup's id. restic assigns the final id only when the snapshot is tagged as complete."""
 
 log = structlog.get_logger()
 
 
-class Session(NamedTuple):
-    """A volume's opened repository, and what the leader has granted for the work in it."""
+class RepositorySession(NamedTuple):
+    """A volume's opened restic repository, with the credentials that the leader has granted for it."""
 
     restic: Restic
     grant: Grant
 
 
 class BackupWorker:
-    """Carries out this node's runs, and the restores of its volume operations."""
+    """Carries out the backup runs and the restores that are assigned to this node."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class BackupWorker:
         self.counters = Counter[str]()
 
     async def run(self) -> None:
-        """Carry out this node's runs until cancelled."""
+        """Keep one asyncio task for each backup run that the cluster state assigns to this node, until cancelled."""
         running: dict[str, asyncio.Task[None]] = {}
         previous_ids: set[str] | None = None
         async with asyncio.TaskGroup() as group:
@@ -99,14 +99,15 @@ class BackupWorker:
                         _, run = parts[0]
                         is_taking_snapshot = bool(run.operation)
                         if id_ not in running and not is_taking_snapshot:
-                            running[id_] = group.create_task(self._report(parts))
+                            running[id_] = group.create_task(self._run_and_report(parts))
+                    # Clean up at startup, and whenever a run has ended.
                     if previous_ids is None or previous_ids - runs.keys():
-                        group.create_task(self._remove_leftovers())
+                        group.create_task(self._delete_leftover_snapshots())
                     previous_ids = set(runs)
                     await changed.wait()
 
     async def restore(self, operation: VolumeOperation, ref: VolumeRef, progress: Progress) -> None:
-        """Fill the incoming copy of a restore operation from its backup. Raises `SwarmletError`."""
+        """Restore a backup into the temporary directory of a restore operation. Raises `SwarmletError`."""
         assigned = find_assigned_restore(self._state, ref.name, self._network.node_id)
         if assigned is None:
             raise BackupFailed("the backup no longer exists")
@@ -120,20 +121,23 @@ class BackupWorker:
                 else:
                     await self._restore_files(restic, backup, ref, operation.id)
             except SwarmletError as error:
-                # Each attempt starts over, so more than two are made only while the repository is out of reach.
+                # The caller retries, and each attempt starts from scratch. So make the second failure final, unless the
+                # repository is merely unreachable.
                 if operation.id in self._failed_restores and await _is_reachable(restic):
                     raise PermanentError(str(error)) from error
                 self._failed_restores.append(operation.id)
                 raise
 
+        # A test restore also compares the restored files with the original's manifest. A dump is verified as it loads.
         if not grant.database and operation.restore_from and operation.restore_from.is_compared:
-            _compare(await self._store.compute_manifest(ref, operation=operation.id), backup)
+            _verify_manifest(await self._store.compute_manifest(ref, operation=operation.id), backup)
 
     @property
     def _state(self) -> ClusterState:
         return self._consensus.replica.state
 
-    def _find_own_runs(self) -> dict[str, Parts]:
+    def _find_own_runs(self) -> dict[str, RunParts]:
+        """Return the backup runs in progress that are assigned to this node, by run id."""
         own_runs = {}
         for id_, parts in find_runs(self._state).items():
             _, run = parts[0]
@@ -142,6 +146,7 @@ class BackupWorker:
         return own_runs
 
     async def _request_grant(self, volume: str) -> Grant:
+        """Ask the leader for a volume's repository credentials, with retries. The last attempt's error is raised."""
         for _ in range(GRANT_ATTEMPTS):
             with suppress(SwarmletError):
                 return await self._consensus.leader_calls.call(GRANT_RPC, GrantRequest(volume))
@@ -149,22 +154,26 @@ class BackupWorker:
         return await self._consensus.leader_calls.call(GRANT_RPC, GrantRequest(volume))
 
     @asynccontextmanager
-    async def _open(self, volume: str, record: VolumeBackups, repository: str, node: NodeId) -> AsyncIterator[Session]:
+    async def _open(
+        self, volume: str, record: VolumeBackups, repository: str, node: NodeId
+    ) -> AsyncIterator[RepositorySession]:
+        """Open a volume's restic repository with credentials from the leader. `node` stores it, unless it is remote."""
         grant = await self._request_grant(volume)
         path = volume_path(record)
         async with open_repository(self._network, self._outbound, repository, grant.access, path, node) as restic:
-            yield Session(restic, grant)
+            yield RepositorySession(restic, grant)
 
     # Backups
 
-    async def _report(self, parts: Parts) -> None:
-        """Carry out a run, and send its result until this task is cancelled."""
+    async def _run_and_report(self, parts: RunParts) -> None:
+        """Carry out a backup run, and resend its result until the leader ends the run, which cancels this task."""
         try:
             result = await self._back_up(parts)
         except Exception as error:  # a bug in backups must not stop the agent
             if not isinstance(error, SwarmletError):
                 log.exception("backup_crashed")
-            result = RunResult(run=parts[0][1].id, error=(str(error) or type(error).__name__)[:ERROR_CHARACTERS_MAX])
+            _, first_run = parts[0]
+            result = RunResult(run=first_run.id, error=(str(error) or type(error).__name__)[:ERROR_CHARACTERS_MAX])
 
         self.counters["failed" if result.error else "succeeded"] += 1
         log.info("backup_finished", volumes=[stored.value.name for stored, _ in parts], error=result.error)
@@ -173,11 +182,13 @@ class BackupWorker:
                 await self._consensus.leader_calls.call(RESULT_RPC, result)
             await asyncio.sleep(RETRY_PAUSE_S)
 
-    async def _back_up(self, parts: Parts) -> RunResult:
+    async def _back_up(self, parts: RunParts) -> RunResult:
+        """Back up all volumes of a run, and return their new backups."""
         stored_parts = []
         backups = {}
-        listed = {}
+        listed_ids_by_volume = {}
         async with AsyncExitStack() as sessions:
+            # Store every volume before marking any as complete, since the volumes are only useful together.
             for stored, run in parts:
                 record = stored.value
                 opened = self._open(record.name, record, run.repository, run.repository_node)
@@ -185,6 +196,7 @@ class BackupWorker:
                 snapshot, backup = await self._store_part(session, record.name, run, len(parts))
                 stored_parts.append((record.name, session.restic, snapshot, backup))
 
+            # Marking a snapshot changes its id, so list the repository to find the new backup.
             for name, restic, snapshot, backup in stored_parts:
                 await restic.mark_complete(snapshot, f"set={backup.set_id}", format_backup_tag(backup))
                 listing = await list_backups(restic, backup.repository, backup.node)
@@ -197,20 +209,26 @@ class BackupWorker:
                 if new_backup is None:
                     raise BackupFailed("the repository does not list the new backup")
                 backups[name] = new_backup
-                listed[name] = tuple(listed_ids)
-        return RunResult(run=parts[0][1].id, backups=backups, listed=listed)
+                listed_ids_by_volume[name] = tuple(listed_ids)
+        _, first_run = parts[0]
+        return RunResult(run=first_run.id, backups=backups, listed=listed_ids_by_volume)
 
-    async def _store_part(self, session: Session, name: str, run: BackupRun, set_size: int) -> tuple[str, Backup]:
-        """Store one volume of a set, and return its incomplete restic snapshot and its record."""
+    async def _store_part(
+        self, session: RepositorySession, name: str, run: BackupRun, set_size: int
+    ) -> tuple[str, Backup]:
+        """Store one volume of a run, and return the id of its not yet complete restic snapshot and its description."""
         restic, grant = session
-        notes = {}
+        snapshot_details = {}
         await restic.prepare()
         if grant.database:
             snapshot, manifest = await self._store_dump(restic, run, grant.database)
         else:
             snapshot, manifest = await self._store_files(restic, name, run)
-            taken = await self._store.describe_snapshot(run.volume_id, run.snapshot)
-            notes = {"warning": taken.warning[:ERROR_CHARACTERS_MAX], "pause_s": taken.pause_s}
+            volume_snapshot = await self._store.describe_snapshot(run.volume_id, run.snapshot)
+            snapshot_details = {
+                "warning": volume_snapshot.warning[:ERROR_CHARACTERS_MAX],
+                "pause_s": volume_snapshot.pause_s,
+            }
         await restic.check()  # a new snapshot may refer to data that the repository has lost
 
         backup = Backup(
@@ -225,53 +243,58 @@ class BackupWorker:
             node=run.repository_node,
             is_on_volumes_disk=await asyncio.to_thread(self._is_on_volumes_disk, grant.access.url),
         )
-        return snapshot, backup.model_copy(update=notes)
+        return snapshot, backup.model_copy(update=snapshot_details)
 
     def _is_on_volumes_disk(self, url: str) -> bool:
+        """Return whether a repository shares a disk with the volumes of the node that stores it."""
         if url.startswith("/"):
             return Path(url).stat().st_dev == self._store.directory.stat().st_dev
         return url == NODES_URL
 
     async def _store_dump(self, restic: Restic, run: BackupRun, database: Database) -> tuple[str, Manifest]:
-        in_task = partial(self._containers.read_from_task, run.service, run.volume_id)
+        """Stream a database dump into restic. Return the snapshot's id and the dump's manifest (checksum and size)."""
+        execute_in_task = partial(self._containers.read_from_task, run.service, run.volume_id)
         stream = _StreamManifest()
         snapshot, _ = await restic.store_stream(
-            DUMP_FILE, run.volume_id, lambda write: dumps.dump(in_task, run, database, stream.tap(write))
+            DUMP_FILE, run.volume_id, lambda write: dumps.dump(execute_in_task, run, database, stream.tap(write))
         )
         return snapshot, stream.manifest
 
     async def _store_files(self, restic: Restic, name: str, run: BackupRun) -> tuple[str, Manifest]:
+        """Back up the files of the run's volume snapshot. Return the restic snapshot's id and the files' manifest."""
         ref = VolumeRef(name=name, id=run.volume_id, epoch=run.epoch)
         exclusions = policy_of(require_volume(self._state, name)).exclusions
         manifest = await self._store.compute_manifest(ref, exclusions, snapshot=run.snapshot)
 
-        excluded = []
+        exclude_options = []
         for pattern in exclusions:
             # As in the manifest, a pattern without a slash matches a name at any depth.
             path = pattern.lstrip("/") if "/" in pattern else f"**/{pattern}"
-            excluded.append(f"--exclude=/data/{path}")
-        arguments = ("backup", "--json", f"--host={run.volume_id}", *excluded, *restic.helper_options, "/data")
-        start = self._store.run_restic(ref, arguments, restic.environment, snapshot=run.snapshot, files=restic.files)
+            exclude_options.append(f"--exclude=/data/{path}")
+        arguments = ("backup", "--json", f"--host={run.volume_id}", *exclude_options, *restic.helper_options, "/data")
+        restic_job = self._store.run_restic(
+            ref, arguments, restic.environment, snapshot=run.snapshot, files=restic.files
+        )
         with restic.translate_errors():
-            async with start as job:
+            async with restic_job as job:
                 snapshot, _ = await read_summary(job.read)
                 await job.wait()
         if not snapshot:
             raise BackupFailed("restic did not report a snapshot")
         return snapshot, manifest
 
-    async def _remove_leftovers(self) -> None:
-        """Delete the snapshots of runs that have ended."""
+    async def _delete_leftover_snapshots(self) -> None:
+        """Delete the temporary volume snapshots that ended backup runs have left on this node."""
         try:
             await self._consensus.read_barrier()
-            for copy in (await self._store.list_copies()).values():
-                for info in copy.snapshots:
-                    name = info.name
+            for volume_copy in (await self._store.list_copies()).values():
+                for snapshot in volume_copy.snapshots:
+                    name = snapshot.name
                     if not name.startswith(BACKUP_SNAPSHOT_PREFIX):
                         continue
                     if name.removeprefix(BACKUP_SNAPSHOT_PREFIX) not in self._find_own_runs():
-                        await self._store.delete_snapshot(copy.id, name)
-                        self._refresh(copy.id)
+                        await self._store.delete_snapshot(volume_copy.id, name)
+                        self._refresh(volume_copy.id)
         except SwarmletError as error:
             log.warning("backup_leftovers_not_removed", error=str(error))
 
@@ -280,33 +303,38 @@ class BackupWorker:
     async def _load_dump(
         self, restic: Restic, backup: Backup, database: Database, ref: VolumeRef, operation: str
     ) -> None:
+        """Restore a dump by loading it into a temporary database container, verifying its checksum on the way."""
         command = dumps.build_load_command(backup.method, database)
         stream = _StreamManifest()
 
         async def produce(write: dumps.Write) -> None:
             await restic.read_stream(backup.id, DUMP_FILE, stream.tap(write))
-            _compare(stream.manifest, backup)
+            _verify_manifest(stream.manifest, backup)
 
         async with self._store.fill_directory(ref.id, operation) as directory:
             await self._require_space(ref, LOADED_SIZE_FACTOR * backup.size_bytes)
             await self._containers.load_directory(database, directory, command, produce)
 
     async def _restore_files(self, restic: Restic, backup: Backup, ref: VolumeRef, operation: str) -> None:
-        keeps_holes = backup.manifest.is_sparse and await restic.can_restore_sparse_files()
+        """Restore a backup's files with restic, preserving the holes of sparse files."""
+        restores_sparsely = backup.manifest.is_sparse and await restic.can_restore_sparse_files()
         options = ["--no-lock", "--verify", "--target=/", *restic.helper_options]
-        if keeps_holes:
+        if restores_sparsely:
             options.append("--sparse")
-        async with self._store.fill_directory(ref.id, operation):  # frees the space of an earlier attempt
-            await self._require_space(ref, 0 if keeps_holes else backup.size_bytes)
+        # Entering the directory clears what an earlier attempt left, so that the free space is measured correctly.
+        async with self._store.fill_directory(ref.id, operation):
+            await self._require_space(ref, 0 if restores_sparsely else backup.size_bytes)
 
         arguments = ("restore", backup.id, *options)
-        start = self._store.run_restic(ref, arguments, restic.environment, operation=operation, files=restic.files)
+        restic_job = self._store.run_restic(ref, arguments, restic.environment, operation=operation, files=restic.files)
         with restic.translate_errors():
-            async with asyncio.timeout(LONG_TIMEOUT_S), start as job:
+            async with asyncio.timeout(LONG_TIMEOUT_S), restic_job as job:
+                # Discard restic's output.
                 while await job.read():
                     pass
                 await job.wait()
-        if backup.manifest.is_sparse and not keeps_holes:
+        # An older restic writes holes as zeros, so make the files sparse again.
+        if backup.manifest.is_sparse and not restores_sparsely:
             await self._store.restore_holes(ref.id, operation)
 
     async def _require_space(self, ref: VolumeRef, needed_bytes: int) -> None:
@@ -314,7 +342,7 @@ class BackupWorker:
 
 
 class _StreamManifest:
-    """Computes the manifest of a dump while it passes."""
+    """Computes the manifest (checksum and size) of a dump while the dump is streamed."""
 
     def __init__(self) -> None:
         self._digest = hashlib.sha256()
@@ -325,6 +353,8 @@ class _StreamManifest:
         return Manifest(digest=self._digest.hexdigest()[:32], file_count=1, size_bytes=self._size_bytes)
 
     def tap(self, write: dumps.Write) -> dumps.Write:
+        """Return a writer that adds each chunk to the manifest, and passes it on to `write`."""
+
         async def count_and_write(chunk: bytes) -> None:
             self._digest.update(chunk)
             self._size_bytes += len(chunk)
@@ -341,7 +371,7 @@ async def _is_reachable(restic: Restic) -> bool:
     return True
 
 
-def _compare(restored: Manifest, backup: Backup) -> None:
+def _verify_manifest(restored: Manifest, backup: Backup) -> None:
     """Raise `PermanentError` unless restored data has the manifest that was taken from its source."""
     if restored.digest == backup.manifest.digest:
         return

@@ -375,7 +375,7 @@ def test_an_exception_about_one_volume_fails_only_that_volume(monkeypatch: pytes
     lead(sim)
     orphan = VolumeBackups(name="removed", stack="other", created_at=0)
     sim.commit(build_write(orphan, None))
-    monkeypatch.setattr(scheduler._Pass, "_find_due", lambda *_: 1 / 0)
+    monkeypatch.setattr(scheduler._SchedulingPass, "_plan_due_attempt", lambda *_: 1 / 0)
 
     plan = scheduler.plan_backups(sim.inputs)
 

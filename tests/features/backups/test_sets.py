@@ -5,7 +5,7 @@ import pytest
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.backups.core.access import may_access, volume_path
 from swarmlet.features.backups.core.listings import Location, merge_listings
-from swarmlet.features.backups.core.recovery import describe_doubt, find_stack_volumes, plan_cluster_restore
+from swarmlet.features.backups.core.recovery import describe_suspect_backup, find_stack_volumes, plan_cluster_restore
 from swarmlet.features.backups.core.requests import (
     build_backup_removal,
     build_backup_request,
@@ -242,7 +242,7 @@ def test_a_passed_test_of_an_older_backup_does_not_hide_a_failed_one() -> None:
     end_tests(sim)
 
     assert "pack is damaged" in problems(sim)
-    assert "pack is damaged" in describe_doubt(DATA, record(sim).backups[-1])
+    assert "pack is damaged" in describe_suspect_backup(DATA, record(sim).backups[-1])
 
 
 def test_a_set_that_has_lost_a_part_is_replaced_and_not_used_for_a_recovery() -> None:

@@ -76,7 +76,7 @@ def list_backups(
             client.call(LIST_VOLUME_BACKUPS),
             "volume state last backups tested schedule problem | stack",
             empty="no volume has backups: declare 'x-swarmlet: {backup: {}}', or use 'swarmlet volume backup run'",
-            last=_describe_newest,
+            last=_describe_newest_backup_age,
             backups=lambda view: len(view.backups),
             tested=lambda view: _describe_test(view.last_test),
             problem=lambda view: view.problem or _describe_uncovered(view),
@@ -104,15 +104,18 @@ def _print_warnings(*warnings: str) -> None:
 
 
 def _describe_uncovered(view: VolumeBackupsView) -> str:
+    """Return a warning about the data that a volume's services write but its backups lack, or ""."""
     return f"its backups do not include {', '.join(view.uncovered)}" if view.uncovered else ""
 
 
-def _describe_newest(view: VolumeBackupsView) -> str:
+def _describe_newest_backup_age(view: VolumeBackupsView) -> str:
+    """Return the age of a volume's newest backup, ignoring lost backups and those of a removed volume."""
     own_backups = [backup for backup in view.backups if backup.id not in (*view.unrelated, *view.missing)]
     return format_age(own_backups[-1].created_at) if own_backups else "never"
 
 
 def _describe_test(test: RestoreTestView | None) -> str:
+    """Return the age and outcome of a test restore, for a table cell."""
     if test is None:
         return "never"
     age = format_age(test.finished_at)
@@ -143,8 +146,9 @@ def run_backup(
     if view.error or not view.backups:
         raise ActionFailed("BackupFailed", f"the backup of {volume} failed: {view.error or 'it was interrupted'}")
 
-    parts = _find_newest_set(client, view)
-    for name, backup in parts.items():
+    # The volumes of a service are backed up together, so check and report the new backup of each.
+    backup_by_volume = _fetch_newest_backup_set(client, view)
+    for name, backup in backup_by_volume.items():
         if backup.warning:
             raise ActionFailed("BackupFailed", f"backup {backup.id} of {name} is stored, but suspect: {backup.warning}")
     _require_passed_test(view.backups[-1].test)
@@ -153,22 +157,22 @@ def run_backup(
         print(f"its files were backed up in place of a dump: {escape_unprintable(view.dump_error)}", file=sys.stderr)
     state_warning = "the cluster state is not saved: see 'swarmlet status'" if view.cluster_state == "failed" else ""
     _print_warnings(state_warning, view.problem, _describe_uncovered(view))
-    print_result(view, [f"{name}: {_describe_backup(backup)}" for name, backup in parts.items()])
+    print_result(view, [f"{name}: {_describe_backup(backup)}" for name, backup in backup_by_volume.items()])
 
 
-def _find_newest_set(client: ApiClient, view: VolumeBackupsView) -> dict[str, BackupView]:
-    """Return a volume's newest backup and those that its group got with it, by volume."""
-    members = [view]
-    for name in view.group[1:]:
-        members.append(client.latest.call(GET_VOLUME_BACKUPS, name))
+def _fetch_newest_backup_set(client: ApiClient, view: VolumeBackupsView) -> dict[str, BackupView]:
+    """Return by volume name a volume's newest backup, and the backups of other volumes that were taken with it."""
+    volume_views = [view]
+    for name in view.group[1:]:  # the first entry is the volume itself
+        volume_views.append(client.latest.call(GET_VOLUME_BACKUPS, name))
 
     set_id = view.backups[-1].set_id
-    parts = {}
-    for member in members:
-        for backup in member.backups:
+    backup_by_volume = {}
+    for volume_view in volume_views:
+        for backup in volume_view.backups:
             if backup.set_id == set_id:
-                parts[member.volume] = backup
-    return parts
+                backup_by_volume[volume_view.volume] = backup
+    return backup_by_volume
 
 
 def _describe_backup(backup: BackupView) -> str:
@@ -178,6 +182,7 @@ def _describe_backup(backup: BackupView) -> str:
 
 
 def _wait_until_idle(client: ApiClient, volume: str) -> VolumeBackupsView:
+    """Show progress until the volume has no backup, test or restore under way and the cluster state is saved."""
     progress = ProgressPrinter()
     for view in poll_until_timeout(partial(client.latest.call, GET_VOLUME_BACKUPS, volume), None, progress):
         if view.state in ("requested", "running", "testing", "restoring"):
@@ -200,19 +205,20 @@ def test_backup(
 ) -> None:
     """Restore a backup into an isolated copy of its stack, and wait until the services that use it are healthy."""
     client = connect()
-    chosen = _find_backup(client.latest.call(GET_VOLUME_BACKUPS, volume), backup)
-    reply = client.call(TEST_BACKUP, volume, body=BackupTestRequest(backup=chosen.id))
+    tested_backup = _find_backup(client.latest.call(GET_VOLUME_BACKUPS, volume), backup)
+    reply = client.call(TEST_BACKUP, volume, body=BackupTestRequest(backup=tested_backup.id))
     if detach:
         print_result(reply, f"{volume}: test requested, see 'swarmlet volume backup ls'")
         return
 
     view = _wait_until_idle(client, volume)
-    test = _find_backup(view, chosen.id).test
-    if test is None or test == chosen.test:
-        raise ActionFailed("BackupFailed", f"the test of backup {chosen.id} gave way to that of a newer backup")
+    test = _find_backup(view, tested_backup.id).test
+    # No new result means that the queued test was replaced before it began.
+    if test is None or test == tested_backup.test:
+        raise ActionFailed("BackupFailed", f"the test of backup {tested_backup.id} gave way to that of a newer backup")
     _require_passed_test(test)
-    proof = "its services have started on it" if test.has_started_services else "no service was started"
-    print_result(view, f"{volume}: backup {chosen.id} matches its source, and {proof}")
+    service_outcome = "its services have started on it" if test.has_started_services else "no service was started"
+    print_result(view, f"{volume}: backup {tested_backup.id} matches its source, and {service_outcome}")
 
 
 @app.command("download")
@@ -264,6 +270,7 @@ def remove_backups(
 
 
 def _find_backup(view: VolumeBackupsView, backup_id: str) -> BackupView:
+    """Return the volume's backup with an id, which may be `latest`. Raises `ActionFailed`."""
     id_ = view.latest if backup_id == LATEST else backup_id
     for backup in view.backups:
         if backup.id == id_:
@@ -284,6 +291,7 @@ def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest
 
 
 def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: BackupView) -> list[str]:
+    """Return the lines of the confirmation prompt: where a backup comes from, and which data it will replace."""
     volume = view.volume
     origin = f"{'the REMOVED ' if backup.id in view.unrelated else ''}volume {volume} (id {backup.volume_id})"
     lines = [f"Backup {backup.id} was taken at {format_time(backup.created_at)} from {origin} of stack {view.stack}."]
@@ -296,6 +304,7 @@ def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: Backup
     if view.state == "removed":
         return lines
 
+    # The volumes that were backed up together with this volume are restored together with it.
     for name in view.group:
         member = client.latest.call(GET_VOLUME_BACKUPS, name)
         if any(other.set_id == backup.set_id for other in member.backups):

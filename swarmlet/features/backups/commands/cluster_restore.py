@@ -50,7 +50,8 @@ def prepare_config(file: Path | None, settings: Sequence[str], *, dry_run: bool)
         return
     planned = PlannedConfig(file, settings)
     if not dry_run:
-        planned.write()  # first, so that a killed command never leaves a restored state without its configuration
+        # Write the file first, so that a killed command never leaves a restored state without its configuration.
+        planned.write()
     try:
         yield planned.config
     except Exception:
@@ -75,66 +76,92 @@ def restore_from_file(
 def restore_from_repository(
     config: Config, access: RepositoryAccess, state_id: str, *, other_cluster: bool, dry_run: bool
 ) -> tuple[BackupHeader, dict[str, Backup | None]]:
-    """Restore the saved state into an empty data directory, and mark the volumes for a restore.
+    """Restore the saved cluster state into an empty data directory, and mark the volumes for a restore.
 
-    Returns the state's header, and for each volume with data its backup, if it has one.
+    Returns the header of the saved state, and by volume name the backup that will be restored. The backup is None for a
+    volume that had data but has no backup.
     """
+    # The repository is on S3 or SFTP, in a local directory, or was copied here from a node of the old cluster.
     is_remote = access.url.startswith(("s3:", "sftp:"))
     directory = Path(access.url).resolve()
     if directory.parent.name == REPOSITORIES_DIR and directory.parent.parent != config.volumes.dir.resolve():
         expected = config.volumes.dir.resolve() / REPOSITORIES_DIR
         raise RecoveryRefused(f"a repository from a node must be in this node's {expected}: copy it there")
-    is_from_node = not is_remote and directory.parent.name == REPOSITORIES_DIR
+    is_copied_from_node = not is_remote and directory.parent.name == REPOSITORIES_DIR
 
-    # The location or the keys may have changed since the state was saved.
+    # The repository's location or credentials may have changed since the state was saved, so the restored cluster gets
+    # the values that the user has just supplied.
     if is_remote:
         url = access.url
-    elif is_from_node:
+    elif is_copied_from_node:
         url = NODES_URL
     else:
         url = str(directory)
-    current = access.model_copy(update={"url": url})
+    current_access = access.model_copy(update={"url": url})
 
-    paths = set[str]()
+    # List the volumes that have a restic repository in the local directory. Each has a file named `config`.
+    local_volume_paths = set[str]()
     if not is_remote:
         for config_file in directory.glob("volumes/*/*/config"):
-            paths.add(str(config_file.parent.relative_to(directory)))
+            local_volume_paths.add(str(config_file.parent.relative_to(directory)))
 
     async def fetch_and_restore() -> tuple[BackupHeader, dict[str, Backup | None]]:
-        async with AsyncExitStack() as opened:
+        async with AsyncExitStack() as cleanup:
+            # Download the saved cluster state.
             outbound = OutboundRules.for_cli(os.environ)
-            restic = await opened.enter_async_context(open_restic(outbound, locate(access, STATE_PATH)))
+            restic = await cleanup.enter_async_context(open_restic(outbound, locate(access, STATE_PATH)))
             snapshot = await find_state(restic, snapshot_id=state_id)
-            file = await opened.enter_async_context(fetch_state(restic, snapshot))
+            file = await cleanup.enter_async_context(fetch_state(restic, snapshot))
 
-            head, store = load_backup(file)
+            # Decrypt the state, and find the name under which it knows this repository.
+            header, store = load_backup(file)
             state = build_state_from_store(store)
-            vault = load_vault_from_header(head) or Vault()
+            vault = load_vault_from_header(header) or Vault()
             state.use_text_keys(partial(StateKeyring.load, vault))
-            name = find_repository_by_password(state, vault, access, directory.name).name
-            if is_from_node and name != directory.name:
-                raise RecoveryRefused(f"the repository's name is {name}: rename {directory} accordingly")
+            repository_name = find_repository_by_password(state, vault, access, directory.name).name
+            if is_copied_from_node and repository_name != directory.name:
+                raise RecoveryRefused(f"the repository's name is {repository_name}: rename {directory} accordingly")
 
+            # Unless the user chose an older state, also use the volume backups made after the state was saved.
             records = [stored.value for stored in records_of(state).values()]
             if not state_id:
-                records = await _add_newer_backups(records, name, access, is_remote=is_remote)
-            fields = {"url": current.url, "access": vault.encrypt(state, encode(current)), "state_outdated_at": 0.0}
-            update = repositories_of(state)[name].build_update(
-                **fields, is_password_exported=True, is_read_only=not is_from_node
+                records = await _add_newer_backups(records, repository_name, access, is_remote=is_remote)
+
+            # The old cluster may still be writing to a shared repository, so that is restored as read-only.
+            fields = {
+                "url": current_access.url,
+                "access": vault.encrypt(state, encode(current_access)),
+                "state_outdated_at": 0.0,
+            }
+            repository_update = repositories_of(state)[repository_name].build_update(
+                **fields, is_password_exported=True, is_read_only=not is_copied_from_node
             )
 
-            def amend(image_files: Container[str], saved: "ClusterState", node: NodeId) -> Transaction:
-                volumes = plan_cluster_restore(state, records, name, node, paths).transaction
+            def build_state_changes(image_files: Container[str], saved: "ClusterState", node: NodeId) -> Transaction:
+                """Return the changes that adapt the saved state to the new cluster, whose first node is `node`."""
+                volume_restores = plan_cluster_restore(
+                    state, records, repository_name, node, local_volume_paths
+                ).transaction
                 return merge_all(
-                    [build_restored_state(state), volumes, update, _adopt_images(saved, node, image_files)]
+                    [
+                        build_restored_state(state),
+                        volume_restores,
+                        repository_update,
+                        _adopt_images(saved, node, image_files),
+                    ]
                 )
 
-            restore_backup(config, file, other_cluster, dry_run=True, amend=partial(amend, ()))
+            # Do a dry run first, so that a restore that would be refused downloads no images.
+            restore_backup(config, file, other_cluster, dry_run=True, amend=partial(build_state_changes, ()))
             if not dry_run:
                 with closing(BlobStore(config.images.dir)) as blobs:
                     await fetch_images(restic, snapshot, FileRestorer(blobs).write)
-                    restore_backup(config, file, other_cluster, amend=partial(amend, await blobs.list_blobs()))
-            return head, plan_cluster_restore(state, records, name, NodeId("new"), paths).backups
+                    restore_backup(
+                        config, file, other_cluster, amend=partial(build_state_changes, await blobs.list_blobs())
+                    )
+            return header, plan_cluster_restore(
+                state, records, repository_name, NodeId("new"), local_volume_paths
+            ).backups
 
     return asyncio.run(fetch_and_restore())
 
@@ -142,7 +169,7 @@ def restore_from_repository(
 async def _add_newer_backups(
     records: Sequence[VolumeBackups], repository: str, access: RepositoryAccess, *, is_remote: bool
 ) -> list[VolumeBackups]:
-    """Return saved records with the backups that the repository has got since."""
+    """Return the saved backup records, extended by the backups that were added to the repository afterwards."""
 
     def open_volume(record: VolumeBackups, _node: NodeId) -> AbstractAsyncContextManager[Restic]:
         return open_restic(
@@ -152,16 +179,17 @@ async def _add_newer_backups(
     updated = []
     for stack in {record.stack for record in records}:
         stack_records = [record for record in records if record.stack == stack]
-        # A local repository stands for the node that held it. Any id will do, since the new node replaces it.
+        # Backups in a local directory are recorded as being on a node. A placeholder id suffices here, since the
+        # restore later replaces it with the id of the new node.
         node = NO_NODE if is_remote else NodeId("restored")
         if not is_remote:
-            stack_records = [_on_node(record, repository, node) for record in stack_records]
+            stack_records = [_move_backups_to_node(record, repository, node) for record in stack_records]
         updated += await add_unrecorded_backups(stack_records, repository, [node], open_volume)
     return updated
 
 
-def _on_node(record: VolumeBackups, repository: str, node: NodeId) -> VolumeBackups:
-    """Return a record whose backups in a repository are all on one node."""
+def _move_backups_to_node(record: VolumeBackups, repository: str, node: NodeId) -> VolumeBackups:
+    """Return a copy of a volume's record that locates all its backups in `repository` on `node`."""
     backups = []
     for backup in record.backups:
         backups.append(backup.model_copy(update={"node": node}) if backup.repository == repository else backup)
@@ -169,6 +197,7 @@ def _on_node(record: VolumeBackups, repository: str, node: NodeId) -> VolumeBack
 
 
 def _adopt_images(state: "ClusterState", node: NodeId, present: Container[str]) -> Transaction:
+    """Record the restored image files as stored on `node`, and warn about images whose files are not all `present`."""
     incomplete_repositories = {name for digest, name in select_files(state).items() if digest not in present}
     for repository in sorted(incomplete_repositories):
         print(f"warning: the backup lacks images of {repository}: push or load them again", file=sys.stderr)

@@ -62,6 +62,8 @@ def restore(
         print_result(reply, f"{stack}: being restored {restored}")
         return
 
+    # Wait for the volumes. A restored copy reports its volume operations, and a restore in place is followed through
+    # the backup state of each volume.
     for operation in reply.operations:
         wait_for_operation(client, client.latest.call(GET_VOLUME_OPERATION, operation), progress)
     replaced_volumes = {} if name else reply.volumes

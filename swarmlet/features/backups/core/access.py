@@ -1,4 +1,4 @@
-"""Who may open which restic repository, and with which password.
+"""Decides which node may open which restic repository, and derives the repositories' passwords.
 
 Each volume has its own restic repository, whose password is derived from the main one. A worker gets it only while the
 committed state tells it to back up or restore that volume, so it cannot read the backups of other volumes.
@@ -27,12 +27,12 @@ def derive_password(main_password: str, path: str) -> str:
 
 
 def find_assigned_run(record: VolumeBackups, node: NodeId) -> BackupRun | None:
-    """Return the run that a node should carry out now."""
+    """Return the volume's backup run if it is assigned to `node` and no longer waits for its volume snapshot."""
     return record.run if record.run and record.run.node == node and not record.run.operation else None
 
 
 def find_assigned_restore(state: ClusterState, volume: str, node: NodeId) -> tuple[VolumeBackups, Backup] | None:
-    """Return the backup that an unfinished operation restores into a volume on a node, with its record."""
+    """Return the backup that `node` is assigned to restore into a volume, with the record that lists the backup."""
     stored = state.volumes.get(volume)
     operation = state.operation_of(stored.value) if stored else None
     if operation is None or operation.target != node or operation.restore_from is None:
@@ -52,8 +52,9 @@ def may_access(state: ClusterState, node: NodeId, repository: str, path: str, *,
     if stored is None or (writes and stored.value.is_read_only):
         return False
     if state.role_of(node) is NodeRole.VOTER:
-        return True  # it can decrypt the main password anyway
+        return True  # a Raft voter can decrypt the main password anyway
 
+    # Other nodes may write only during a backup assigned to them, and read also during a restore assigned to them.
     for stored_record in records_of(state).values():
         record = stored_record.value
         if volume_path(record) != path:

@@ -1,4 +1,4 @@
-"""Reconcile the records with the backups that their repositories really list.
+"""Reconcile each volume's recorded backups with the backups that its restic repositories really contain.
 
 A repository may lack a recorded backup, because somebody has deleted files. It may also have unrecorded ones, because
 the cluster state was saved before they were made.
@@ -13,7 +13,7 @@ from swarmlet.model.ids import NodeId
 
 
 class Location(NamedTuple):
-    """A restic repository of one record."""
+    """Identifies one restic repository: by volume record, backup repository and the node that stores it, if any."""
 
     record: str
     repository: str
@@ -28,19 +28,23 @@ def location_of(record: VolumeBackups, backup: Backup) -> Location:
 def merge_listings(
     records: Sequence[VolumeBackups], listings: Mapping[Location, Sequence[Backup]]
 ) -> list[VolumeBackups]:
-    """Return a stack's records with the missing backups marked, and with the unrecorded sets that are complete."""
+    """Return a stack's backup records, updated from the listings of their restic repositories.
+
+    Recorded backups that a listing lacks are marked as missing. Unrecorded backups are added if their whole set was
+    found. A set consists of the backups of several volumes that were taken together.
+    """
     unrecorded: dict[str, dict[str, Backup]] = {}
     for record in records:
         unrecorded[record.name] = _find_unrecorded(record, listings)
-    part_counts = Counter[str]()
+    found_count_by_set = Counter[str]()
     for backups_by_set in unrecorded.values():
-        part_counts.update(backups_by_set.keys())
+        found_count_by_set.update(backups_by_set.keys())
 
     merged = []
     for record in records:
         added = []
         for set_id, backup in unrecorded[record.name].items():
-            if part_counts[set_id] >= backup.set_size:
+            if found_count_by_set[set_id] >= backup.set_size:
                 added.append(backup)
         backups = [*record.backups, *added]
         if added:
@@ -51,7 +55,7 @@ def merge_listings(
 
 
 def _find_unrecorded(record: VolumeBackups, listings: Mapping[Location, Sequence[Backup]]) -> dict[str, Backup]:
-    """Return the listed backups of a record whose sets it does not know, by the id of their set."""
+    """Return the listed backups of a volume that its record does not know, keyed by the id of their backup set."""
     known_sets = {backup.set_id for backup in (*record.backups, *record.discarded)}
     unrecorded = {}
     for location, listed in listings.items():
@@ -64,6 +68,7 @@ def _find_unrecorded(record: VolumeBackups, listings: Mapping[Location, Sequence
 
 
 def _is_missing(record: VolumeBackups, backup: Backup, listings: Mapping[Location, Sequence[Backup]]) -> bool:
+    """Return whether a recorded backup is absent from the listing of its restic repository."""
     listed = listings.get(location_of(record, backup))
     if listed is None:
         return backup.id in record.missing  # its repository was not read, so the last result stands

@@ -1,4 +1,4 @@
-"""What a backup covers, by which method, and which service dumps and loads a database."""
+"""Decides which volumes a backup covers, whether it copies files or dumps a database, and which service dumps it."""
 
 from collections.abc import Sequence
 from posixpath import normpath
@@ -31,12 +31,16 @@ class Writer(NamedTuple):
 
 
 def policy_of(volume: Volume) -> BackupPolicy:
-    """Return a volume's policy, or the defaults that apply to its backups on demand and with its group."""
+    """Return a volume's backup policy, or the default policy if it declares none."""
     return volume.options.backup or BackupPolicy()
 
 
 def find_members(state: ClusterState, volume: Volume, usage: VolumeUsage | None = None) -> list[Volume]:
-    """Return the volumes of a backup set: the given one first, and the rest of its group unless it is left out."""
+    """Return the volumes that are backed up together with `volume`, starting with `volume` itself.
+
+    These are the volumes of its placement group (the volumes that its services keep on one node), except those that opt
+    out of backups.
+    """
     first, *others = find_group_volumes(state, volume, usage)
     return [first, *(member for member in others if not member.options.is_left_out_of_backups)]
 
@@ -48,6 +52,7 @@ def list_uncovered_data(state: ClusterState, usage: VolumeUsage, volume: Volume)
         for claim in usage.claims.get(replica, ()):
             if claim.mount.read_only:
                 continue
+            # A backup cannot include a volume that swarmlet does not manage, or that belongs to another stack.
             other = state.volumes[claim.name].value if claim.name in state.volumes else None
             if other and (other.volume_class not in MANAGED_CLASSES or other.stack != volume.stack):
                 uncovered[claim.name] = f"{claim.mount.target} of {replica.service}"
@@ -65,7 +70,10 @@ def find_writers(state: ClusterState, volume: Volume) -> list[Writer]:
 
 
 def require_writer(state: ClusterState, volume: Volume, policy: BackupPolicy) -> Writer:
-    """Return the service that dumps and loads a volume: the policy's, else a well-known database, else the only one."""
+    """Return the service that dumps and loads a volume. Raises `BackupFailed` unless there is exactly one.
+
+    The policy may name the service. Otherwise a well-known database image is preferred among the volume's writers.
+    """
     writers = []
     for writer in find_writers(state, volume):
         service = writer.service
@@ -82,9 +90,10 @@ def require_writer(state: ClusterState, volume: Volume, policy: BackupPolicy) ->
 
 
 def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume], *, avoids_dump: bool) -> BackupMethod:
-    """Return the method for one volume of a set that starts now. Raises `BackupFailed`.
+    """Choose between a file copy and a database dump for one of `members`, the volumes that are backed up together.
 
-    A dump is only a candidate: its script checks that it covers every file of the volume.
+    An automatically chosen dump may still fail, because its script checks that it covers every file of the volume.
+    Raises `BackupFailed` if the policy demands a dump that would not cover the data.
     """
     policy = policy_of(volume)
     writers = find_writers(state, volume)
@@ -92,23 +101,27 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
     if policy.method is BackupMethod.FILES or (writers and not is_running):
         return BackupMethod.FILES  # a stopped database cannot be dumped, but its files are complete
 
+    # The policy names a dump method. Unlike a custom hook, a built-in dump must cover all of the service's data.
     if policy.method is not BackupMethod.AUTO:
         writer = require_writer(state, volume, policy)
-        if policy.method is not BackupMethod.HOOK and (len(writers) > 1 or _writes_others(state, writer, members)):
+        if policy.method is not BackupMethod.HOOK and (
+            len(writers) > 1 or _writes_several_volumes(state, writer, members)
+        ):
             raise BackupFailed(
                 f"a {policy.method} dump covers only a volume that is all its service's data, and that no other "
                 "service writes: remove 'backup.method'"
             )
         return policy.method
 
-    # A btrfs snapshot is instant, and only files can be taken at the same instant as other volumes.
-    is_alone = len(members) == len(writers) == 1 and volume.volume_class is VolumeClass.LOCAL
-    if is_alone and not (avoids_dump or policy.exclusions):
+    # Choose a dump automatically only for a single local volume with a single writer. A btrfs volume has instant
+    # snapshots instead, and several volumes can be captured at the same instant only as files.
+    is_sole_local_volume = len(members) == len(writers) == 1 and volume.volume_class is VolumeClass.LOCAL
+    if is_sole_local_volume and not (avoids_dump or policy.exclusions):
         return _method_for_image(writers[0].service) or BackupMethod.FILES
     return BackupMethod.FILES
 
 
-def _writes_others(state: ClusterState, writer: Writer, members: Sequence[Volume]) -> bool:
+def _writes_several_volumes(state: ClusterState, writer: Writer, members: Sequence[Volume]) -> bool:
     """Return whether a service writes to more than one volume of a set."""
     written_count = 0
     for member in members:
@@ -118,6 +131,7 @@ def _writes_others(state: ClusterState, writer: Writer, members: Sequence[Volume
 
 
 def _method_for_image(service: Service) -> BackupMethod | None:
+    """Return the built-in dump method for a service's image, or None if it is a job or no well-known database."""
     without_digest = service.spec.template.image.partition("@")[0]
     name_and_tag = without_digest.rpartition("/")[2]
     name = name_and_tag.partition(":")[0]

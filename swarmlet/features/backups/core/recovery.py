@@ -40,21 +40,23 @@ def plan_cluster_restore(
 
     Args:
         state: The saved state, which becomes the new cluster's.
-        records: Its backup records, with the newer backups that the repository lists.
+        records: The saved state's backup records, with the newer backups that the repository lists.
         repository: The repository that the state came from.
         node: The new cluster's first node.
-        local_paths: The restic repositories of `repository` that this node holds, after a former node has stored them.
+        local_paths: The paths of the volumes' restic repositories that were copied to this node from a former node.
     """
-    step = Transaction((), (), reason="restore the volumes from their backups")
-    chosen: dict[str, Backup | None] = {}
+    transaction = Transaction((), (), reason="restore the volumes from their backups")
+    backup_by_volume: dict[str, Backup | None] = {}
+    # List the volumes that had data. The temporary stacks of test restores are not restored.
     for stored_volume in state.volumes.values():
         if is_test_copy(stored_volume.value.stack):
             continue
         if stored_volume.value.options.is_left_out_of_backups:
-            step = step.merge(stored_volume.build_delete())  # its services get an empty one
+            transaction = transaction.merge(stored_volume.build_delete())  # its services get a new, empty volume
         elif stored_volume.value.is_provisioned and stored_volume.value.node:
-            chosen[stored_volume.value.name] = None
+            backup_by_volume[stored_volume.value.name] = None
 
+    # Reduce each record to the backups that the new cluster can use, and mark the newest of them for a restore.
     broken_sets = _find_broken_sets(records)
     for record in records:
         stored = records_of(state)[record.name]
@@ -63,32 +65,38 @@ def plan_cluster_restore(
         backups = tuple(backup for backup in reachable if backup.set_id not in broken_sets)
 
         newest = None
-        if volume and record.name in chosen:
+        if volume and record.name in backup_by_volume:
             newest = record.model_copy(update={"backups": backups}).newest_of(volume.value.id)
         if newest:
-            chosen[record.name] = newest
+            backup_by_volume[record.name] = newest
 
         pending = {"pending_restore": newest.id if newest else "", "pending_epoch": volume.value.epoch if volume else 0}
         fields = {"backups": backups, "missing": (), "discarded": (), "check_error": ""}
-        step = step.merge(stored.build_update(**IDLE, **fields, **pending))
-    return ClusterRestore(step, chosen)
+        transaction = transaction.merge(stored.build_update(**IDLE, **fields, **pending))
+    return ClusterRestore(transaction, backup_by_volume)
 
 
 def _list_reachable_backups(
     record: VolumeBackups, repository: str, node: NodeId, local_paths: Container[str]
 ) -> Iterator[Backup]:
-    """Yield a record's backups that are on no node, and those that the new node holds in place of a former one."""
-    is_here = volume_path(record) in local_paths
-    last_holder = next((backup.node for backup in reversed(record.backups) if backup.repository == repository), "")
+    """Yield a volume's backups that the new cluster can read: remote backups, and backups copied to the new `node`."""
+    is_copied_to_node = volume_path(record) in local_paths
+    # The copied directory is taken to come from the node that stored the volume's newest backup in that repository.
+    last_storage_node = next(
+        (backup.node for backup in reversed(record.backups) if backup.repository == repository), ""
+    )
     for backup in record.backups:
         if not backup.node:
             yield backup
-        elif is_here and backup.repository == repository and backup.node == last_holder:
+        elif is_copied_to_node and backup.repository == repository and backup.node == last_storage_node:
             yield backup.model_copy(update={"node": node})
 
 
 def build_restored_state(state: ClusterState) -> Transaction:
-    """Keep a restored cluster from writing where the original may still write, and end the original's test restores."""
+    """Make a restored cluster's shared repositories read-only, and end the test restores that were in progress.
+
+    The original cluster may still be writing to those repositories.
+    """
     steps = []
     for repository in repositories_of(state).values():
         if repository.value.url != NODES_URL:
@@ -101,7 +109,11 @@ def build_restored_state(state: ClusterState) -> Transaction:
 def select_saved_records(
     saved: ClusterState, stack: StackName, former_name: str, name: str, nodes: Container[NodeId]
 ) -> list[VolumeBackups]:
-    """Return a saved stack's records, with the backups of one repository that are in reach, under its present name."""
+    """Return a stack's backup records from a saved state, reduced to the reachable backups of one repository.
+
+    The saved state calls the repository `former_name`, and this cluster calls it `name`. Backups that are stored on a
+    node are reachable only if that node is among `nodes`.
+    """
     records = []
     for _, stored in sorted(records_of(saved).items()):
         record = stored.value
@@ -116,7 +128,7 @@ def select_saved_records(
 
 
 def choose_repository(state: ClusterState, stack: StackName) -> str:
-    """Return the repository with a stack's newest backup, which also has the newest saved state that goes with it."""
+    """Return the repository that has a stack's newest backup, and therefore also its newest saved cluster state."""
     backups = list[Backup]()
     for stored in records_of(state).values():
         if stored.value.stack == stack:
@@ -126,7 +138,7 @@ def choose_repository(state: ClusterState, stack: StackName) -> str:
 
 
 def add_known_backups(state: ClusterState, saved: VolumeBackups) -> VolumeBackups:
-    """Return a saved record with what this cluster knows: the backups in its other repositories, and the lost ones."""
+    """Merge this cluster's knowledge into a record from a saved state: further backups, and lost or deleted backups."""
     stored = records_of(state).get(saved.name)
     if stored is None or stored.value.stack != saved.stack:
         return saved
@@ -141,7 +153,7 @@ def add_known_backups(state: ClusterState, saved: VolumeBackups) -> VolumeBackup
 def find_stack_volumes(
     saved: ClusterState, stack: StackName, records: Sequence[VolumeBackups]
 ) -> Iterator[tuple[Volume, list[Backup]]]:
-    """Yield a saved stack's volumes that need their data, each with its own backups among those of the records."""
+    """Yield each volume of a saved stack that needs a restore, with its usable backups from `records`."""
     by_volume = {record.volume_name: record for record in records}
     broken_sets = _find_broken_sets(records)
     for name, stored in sorted(saved.volumes.items()):
@@ -151,14 +163,17 @@ def find_stack_volumes(
             yield volume, [backup for backup in record.backups_of(volume.id) if backup.set_id not in broken_sets]
 
 
-def describe_doubt(volume: str, backup: Backup) -> str:
+def describe_suspect_backup(volume: str, backup: Backup) -> str:
     """Return the warning for the restore of a backup that may be bad, or an empty string."""
     remedy = f"check the data, and see 'swarmlet volume backup ls {volume}' for older backups"
     return backup.doubt and f"the restored backup {backup.id} of {volume} is suspect ({backup.doubt}): {remedy}"
 
 
 def _find_broken_sets(records: Sequence[VolumeBackups]) -> set[str]:
-    """Return the sets that have lost a part. Their other parts would not fit the older backup of that volume."""
+    """Return the ids of the backup sets (backups of several volumes taken together) that have lost a backup.
+
+    The rest of such a set must not be restored, since it would not match an older backup of the affected volume.
+    """
     broken_sets = set()
     for record in records:
         for backup in record.backups:
@@ -172,14 +187,14 @@ def build_volume_import(state: ClusterState, volume: Volume, backups: list[Backu
 
     Raises `AdmissionError`.
     """
-    step = build_backups_import(state, volume, backups, now)
+    transaction = build_backups_import(state, volume, backups, now)
     if volume.name not in state.volumes:
         fields: dict[str, object] = {"replica_nodes": (), "operation": "", "is_awaiting_restore": False}
         if _is_in_any_operation(state, volume):
-            # Nodes may still be deleting the copies with that id.
+            # Give the volume a new id, since an operation may still be deleting the data that has the old id.
             fields["id"] = VolumeId(hashlib.sha256(f"{volume.id} {now!r}".encode()).hexdigest()[:16])
-        step = step.merge(build_write(volume.model_copy(update=fields), None))
-    return step
+        transaction = transaction.merge(build_write(volume.model_copy(update=fields), None))
+    return transaction
 
 
 def _is_in_any_operation(state: ClusterState, volume: Volume) -> bool:
@@ -206,7 +221,7 @@ def build_backups_import(state: ClusterState, volume: Volume, backups: list[Back
 
 
 def build_pending_restore(state: ClusterState, name: str, backup: Backup) -> Transaction:
-    """Have the leader restore a backup as soon as it can. Until then no task runs on any volume of its stack."""
+    """Mark a volume for a restore by the leader. Until that is done, no task runs on any volume of its stack."""
     stored = records_of(state)[name]
     volume = require_volume(state, name)
     pending = {
@@ -215,5 +230,5 @@ def build_pending_restore(state: ClusterState, name: str, backup: Backup) -> Tra
         "restore_operation": "",
         "restore_error": "",
     }
-    hold = state.volumes[name].build_update(is_awaiting_restore=True)
-    return stored.build_update(**interrupt_run(stored.value), **pending).merge(hold)
+    block_tasks = state.volumes[name].build_update(is_awaiting_restore=True)
+    return stored.build_update(**interrupt_run(stored.value), **pending).merge(block_tasks)

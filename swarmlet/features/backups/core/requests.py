@@ -72,7 +72,7 @@ def require_backup(state: ClusterState, name: str, backup_id: str) -> tuple[Volu
     volume = state.volumes.get(name)
     record = stored.value if stored else None
     if volume:
-        record = record_of(state, volume.value)  # the record of that name may be another stack's
+        record = record_of(state, volume.value)  # None if a removed volume of another stack left the record
     if record is None or not record.backups:
         raise refuse(name, f"volume {name} has no backups: see 'swarmlet volume backup ls'", RefusalKind.UNKNOWN)
 
@@ -93,63 +93,81 @@ def check_readable(inputs: ReconcileInput, name: str, backup: Backup) -> None:
 
 
 def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node: NodeId = NO_NODE) -> NewOperation:
-    """Replace the content of a volume and its group with a backup set. Volumes that were removed are created again."""
+    """Build the operation that restores a backup in place, together with the backups that were taken with it.
+
+    Volumes that were removed are created again.
+    """
     state = inputs.state
     record, backup = require_backup(state, name, backup_id)
     if name not in state.volumes and record.volume_name in state.volumes:
         raise refuse(name, f"another volume is now named {record.volume_name}: remove it first")
     check_readable(inputs, name, backup)
 
-    parts = _select_parts(state, record, backup)
+    records_and_backups = _select_backups_to_restore(state, record, backup)
     volumes = []
     backup_ids = {}
-    for member, part in parts:
-        volumes.append(_find_or_create(inputs, member, part))
-        backup_ids[member.volume_name] = part.id
+    for member_record, member_backup in records_and_backups:
+        volumes.append(_find_or_create_volume(inputs, member_record, member_backup))
+        backup_ids[member_record.volume_name] = member_backup.id
     record_names = {volume: volume for volume in backup_ids}
     source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=backup_ids, records=record_names)
     restore = build_restore(inputs, volumes, source, node=node)
 
-    # Each record names the operation, so that the leader follows it to its end.
+    # Store the operation's id in each volume's backup record, so that the leader follows the restore to its end.
     fields = {"pending_restore": "", "restore_operation": restore.operation.id, "restore_error": ""}
     record_writes = []
-    for member, _ in parts:
-        record_writes.append(build_record_write(state, member.model_copy(update=interrupt_run(member) | fields)))
+    for member_record, _ in records_and_backups:
+        record_writes.append(
+            build_record_write(state, member_record.model_copy(update=interrupt_run(member_record) | fields))
+        )
     return NewOperation(restore.operation, restore.transaction.merge(merge_all(record_writes)))
 
 
-def _select_parts(state: ClusterState, record: VolumeBackups, backup: Backup) -> list[tuple[VolumeBackups, Backup]]:
-    """Return the parts of a set that are restored with one of them: those that still belong to its volume's group."""
+def _select_backups_to_restore(
+    state: ClusterState, record: VolumeBackups, backup: Backup
+) -> list[tuple[VolumeBackups, Backup]]:
+    """Return `backup` and the other backups of its set that must be restored with it, each with its volume's record.
+
+    A set consists of the backups that were taken together from the volumes of a placement group.
+    """
     backups_by_record = find_set(state, record.stack, backup.set_id)
     records_by_volume = {}
     for name in backups_by_record:
-        member = records_of(state)[name].value
-        records_by_volume[member.volume_name] = member
+        member_record = records_of(state)[name].value
+        records_by_volume[member_record.volume_name] = member_record
 
+    # Refuse an incomplete set if the lost backup belongs to a volume that is still in the group.
     stored = state.volumes.get(record.volume_name)
-    group = {member.name for member in find_members(state, stored.value)} if stored else set(records_by_volume)
-    if len(backups_by_record) < backup.set_size and (lacking := sorted(group - records_by_volume.keys())):
+    group = (
+        {member_record.name for member_record in find_members(state, stored.value)}
+        if stored
+        else set(records_by_volume)
+    )
+    if len(backups_by_record) < backup.set_size and (lost_volumes := sorted(group - records_by_volume.keys())):
         raise refuse(
             record.name,
-            f"backup {backup.id} belongs with one of {format_name_list(lacking)} that is gone: choose another, or "
+            f"backup {backup.id} belongs with one of {format_name_list(lost_volumes)} that is gone: choose another, or "
             "restore this one beside the volume with --as",
         )
 
-    parts = [(record, backup)]
-    for name, member in records_by_volume.items():
+    selected = [(record, backup)]
+    for name, member_record in records_by_volume.items():
         volume = state.volumes.get(name)
-        is_own = volume is None or volume.value.stack == record.stack
-        # Without services there is no group. With them, a volume that they no longer mount is left alone.
-        if name != record.volume_name and is_own and (name in group or _is_unused(state, stored)):
-            parts.append((member, backups_by_record[member.name]))
-    return parts
+        is_in_same_stack = volume is None or volume.value.stack == record.stack
+        # Leave a volume alone if the services no longer mount it. If no service uses the requested volume, its group is
+        # unknown, so restore the whole set.
+        if name != record.volume_name and is_in_same_stack and (name in group or _is_unused(state, stored)):
+            selected.append((member_record, backups_by_record[member_record.name]))
+    return selected
 
 
 def _is_unused(state: ClusterState, stored: Versioned[Volume] | None) -> bool:
+    """Return whether a volume was removed, or no service mounts it."""
     return stored is None or not VolumeUsage(state).services_of(stored.value)
 
 
-def _find_or_create(inputs: ReconcileInput, record: VolumeBackups, backup: Backup) -> Volume:
+def _find_or_create_volume(inputs: ReconcileInput, record: VolumeBackups, backup: Backup) -> Volume:
+    """Return the volume to restore a backup into: the existing volume, or a new volume if it was removed."""
     if stored := inputs.state.volumes.get(record.volume_name):
         return stored.value
     if backup.method.is_dump:
@@ -172,19 +190,20 @@ def build_restore_as(inputs: ReconcileInput, name: str, backup_id: str, new_name
 
     volume = new_volume(inputs, new_name, record.stack)
     group = VolumeUsage(state).group_of(volumes=(name,))
-    refusals = {}
-    for other in state.nodes:
-        is_allowed = is_available(inputs, other) and may_hold_data(inputs, group, other)
-        refusals[other] = "" if is_allowed else "is not available, or excluded by constraints"
+    # An empty reason means that the node may hold the new volume.
+    refusal_by_node = {}
+    for candidate in state.nodes:
+        is_allowed = is_available(inputs, candidate) and may_hold_data(inputs, group, candidate)
+        refusal_by_node[candidate] = "" if is_allowed else "is not available, or excluded by constraints"
 
     names = {new_name: backup.id}
     records = {new_name: record.name}
     source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=names, records=records, policies=policies)
-    return build_restore(inputs, [volume], source, node=choose_node(inputs, [volume], refusals, node))
+    return build_restore(inputs, [volume], source, node=choose_node(inputs, [volume], refusal_by_node, node))
 
 
 def build_test_request(inputs: ReconcileInput, name: str, backup_id: str) -> Transaction:
-    """Ask the leader to restore an existing set as a test."""
+    """Ask the leader to test a backup by restoring it, together with the backups that were taken with it."""
     state = inputs.state
     record, backup = require_backup(state, name, backup_id)
     check_readable(inputs, name, backup)
@@ -200,55 +219,58 @@ def build_test_request(inputs: ReconcileInput, name: str, backup_id: str) -> Tra
 
 
 def build_backup_removal(state: ClusterState, name: str, backup_id: str, now: float) -> Transaction:
-    """Discard a backup with the rest of its set. The leader then deletes their data."""
+    """Discard a backup and the other volumes' backups that were taken with it. The leader deletes their data later."""
     record, backup = require_backup(state, name, backup_id)
     if require_repository(state, backup.repository).value.is_read_only:
         raise refuse(name, f"repository {backup.repository} is read-only: see 'swarmlet volume backup repository ls'")
 
     steps = [build_state_outdated(state, backup.repository, now)]
-    for member, part in find_set(state, record.stack, backup.set_id).items():
-        stored = records_of(state)[member]
-        if part.id in find_backups_in_use(state, stored.value):
+    for record_name, member_backup in find_set(state, record.stack, backup.set_id).items():
+        stored = records_of(state)[record_name]
+        if member_backup.id in find_backups_in_use(state, stored.value):
             raise refuse(name, f"backup {backup.id} is being restored or tested: try again afterwards")
         fields = {
-            "backups": tuple(other for other in stored.value.backups if other != part),
-            "discarded": (*stored.value.discarded, part),
-            "missing": tuple(id_ for id_ in stored.value.missing if id_ != part.id),
+            "backups": tuple(other for other in stored.value.backups if other != member_backup),
+            "discarded": (*stored.value.discarded, member_backup),
+            "missing": tuple(id_ for id_ in stored.value.missing if id_ != member_backup.id),
         }
         steps.append(stored.build_update(**fields))
     return merge_all(steps, f"remove backup {backup.id} of volume {name}")
 
 
 def interrupt_run(record: VolumeBackups) -> dict[str, object]:
-    """Return the update that fails a record's run, whose backup would otherwise hide the one that is restored."""
+    """Return the field updates that abort a volume's running backup, which would supersede the restored backup."""
     return {"run": None, "error": "it was interrupted by a restore"} if record.run else {}
 
 
 def build_repository_removal(state: ClusterState, name: str) -> Transaction:
     """Forget a repository and the backups in it. Its files stay where they are."""
-    step = require_repository(state, name).build_delete(f"remove backup repository {name}")
-    users = set()
+    transaction = require_repository(state, name).build_delete(f"remove backup repository {name}")
+    volumes_using_it = set()
     for volume, stored_volume in state.volumes.items():
         policy = stored_volume.value.options.backup
         if policy and policy.repository == name:
-            users.add(volume)
+            volumes_using_it.add(volume)
 
+    # Drop the repository's backups from each record. A backup or restore in progress also prevents the removal.
     for volume, stored in records_of(state).items():
         record = stored.value
         other_backups = tuple(backup for backup in record.backups if backup.repository != name)
         other_discarded = tuple(backup for backup in record.discarded if backup.repository != name)
         loses_backups = other_backups != record.backups
-        is_read = any(find_backups_in_use(state, record))
-        is_written = record.run and record.run.repository == name
-        if is_written or (is_read and loses_backups):
-            users.add(volume)
+        is_being_restored = any(find_backups_in_use(state, record))
+        is_being_backed_up = record.run and record.run.repository == name
+        if is_being_backed_up or (is_being_restored and loses_backups):
+            volumes_using_it.add(volume)
         if loses_backups or other_discarded != record.discarded:
             update = stored.build_update(backups=other_backups, discarded=other_discarded, missing=(), check_error="")
-            step = step.merge(update)
+            transaction = transaction.merge(update)
 
-    if users:
-        raise refuse(name, f"repository {name} is used by {format_name_list(sorted(users))}: change that first")
-    return step
+    if volumes_using_it:
+        raise refuse(
+            name, f"repository {name} is used by {format_name_list(sorted(volumes_using_it))}: change that first"
+        )
+    return transaction
 
 
 def refuse(name: str, message: str, kind: RefusalKind = RefusalKind.CONFLICT) -> AdmissionError:

@@ -32,9 +32,9 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal, services_of_stack
 
 TESTS_MAX = 2
-"""Tests at once, one for each stack."""
-SLOT_HELD_S = 300.0
-"""A step that has lasted longer no longer keeps other stacks waiting."""
+"""The number of slots for concurrent tests. Each stack runs at most one test at a time."""
+SLOT_TIMEOUT_S = 300.0
+"""A test that stays in one step for longer gives up its slot, so that it does not block the tests of other stacks."""
 RESTORE_TIMEOUT_S = 24 * 3600.0
 START_TIMEOUT_S = 600.0
 """Added to the start period of a service's health check."""
@@ -42,21 +42,24 @@ PULL_TIMEOUT_S = 3600.0
 
 
 def choose_test_mode(volumes: Sequence[Volume]) -> RestoreTestMode:
-    """Return the mode for a set: the least that one of its policies asks for."""
-    order = list(RestoreTestMode)
-    return max((policy_of(volume).test for volume in volumes), key=order.index, default=RestoreTestMode.FILES)
+    """Return the test mode for volumes that are backed up together: the least thorough mode among their policies."""
+    most_thorough_first = list(RestoreTestMode)
+    return max(
+        (policy_of(volume).test for volume in volumes), key=most_thorough_first.index, default=RestoreTestMode.FILES
+    )
 
 
 def build_test_start(
     state: ClusterState, stack: StackName, set_id: str, volumes: Sequence[Volume], now: float
 ) -> Transaction:
-    """Queue the test of a set. It replaces a test of the same volumes that has not begun, so that none pile up."""
+    """Queue a test restore of a backup set, which holds the backups that were taken together from `volumes`."""
     digest = hashlib.sha256(f"{set_id} {state.revision}".encode()).hexdigest()[:6]
     name = StackName(f"{TEST_COPY_PREFIX}{identify_original(stack)}-{digest}")
     mode = RestoreTestMode.START if choose_test_mode(volumes) is RestoreTestMode.START else RestoreTestMode.FILES
     test = RestoreTestRun(name=name, stack=stack, set_id=set_id, mode=mode, step_since=now)
     steps = [build_write(test, None)]
 
+    # Delete the queued tests of the same volumes that have not begun, so that tests do not pile up.
     volume_names = {volume.name for volume in volumes}
     for stored in tests_of(state).values():
         other = stored.value
@@ -66,20 +69,20 @@ def build_test_start(
 
 
 def select_next_test(inputs: ReconcileInput) -> Versioned[RestoreTestRun] | None:
-    """Return a pending test whose copy may be deployed now."""
+    """Return the oldest queued test that may begin now, or None if all slots are taken or its stack is being tested."""
     tests = sorted(tests_of(inputs.state).values(), key=lambda stored: stored.created)
-    held_slots = 0
+    used_slot_count = 0
     busy_stacks = set()
     for stored in tests:
         test = stored.value
         if test.step is RestoreTestStep.PENDING:
             continue
-        holds_slot = inputs.now - test.step_since < SLOT_HELD_S
+        holds_slot = inputs.now - test.step_since < SLOT_TIMEOUT_S
         if holds_slot:
-            held_slots += 1
+            used_slot_count += 1
         if holds_slot or not _has_ended(test):
             busy_stacks.add(test.stack)
-    if held_slots >= TESTS_MAX:
+    if used_slot_count >= TESTS_MAX:
         return None
 
     for stored in tests:
@@ -92,9 +95,9 @@ def advance_test(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> I
     """Yield the next transactions of a test, if it has begun."""
     match stored.value.step:
         case RestoreTestStep.RESTORING:
-            yield from _follow_restore(inputs, stored)
+            yield from _advance_restoring_step(inputs, stored)
         case RestoreTestStep.STARTING:
-            yield from _follow_start(inputs, stored)
+            yield from _advance_starting_step(inputs, stored)
         case RestoreTestStep.ENDED:
             yield from _remove_copy(inputs, stored)
         case RestoreTestStep.PENDING:
@@ -102,18 +105,18 @@ def advance_test(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> I
 
 
 def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun], error: str) -> Transaction:
-    """End a test, and record its result with each volume of the set."""
+    """End a test, and record its result on each tested backup. An empty `error` means that the test passed."""
     state = inputs.state
     test = stored.value
     error = escape_unprintable(error)[:ERROR_CHARACTERS_MAX]
     steps = [stored.build_update(step=RestoreTestStep.ENDED, step_since=inputs.now)]
-    repositories: set[str] = set()
+    repositories_with_failure: set[str] = set()
     for name, backup in find_set(state, test.stack, test.set_id).items():
         has_started = bool(test.services) and not error
         result = RestoreTest(backup=backup.id, finished_at=inputs.now, error=error, has_started_services=has_started)
         record = records_of(state)[name]
-        tested = backup.model_copy(update={"test": result})
-        backups = tuple(tested if other == backup else other for other in record.value.backups)
+        tested_backup = backup.model_copy(update={"test": result})
+        backups = tuple(tested_backup if other == backup else other for other in record.value.backups)
         fields: dict[str, object] = {"backups": backups}
 
         # If a dump that swarmlet chose by itself has failed its test, the volume is backed up again as files.
@@ -127,10 +130,10 @@ def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun],
             }
         steps.append(record.build_update(**fields))
         if error:
-            repositories.add(backup.repository)
+            repositories_with_failure.add(backup.repository)
 
-    # A restored cluster must know of the failure.
-    for repository in repositories:
+    # Have the cluster state saved again in these repositories, so that a restored cluster knows of the failed test.
+    for repository in repositories_with_failure:
         steps.append(build_state_outdated(state, repository, inputs.now))
     outcome = f"failed: {error}" if error else "passed"
     return merge_all(steps, f"test restore {test.name} {outcome}")
@@ -140,7 +143,8 @@ def _has_ended(test: RestoreTestRun) -> bool:
     return test.step is RestoreTestStep.ENDED
 
 
-def _follow_restore(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
+def _advance_restoring_step(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
+    """Fail a test whose volume restores failed or timed out. Once they finish, start its services or pass it."""
     test = stored.value
     restores = []
     for operation in inputs.state.volume_operations.values():
@@ -156,7 +160,8 @@ def _follow_restore(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -
         yield start if test.services else build_test_result(inputs, stored, "")
 
 
-def _follow_start(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
+def _advance_starting_step(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
+    """Pass a test once the tested services are healthy on the restored data, or fail it if one cannot start."""
     state = inputs.state
     test = stored.value
     if not all(service in state.services for service in test.services):
@@ -170,28 +175,33 @@ def _follow_start(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> 
         if not _is_healthy(statuses[service]):
             unhealthy.append(service)
 
-    recovering = find_initializing_volumes(state)
-    waiting = []
+    # A tested service is pending while it is unhealthy, or while one of its volumes is still being initialized.
+    initializing_volumes = find_initializing_volumes(state)
+    pending_services = []
     for service in test.services:
-        if service in unhealthy or _mounts_any(state, service, recovering):
-            waiting.append(service)
-    if not waiting:
+        if service in unhealthy or _mounts_any(state, service, initializing_volumes):
+            pending_services.append(service)
+    if not pending_services:
         yield build_test_result(inputs, stored, "")
 
-    others_start = not set(unhealthy).issubset(waiting)
-    for service in waiting:
-        if _has_failed(inputs, test, service, statuses[service], others_start=others_start):
+    are_other_services_starting = not set(unhealthy).issubset(pending_services)
+    for service in pending_services:
+        if _has_failed(
+            inputs, test, service, statuses[service], are_other_services_starting=are_other_services_starting
+        ):
             yield build_test_result(inputs, stored, _describe_failure(inputs, service, statuses[service]))
             return
 
 
 def _find_status(inputs: ReconcileInput, service: ServiceId) -> TaskStatus | None:
+    """Return the status of a service's newest task."""
     tasks = [stored.value for stored in inputs.state.tasks_of(service)]
     newest = max(tasks, key=lambda task: task.created_at, default=None)
     return inputs.observed.status(newest.node, newest.id) if newest else None
 
 
 def _is_healthy(status: TaskStatus | None) -> bool:
+    """Return whether a task has completed successfully, or is ready and has stayed up for its observation period."""
     if status is None:
         return False
     if status.phase is Phase.EXITED:
@@ -200,6 +210,7 @@ def _is_healthy(status: TaskStatus | None) -> bool:
 
 
 def _mounts_any(state: ClusterState, service: ServiceId, volumes: set[VolumeId]) -> bool:
+    """Return whether any task of a service mounts one of the volumes."""
     for stored in state.tasks_of(service):
         task = stored.value
         if any(ref.id in volumes for ref in task.volumes.values()):
@@ -213,11 +224,12 @@ def _has_failed(
     service: ServiceId,
     status: TaskStatus | None,
     *,
-    others_start: bool,
+    are_other_services_starting: bool,
 ) -> bool:
+    """Return whether a tested service has definitely failed to start: it exited, keeps crashing, or timed out."""
     template = inputs.state.services[service].value.spec.template
-    # An application may crash until the services that it needs are up.
-    may_recover = others_start and not identify_image(template.image)
+    # An application may crash until the services that it needs are up. A well-known database needs no other service.
+    may_recover = are_other_services_starting and not identify_image(template.image)
     has_exited = status is not None and status.phase is Phase.EXITED and status.exit_code != 0
     if has_exited or (status is not None and status.crash_looping and not may_recover):
         return True
@@ -232,6 +244,7 @@ def _has_failed(
 
 
 def _describe_failure(inputs: ReconcileInput, service: ServiceId, status: TaskStatus | None) -> str:
+    """Return the error message of a test whose service did not start."""
     cause = (status.failure_summary or status.message) if status else "it has no task"
     summary = f"{service.partition('.')[2]} did not start on the restored data ({cause or 'it is still starting'})"
     if identify_image(inputs.state.services[service].value.spec.template.image):
@@ -240,6 +253,7 @@ def _describe_failure(inputs: ReconcileInput, service: ServiceId, status: TaskSt
 
 
 def _remove_copy(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
+    """Yield the next cleanup step of an ended test: remove its stack, then its volumes, then the test's record."""
     state = inputs.state
     test = stored.value
     if test.name in state.stacks:

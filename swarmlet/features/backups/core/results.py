@@ -1,4 +1,4 @@
-"""Record the result of a backup run: its new set, the doubts about it, its test, and the backups that expire."""
+"""Record the result of a backup run, which backs up several volumes together as one *set* of backups."""
 
 from collections.abc import Mapping, Sequence
 from typing import Annotated
@@ -7,7 +7,7 @@ from pydantic import Field
 
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.backups.core.restore_tests import build_test_start
-from swarmlet.features.backups.core.retention import find_start_of_doubt, merge_retention, select_expired_backups
+from swarmlet.features.backups.core.retention import find_suspect_since, merge_retention, select_expired_backups
 from swarmlet.features.volumes.protection.records import build_state_outdated, find_backups_in_use, records_of
 from swarmlet.model.backups import (
     BACKUPS_MAX,
@@ -30,8 +30,9 @@ SHRINK_FACTOR = 3
 SHRINK_BYTES_MIN = 16 << 10
 """A previous backup below this size raises no suspicion."""
 
-Parts = Sequence[tuple[Versioned[VolumeBackups], BackupRun]]
-"""The records that take part in one run, each with its part."""
+RunParts = Sequence[tuple[Versioned[VolumeBackups], BackupRun]]
+"""The parts of one backup run, one for each volume: the volume's backup record, and the run as stored in that record.
+"""
 
 
 class RunResult(FrozenModel):
@@ -40,12 +41,12 @@ class RunResult(FrozenModel):
     run: str
     error: str = Field(default="", max_length=ERROR_CHARACTERS_MAX)
     backups: dict[str, Backup] = Field(default_factory=dict)
-    """The new backups by record."""
+    """The new backup of each volume, by the name of the volume's record."""
     listed: dict[str, Annotated[tuple[str, ...], Field(max_length=100 * BACKUPS_MAX)]] = Field(default_factory=dict)
-    """By record: the ids of all backups in the restic repository that the run wrote to."""
+    """For each volume: the ids of all backups in the restic repository that the run wrote to."""
 
 
-def find_runs(state: ClusterState) -> Mapping[str, Parts]:
+def find_runs(state: ClusterState) -> Mapping[str, RunParts]:
     """Return the runs in progress by id."""
     runs: dict[str, list[tuple[Versioned[VolumeBackups], BackupRun]]] = {}
     for _, stored in sorted(records_of(state).items()):
@@ -63,11 +64,13 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
 
     stored, run = parts[0]
     names = [record.value.name for record, _ in parts]
+    # If a dump that swarmlet chose by itself has failed, fall back on a backup of the volume's files.
     if result.error and run.is_automatic and run.method.is_dump:
         request = BackupRequest(repository=run.repository, is_tested=run.is_tested, avoids_dump=True)
         reason = f"volume {names[0]} is backed up as files, because its dump failed"
-        return stored.build_update(reason, run=None, request=request, dump_error=_clean(result.error))
-    # A set is restored as a whole, so a partial one must not be recorded or make complete ones expire.
+        return stored.build_update(reason, run=None, request=request, dump_error=_sanitize_message(result.error))
+    # The volumes are restored together, so a run that missed a volume must not be recorded. It would also make complete
+    # sets expire.
     if result.error or result.backups.keys() != set(names):
         return build_run_failure(parts, now, result.error or "the node reported no backup")
     if any(backup.set_size != len(parts) for backup in result.backups.values()):
@@ -75,9 +78,10 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
     return _build_success(state, parts, result, now)
 
 
-def build_run_failure(parts: Parts, now: float, error: str) -> Transaction:
+def build_run_failure(parts: RunParts, now: float, error: str) -> Transaction:
     """End a run without a backup."""
-    # A dump that could not be tested, for example on a full disk, is better than no backup.
+    # Allow dumps again. If the fallback to files fails too, for example on a full disk, then a dump that could not be
+    # tested is better than no backup.
     return build_failure([stored for stored, _ in parts], now, error, unusable_dumps_of="")
 
 
@@ -85,20 +89,22 @@ def build_failure(records: Sequence[Versioned[VolumeBackups]], now: float, error
     """Record that an attempt to back up volumes has failed."""
     updates = []
     for stored in records:
-        updates.append(stored.build_update(run=None, finished_at=now, error=_clean(error), **fields))
-    return merge_all(updates, f"backup of volume {records[0].value.name} failed: {_clean(error)}")
+        updates.append(stored.build_update(run=None, finished_at=now, error=_sanitize_message(error), **fields))
+    return merge_all(updates, f"backup of volume {records[0].value.name} failed: {_sanitize_message(error)}")
 
 
-def _build_success(state: ClusterState, parts: Parts, result: RunResult, now: float) -> Transaction:
-    first, run = parts[0]
+def _build_success(state: ClusterState, parts: RunParts, result: RunResult, now: float) -> Transaction:
+    """Record a run's new backups, discard the backups that expire, and queue a test restore if one is due."""
+    first_record, run = parts[0]
+    # Add the new backup to each volume's record.
     backups = {}
     sizes = {}
     for stored, part in parts:
-        new = _bind(result.backups[stored.value.name], part)
-        backups[stored.value.name] = new
-        sizes[new.volume_id] = new.size_bytes
-    empty = _find_empty(state, sizes)
-    records = [_add_backup(stored.value, part, backups, result, empty) for stored, part in parts]
+        new_backup = _apply_run_fields(result.backups[stored.value.name], part)
+        backups[stored.value.name] = new_backup
+        sizes[new_backup.volume_id] = new_backup.size_bytes
+    empty_volumes = _find_suspiciously_empty(state, sizes)
+    records = [_add_backup(stored.value, part, backups, result, empty_volumes) for stored, part in parts]
 
     volumes = []
     retentions = []
@@ -108,15 +114,15 @@ def _build_success(state: ClusterState, parts: Parts, result: RunResult, now: fl
             if policy := stored_volume.value.options.backup:
                 retentions.append(policy.keep)
     retention = merge_retention(retentions)
-    # Doubt about one volume keeps the older backups of all, because they are restored as sets.
-    doubted_since = min(filter(None, map(find_start_of_doubt, records)), default=0.0)
+    # A suspect backup of one volume protects the older backups of all volumes, since they are restored together.
+    suspect_since = min(filter(None, map(find_suspect_since, records)), default=0.0)
 
     steps = [build_state_outdated(state, run.repository, now)]
     for (stored, _), record in zip(parts, records, strict=True):
         # Retention counts within one repository, so a backup to one place never deletes those in another.
-        same_place = [backup for backup in record.backups if backup.repository == run.repository]
+        same_repository_backups = [backup for backup in record.backups if backup.repository == run.repository]
         in_use = find_backups_in_use(state, record)
-        expired = select_expired_backups(record, same_place, record.backups[-1], retention, doubted_since)
+        expired = select_expired_backups(record, same_repository_backups, record.backups[-1], retention, suspect_since)
         expired = [backup for backup in expired if backup.id not in in_use]
         fields = {
             "backups": tuple(backup for backup in record.backups if backup not in expired)[-BACKUPS_MAX:],
@@ -126,12 +132,12 @@ def _build_success(state: ClusterState, parts: Parts, result: RunResult, now: fl
         steps.append(stored.build_update(run=None, finished_at=now, error="", restore_error="", **fields))
 
     if run.is_tested:
-        steps.append(build_test_start(state, first.value.stack, run.id, volumes, now))
+        steps.append(build_test_start(state, first_record.value.stack, run.id, volumes, now))
     return merge_all(steps, f"backup of volume {', '.join(backups)} finished")
 
 
-def _bind(backup: Backup, run: BackupRun) -> Backup:
-    """Return a reported backup with the fields that the node does not get to choose."""
+def _apply_run_fields(backup: Backup, run: BackupRun) -> Backup:
+    """Return a backup that a node reported, with the fields that the leader decided overwritten from the run."""
     fields = {"set_id": run.id, "created_at": run.started_at, "method": run.method, "volume_id": run.volume_id}
     return backup.model_copy(update={**fields, "repository": run.repository, "node": run.repository_node, "test": None})
 
@@ -141,59 +147,73 @@ def _add_backup(
     run: BackupRun,
     backups: Mapping[str, Backup],
     result: RunResult,
-    empty: Mapping[VolumeId, ServiceId],
+    empty_volumes: Mapping[VolumeId, ServiceId],
 ) -> VolumeBackups:
-    """Return a record with its new backup, and without those that its repository no longer has."""
-    new = backups[record.name]
-    listed = result.listed.get(record.name, ())
-    # The listing covers only the restic repository of this run, and says nothing about the others.
-    vanished = set()
-    for old in record.backups:
-        if old.repository == new.repository and old.node == new.node and old.id not in listed:
-            vanished.add(old.id)
+    """Return a volume's record with its new backup added, and without the backups that its repository has lost.
 
-    # Skip suspect backups, or a second small one would clear the warning. A user's request confirms the size.
+    The new backup gets a warning if it is empty, if it has shrunk, or if earlier backups have vanished.
+    """
+    new_backup = backups[record.name]
+    listed_ids = result.listed.get(record.name, ())
+    # The node listed only the restic repository of this run, so backups stored elsewhere cannot count as vanished.
+    vanished_ids = set()
+    for old_backup in record.backups:
+        if (
+            old_backup.repository == new_backup.repository
+            and old_backup.node == new_backup.node
+            and old_backup.id not in listed_ids
+        ):
+            vanished_ids.add(old_backup.id)
+
+    # Find the backup to compare the size with. Suspect backups are skipped, since otherwise a second small backup would
+    # clear the warning. A run that a user requested does not skip them, and thereby confirms the new size.
     previous = None
-    for old in reversed(record.backups_of(new.volume_id)):
-        if run.is_requested or not old.warning:
-            previous = old
+    for old_backup in reversed(record.backups_of(new_backup.volume_id)):
+        if run.is_requested or not old_backup.warning:
+            previous = old_backup
             break
 
-    warnings = [new.warning] if new.warning else []
-    if new.volume_id in empty:
-        warnings.append(f"it is empty, although {empty[new.volume_id]} runs: if that has written any data, check where")
-    elif previous and previous.method is new.method and _has_shrunk(previous.size_bytes, new.size_bytes):
-        sizes = f"{format_size(new.size_bytes)}, and an earlier one {format_size(previous.size_bytes)}"
+    warnings = [new_backup.warning] if new_backup.warning else []
+    if new_backup.volume_id in empty_volumes:
+        writer = empty_volumes[new_backup.volume_id]
+        warnings.append(f"it is empty, although {writer} runs: if that has written any data, check where")
+    elif previous and previous.method is new_backup.method and _has_shrunk(previous.size_bytes, new_backup.size_bytes):
+        sizes = f"{format_size(new_backup.size_bytes)}, and an earlier one {format_size(previous.size_bytes)}"
         warnings.append(f"it has {sizes}: if that is right, confirm it with 'swarmlet volume backup run'")
-    if unnoticed := vanished.difference(record.missing):
-        warnings.append(f"{len(unnoticed)} earlier backups had vanished from the repository")
+    if newly_vanished_ids := vanished_ids.difference(record.missing):
+        warnings.append(f"{len(newly_vanished_ids)} earlier backups had vanished from the repository")
 
-    remaining = (old for old in record.backups if old.id not in vanished and old.id not in record.missing)
-    new = new.model_copy(update={"warning": _clean("; ".join(warnings))})
-    return record.model_copy(update={"backups": (*remaining, new)})
+    remaining = (
+        old_backup
+        for old_backup in record.backups
+        if old_backup.id not in vanished_ids and old_backup.id not in record.missing
+    )
+    new_backup = new_backup.model_copy(update={"warning": _sanitize_message("; ".join(warnings))})
+    return record.model_copy(update={"backups": (*remaining, new_backup)})
 
 
 def _has_shrunk(before_bytes: int, after_bytes: int) -> bool:
     return before_bytes >= max(SHRINK_BYTES_MIN, SHRINK_FACTOR * after_bytes)
 
 
-def _find_empty(state: ClusterState, sizes: Mapping[VolumeId, int]) -> dict[VolumeId, ServiceId]:
-    """Return the volumes whose emptiness is suspect, each with a running writer.
+def _find_suspiciously_empty(state: ClusterState, sizes: Mapping[VolumeId, int]) -> dict[VolumeId, ServiceId]:
+    """Return the volumes whose backups are suspiciously empty, each with the running service that writes to it.
 
-    One empty volume among others is normal, such as that for uploads. It is not for all the volumes of a database.
+    One empty volume among others is normal, such as a volume for uploads. It is suspicious if all volumes of the run
+    are empty, or all volumes that a database writes to.
     """
-    empty: dict[VolumeId, ServiceId] = {}
+    writer_by_empty_volume: dict[VolumeId, ServiceId] = {}
     for stored in state.tasks.values():
         task = stored.value
         if not task.volumes:
             continue
-        written = [volume for volume in sizes if writes_to(task, volume)]
-        judged = written if identify_image(task.template.image) else sizes
-        is_server = task.may_start and not task.run and task.final_exit_code is None
-        if is_server and not any(sizes[volume] for volume in judged):
-            empty |= dict.fromkeys(written, task.service)
-    return empty
+        written_volumes = [volume for volume in sizes if writes_to(task, volume)]
+        volumes_to_check = written_volumes if identify_image(task.template.image) else sizes
+        is_running_service = task.may_start and not task.run and task.final_exit_code is None
+        if is_running_service and not any(sizes[volume] for volume in volumes_to_check):
+            writer_by_empty_volume |= dict.fromkeys(written_volumes, task.service)
+    return writer_by_empty_volume
 
 
-def _clean(message: str) -> str:
+def _sanitize_message(message: str) -> str:
     return escape_unprintable(message)[:ERROR_CHARACTERS_MAX]

@@ -1,6 +1,6 @@
-"""Retention, with the meaning of restic's `--keep-*` options in UTC.
+"""Decides which backups expire, by the rules of restic's `--keep-*` options in UTC.
 
-restic cannot apply it itself, because a volume's backups are in several restic repositories once it has moved.
+restic cannot apply the rules itself, because a volume's backups are in several restic repositories once it has moved.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -13,7 +13,8 @@ def select_expired(times: Mapping[str, float], keep: Retention) -> set[str]:
     """Return the ids of the backups that no rule keeps, given each backup's Unix time."""
     newest_first = sorted(times, key=times.__getitem__, reverse=True)
     kept_ids = set(newest_first[: keep.last])
-    # %G is the ISO year. With %Y, the week around New Year would count as two.
+    # Keep the newest backup of each of the latest days, weeks and months. %G is the ISO year: with %Y, the week around
+    # New Year would count as two weeks.
     for count, period in ((keep.daily, "%F"), (keep.weekly, "%G-%V"), (keep.monthly, "%Y-%m")):
         newest_by_period: dict[str, str] = {}
         for backup in newest_first:
@@ -23,7 +24,7 @@ def select_expired(times: Mapping[str, float], keep: Retention) -> set[str]:
 
 
 def merge_retention(rules: Iterable[Retention]) -> Retention | None:
-    """Return the retention of a set, which keeps what any of its volumes' policies keeps; None without a policy."""
+    """Combine the retention rules of volumes that are backed up together by keeping the most. None without rules."""
     policies = [dict(keep) for keep in rules]
     if not policies:
         return None
@@ -33,9 +34,14 @@ def merge_retention(rules: Iterable[Retention]) -> Retention | None:
     return Retention(**counts)
 
 
-def find_start_of_doubt(record: VolumeBackups) -> float | None:
-    """Return since when the backups of a record's newest volume have been suspect or failed their tests, if they do."""
+def find_suspect_since(record: VolumeBackups) -> float | None:
+    """Return the time of the first backup in a volume's current streak of suspect backups, or None if there is none.
+
+    A backup is suspect if it has a warning or has failed its test restore.
+    """
     own_backups = record.backups_of(record.backups[-1].volume_id)
+    # Walk back from the newest backup, which cannot end the streak because it has not been tested yet. Once a suspect
+    # backup is found, only a backup that passed a test ends the streak.
     since = None
     for backup in reversed(own_backups):
         if backup.doubt:
@@ -46,25 +52,28 @@ def find_start_of_doubt(record: VolumeBackups) -> float | None:
 
 
 def select_expired_backups(
-    record: VolumeBackups, backups: Collection[Backup], new: Backup, keep: Retention | None, doubted_since: float = 0.0
+    record: VolumeBackups, backups: Collection[Backup], new: Backup, keep: Retention | None, suspect_since: float = 0.0
 ) -> list[Backup]:
-    """Return the backups that a new one makes expire.
+    """Return the backups that expire now that the backup `new` exists.
 
-    Backups of unrelated volumes with the same name are neither counted nor deleted, nor are those that a wrong clock
-    has dated after the new one. Nothing expires without a policy, since an earlier policy may have kept more.
-    The last backup that passed a test is kept, because the newer ones may all be unusable. So are all from before
-    `doubted_since`. Those after it expire as usual, or a test that cannot pass would fill the repository.
+    Nothing expires without a policy (`keep`), since an earlier policy may have kept more. Backups of an unrelated
+    volume with the same name are neither counted nor deleted. Nor are backups that a wrong clock has dated after the
+    new backup.
+
+    The last backup that passed a test restore is kept, because all newer backups may be unusable. For the same reason,
+    all backups from before `suspect_since` are kept. Later backups expire as usual, since otherwise a test that can
+    never pass would fill the repository.
     """
-    times = {}
-    proven_ids = []
+    times_of_expirable = {}
+    tested_good_ids = []
     for backup in backups:
         if record.owner_of(backup) != new.volume_id:
             continue
-        if doubted_since <= backup.created_at <= new.created_at:
-            times[backup.id] = backup.created_at
+        if suspect_since <= backup.created_at <= new.created_at:
+            times_of_expirable[backup.id] = backup.created_at
         if backup.test and not backup.doubt:
-            proven_ids.append(backup.id)
+            tested_good_ids.append(backup.id)
 
-    expired = select_expired(times, keep) if keep else set()
-    expired -= {new.id, *proven_ids[-1:]}
+    expired = select_expired(times_of_expirable, keep) if keep else set()
+    expired -= {new.id, *tested_good_ids[-1:]}
     return [backup for backup in backups if backup.id in expired]

@@ -19,7 +19,7 @@ from swarmlet.features.backups.core.methods import (
 )
 from swarmlet.features.backups.core.requests import build_backup_restore
 from swarmlet.features.backups.core.restore_tests import advance_test, choose_test_mode
-from swarmlet.features.backups.core.results import Parts, build_failure, build_run_failure, find_runs
+from swarmlet.features.backups.core.results import RunParts, build_failure, build_run_failure, find_runs
 from swarmlet.features.volumes.core.cluster import is_available, is_lost, is_missing, node_name
 from swarmlet.features.volumes.core.requests import build_snapshot
 from swarmlet.features.volumes.protection.records import (
@@ -56,13 +56,13 @@ from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 RETRIES = 3
-"""Few, because each attempt may copy the volumes."""
+"""The retries of a failed scheduled backup. There are few, because each attempt may copy the volumes."""
 RETRY_DELAY_S = 600.0
 RUN_TIMEOUT_S = 24 * 3600.0
 NODE_RUNS_MAX = 2
-"""Runs at once on a node, one for each stack."""
-SLOT_HELD_S = 300.0
-"""A run that has lasted longer no longer keeps other stacks waiting."""
+"""The number of slots for concurrent backup runs on a node. Each stack has at most one run on a node at a time."""
+SLOT_TIMEOUT_S = 300.0
+"""A run that lasts longer gives up its slot, so that it does not block the backups of other stacks."""
 CLOCK_SKEW_MAX_S = 3600.0
 """A recorded time further in the future came from a wrong clock, and must not postpone backups or tests."""
 TEST_POLL_S = 1.0
@@ -70,16 +70,19 @@ NEVER = float("inf")
 
 
 class BackupPlan(NamedTuple):
-    """The leader's independent next steps, and the Unix time at which one is due without any change of state."""
+    """The result of one scheduling pass."""
 
     transactions: list[Transaction]
+    """Independent changes to commit."""
     wake_at: float
+    """The Unix time at which the next pass is due, even if the cluster state does not change."""
     faults: Mapping[str, Exception]
+    """The unexpected errors, by the volume or test whose planning raised them."""
 
 
 def plan_backups(inputs: ReconcileInput) -> BackupPlan:
     """Return the next steps of all runs, restores and tests, and start the runs that are due."""
-    return _Pass(inputs).plan()
+    return _SchedulingPass(inputs).plan()
 
 
 def desired_repositories(state: ClusterState) -> Iterator[str]:
@@ -92,8 +95,8 @@ def desired_repositories(state: ClusterState) -> Iterator[str]:
             yield stored.value.options.backup.repository
 
 
-class _Pass:
-    """One pass over all records."""
+class _SchedulingPass:
+    """One pass of the scheduler over the backup records (`VolumeBackups`), of which each volume has one."""
 
     def __init__(self, inputs: ReconcileInput) -> None:
         self._inputs = inputs
@@ -101,15 +104,17 @@ class _Pass:
         self._now = inputs.now
         self._policies = {volume.name: policy for volume, policy in scheduled_volumes(self._state)}
         self._runs = find_runs(self._state)
-        self._active: list[tuple[StackName, BackupRun]] = []
+        self._active_runs: list[tuple[StackName, BackupRun]] = []
         """The stack and the first part of each run, including those that this pass starts."""
-        self._wake_at: list[float] = []
+        self._wake_times: list[float] = []
+        """The future times at which something becomes due."""
         for parts in self._runs.values():
             stored, run = parts[0]
-            self._active.append((stored.value.stack, run))
-            self._wake_at.append(run.started_at + RUN_TIMEOUT_S)
+            self._active_runs.append((stored.value.stack, run))
+            self._wake_times.append(run.started_at + RUN_TIMEOUT_S)
 
     def plan(self) -> BackupPlan:
+        """Plan the next step of each test restore, run and record. An error in one does not stop the others."""
         inputs = self._inputs
         steps = list(self._create_records())
         faults = dict[str, Exception]()
@@ -119,7 +124,7 @@ class _Pass:
         for parts in self._runs.values():
             first_record, _ = parts[0]
             with isolate_object(f"volume {first_record.value.name}", steps, faults):
-                if step := _supervise(inputs, parts):
+                if step := _supervise_run(inputs, parts):
                     steps.append(step)
         for name, stored in sorted(records_of(self._state).items()):
             with isolate_object(f"volume {name}", steps, faults):
@@ -127,14 +132,15 @@ class _Pass:
                     steps.append(step)
 
         if tests_of(self._state):
-            self._wake_at.append(self._now + TEST_POLL_S)
-        return BackupPlan(steps, min(self._wake_at, default=NEVER), faults)
+            self._wake_times.append(self._now + TEST_POLL_S)
+        return BackupPlan(steps, min(self._wake_times, default=NEVER), faults)
 
     @cached_property
     def _usage(self) -> VolumeUsage:
         return VolumeUsage(self._state)
 
     def _create_records(self) -> Iterator[Transaction]:
+        """Create a backup record for each volume that has a backup schedule but no record yet."""
         for name in sorted(self._policies):
             volume = self._state.volumes[name].value
             current = records_of(self._state).get(name)
@@ -142,13 +148,15 @@ class _Pass:
                 yield build_record_write(self._state, self._record_of(volume), f"schedule backups of volume {name}")
 
     def _record_of(self, volume: Volume) -> VolumeBackups:
+        """Return a volume's backup record, or a new empty record."""
         new = VolumeBackups(name=volume.name, stack=volume.stack, created_at=self._now)
         return record_of(self._state, volume) or new
 
     def _plan_record(self, stored: Versioned[VolumeBackups]) -> Transaction | None:
+        """Return the next step for one volume: continue its restore, clean up after its removal, or start a backup."""
         record = stored.value
         stored_volume = self._state.volumes.get(stored.value.name)
-        # Another stack may have taken over the name, and must not get this record's backups or restores.
+        # A volume of another stack may now have this name. That volume must not get this record's backups or restores.
         volume = stored_volume.value if stored_volume and stored_volume.value.stack == record.stack else None
         if record.run:
             return None
@@ -160,109 +168,126 @@ class _Pass:
             # The record outlives its volume, so that the backups can still be restored and deleted.
             return None if record.backups or record.discarded else stored.build_delete()
 
+        # Start a backup if one is due. A read-only repository silently suspends the schedule, but not a user's request.
         repository = repositories_of(self._state).get(self._repository_name(record, volume))
         if record.request is None and repository and repository.value.is_read_only:
             return None
-        fields = self._find_due(record, volume)
-        if fields is None:
+        record_updates = self._plan_due_attempt(record, volume)
+        if record_updates is None:
             return None
-        members = find_members(self._state, volume, self._usage)
-        if not self._is_free(record.stack, members):
+        group_volumes = find_members(self._state, volume, self._usage)
+        if not self._may_start_run(record.stack, group_volumes):
             return None
         try:
-            return self._start(members, fields)
+            return self._start_run(group_volumes, record_updates)
         except (BackupFailed, AdmissionError) as error:
-            return build_failure([stored], self._now, str(error), **fields)
+            return build_failure([stored], self._now, str(error), **record_updates)
 
     def _repository_name(self, record: VolumeBackups, volume: Volume) -> str:
+        """Return the repository for a volume's next backup: the requested repository, or else the policy's."""
         return (record.request and record.request.repository) or policy_of(volume).repository
 
-    def _find_due(self, record: VolumeBackups, volume: Volume) -> dict[str, object] | None:
-        """Return the changes that an attempt makes to a record, or None if no backup is due."""
+    def _plan_due_attempt(self, record: VolumeBackups, volume: Volume) -> dict[str, object] | None:
+        """Return the record's field updates for starting the backup that is due now, or None if no backup is due."""
         if record.request:
             return {"request": None}
         if (policy := self._policies.get(volume.name)) is None:
             return None
 
+        # The next scheduled time follows the last scheduled attempt, restore or creation, whichever is latest.
         times = (record.scheduled_at, record.created_at, record.restored_at, volume.created_at)
-        plausible_times = [time for time in times if time <= self._now + CLOCK_SKEW_MAX_S]
+        plausible_times = [timestamp for timestamp in times if timestamp <= self._now + CLOCK_SKEW_MAX_S]
         scheduled_at = next_scheduled(policy, max(plausible_times, default=0.0))
         retry_at = record.finished_at + RETRY_DELAY_S if record.error and record.retries_left else NEVER
-        if self._now >= scheduled_at or (not record.error and self._lacks_protection(record, volume, policy)):
+        if self._now >= scheduled_at or (not record.error and self._needs_immediate_backup(record, volume, policy)):
             # Record the present, not the scheduled time, so that several missed times cause only one backup.
             return {"scheduled_at": self._now, "retries_left": RETRIES}
         if self._now >= retry_at:
             return {"retries_left": record.retries_left - 1}
-        self._wake_at.append(min(scheduled_at, retry_at))
+        self._wake_times.append(min(scheduled_at, retry_at))
         return None
 
-    def _lacks_protection(self, record: VolumeBackups, volume: Volume, policy: BackupPolicy) -> bool:
-        """Return whether a backup should not wait for the schedule: after a deploy, or a move onto its backups."""
+    def _needs_immediate_backup(self, record: VolumeBackups, volume: Volume, policy: BackupPolicy) -> bool:
+        """Return whether a volume is so poorly protected that its backup should not wait for the schedule.
+
+        That is the case if it has no backup yet, if it has moved to the node that stores its backups, or if another
+        volume has joined its placement group since the last backup.
+        """
         newest = record.newest_of(volume.id)
-        members = find_members(self._state, volume, self._usage)
+        group_volumes = find_members(self._state, volume, self._usage)
         if newest is None:
-            # If the volume was removed by mistake, its owner is about to restore the latest backup.
-            return not record.backups and self._has_settled(members)
+            # If the record has only backups of a removed volume of this name, the user may be about to restore the
+            # latest of them. A backup of the new, empty volume would take its place as the latest.
+            return not record.backups and self._is_stack_settled(group_volumes)
 
         repository = repositories_of(self._state).get(policy.repository)
         uses_other_nodes = repository is not None and repository.value.url == NODES_URL
-        is_beside_backups = uses_other_nodes and newest.repository == policy.repository and newest.node == volume.node
+        shares_node_with_backups = (
+            uses_other_nodes and newest.repository == policy.repository and newest.node == volume.node
+        )
 
+        # For the same reason, a joined volume does not count while it has only the backups of a removed volume.
         has_group_grown = False
-        for member in find_left_out(self._state, newest, members):
+        for member in find_left_out(self._state, newest, group_volumes):
             member_record = self._record_of(member)
             if member_record.newest_of(member.id) or not member_record.backups:
                 has_group_grown = True
                 break
-        return (is_beside_backups or has_group_grown) and self._has_settled(members)
+        return (shares_node_with_backups or has_group_grown) and self._is_stack_settled(group_volumes)
 
-    def _has_settled(self, members: Sequence[Volume]) -> bool:
+    def _is_stack_settled(self, group_volumes: Sequence[Volume]) -> bool:
         """Return whether the deploy of the volumes' stack is over, and their services have started."""
         state = self._state
         for stored in state.services.values():
             service = stored.value
-            if service.stack != members[0].stack or service.spec.job is not None or service.is_stopped:
+            if service.stack != group_volumes[0].stack or service.spec.job is not None or service.is_stopped:
                 continue
             rollout = state.rollouts.get(service.id)
             if rollout is None or rollout.value.state is RolloutState.RUNNING:
                 return False
 
-        is_restored = not any(member.is_awaiting_restore for member in members)
-        has_started = find_initializing_volumes(state).isdisjoint(member.id for member in members)
-        return is_restored and has_started and is_available(self._inputs, members[0].node)
+        is_restored = not any(member.is_awaiting_restore for member in group_volumes)
+        has_started = find_initializing_volumes(state).isdisjoint(member.id for member in group_volumes)
+        return is_restored and has_started and is_available(self._inputs, group_volumes[0].node)
 
-    def _is_free(self, stack: StackName, members: Sequence[Volume]) -> bool:
-        """Return whether a run may start on the volumes and their node."""
-        for member in members:
+    def _may_start_run(self, stack: StackName, group_volumes: Sequence[Volume]) -> bool:
+        """Return whether the volumes are idle, and their node has a free slot for another backup run."""
+        for member in group_volumes:
             if self._state.find_unsanitized_clone(member.stack):
-                return False  # a backup would outlast the sanitizer
+                return False  # a backup would preserve the production data that the clone is about to sanitize
             record = self._record_of(member)
             if record.run or record.is_pruning or record.pending_restore:
                 return False
-        if any(map(self._state.operation_of, members)):
+        if any(map(self._state.operation_of, group_volumes)):
             return False
 
         running_stacks = set()
-        slots_held_until = []
-        for owner, run in self._active:
-            if run.node == members[0].node:
-                running_stacks.add(owner)
-                if self._now < run.started_at + SLOT_HELD_S:
-                    slots_held_until.append(run.started_at + SLOT_HELD_S)
-        self._wake_at += slots_held_until
-        return len(slots_held_until) < NODE_RUNS_MAX and stack not in running_stacks
+        slot_release_times = []
+        for run_stack, run in self._active_runs:
+            if run.node == group_volumes[0].node:
+                running_stacks.add(run_stack)
+                if self._now < run.started_at + SLOT_TIMEOUT_S:
+                    slot_release_times.append(run.started_at + SLOT_TIMEOUT_S)
+        self._wake_times += slot_release_times
+        return len(slot_release_times) < NODE_RUNS_MAX and stack not in running_stacks
 
-    def _start(self, members: Sequence[Volume], fields: dict[str, object]) -> Transaction:
+    def _start_run(self, group_volumes: Sequence[Volume], record_updates: dict[str, object]) -> Transaction:
+        """Build the transaction that starts one backup run for all volumes of a placement group.
+
+        The first volume is the volume whose backup is due, and `record_updates` are the field updates for its record.
+        """
         state = self._state
-        volume = members[0]
-        records = [self._record_of(member) for member in members]
+        volume = group_volumes[0]
+        records = [self._record_of(member) for member in group_volumes]
         request = records[0].request or BackupRequest()
-        repository = self._require_repository(records[0], members)
+        repository = self._require_repository(records[0], group_volumes)
+
+        # Choose each volume's method. Avoid a dump if dumps of the volume have failed, or if no test would verify it.
         has_dump_failed = request.avoids_dump or records[0].unusable_dumps_of == volume.id
-        avoids_dump = has_dump_failed or choose_test_mode(members) is RestoreTestMode.NONE
-        methods = [choose_method(state, member, members, avoids_dump=avoids_dump) for member in members]
+        avoids_dump = has_dump_failed or choose_test_mode(group_volumes) is RestoreTestMode.NONE
+        methods = [choose_method(state, member, group_volumes, avoids_dump=avoids_dump) for member in group_volumes]
         if not has_dump_failed:
-            fields = {**fields, "dump_error": ""}
+            record_updates = {**record_updates, "dump_error": ""}
 
         run = BackupRun(
             id=hashlib.sha256(f"{volume.id} {state.revision} {self._now!r}".encode()).hexdigest()[:8],
@@ -271,53 +296,61 @@ class _Pass:
             epoch=volume.epoch,
             node=volume.node,
             repository=repository.value.name,
-            repository_node=self._choose_node(repository.value, records[0], volume),
+            repository_node=self._choose_storage_node(repository.value, records[0], volume),
             method=methods[0],
-            is_tested=request.is_tested or self._is_test_due(members, methods, repository.value.name),
+            is_tested=request.is_tested or self._is_test_due(group_volumes, methods, repository.value.name),
             is_requested=records[0].request is not None and not request.avoids_dump,
         )
 
+        # Files are backed up from a snapshot, which the run must wait for. A dump reads from the running database.
         steps = []
-        copied = []
-        for member, method in zip(members, methods, strict=True):
+        file_backup_names = []
+        for member, method in zip(group_volumes, methods, strict=True):
             if not method.is_dump:
-                copied.append(member.name)
-        if copied:
-            snapshot = build_snapshot(self._inputs, copied, run.snapshot, is_temporary=True)
+                file_backup_names.append(member.name)
+        if file_backup_names:
+            snapshot = build_snapshot(self._inputs, file_backup_names, run.snapshot, is_temporary=True)
             run = run.model_copy(update={"operation": snapshot.operation.id})
             steps = [snapshot.transaction]
 
-        for member, record, method in zip(members, records, methods, strict=True):
-            changes = fields if member is volume else self._find_shared_attempt(record, member, run)
-            part = record.model_copy(update={"run": self._build_part(run, member, method), **changes})
+        # Store the run in the record of each volume.
+        for member, record, method in zip(group_volumes, records, methods, strict=True):
+            member_updates = record_updates if member is volume else self._plan_shared_attempt(record, member, run)
+            updated_record = record.model_copy(update={"run": self._build_part(run, member, method), **member_updates})
             steps.append(
-                build_record_write(state, part).with_preconditions(state.volumes[member.name].unchanged_precondition)
+                build_record_write(state, updated_record).with_preconditions(
+                    state.volumes[member.name].unchanged_precondition
+                )
             )
 
-        self._active.append((volume.stack, run))
-        volume_names = ", ".join(member.name for member in members)
+        self._active_runs.append((volume.stack, run))
+        volume_names = ", ".join(member.name for member in group_volumes)
         reason = f"back up volume {volume_names} ({', '.join(dict.fromkeys(methods))})"
         return merge_all(steps, reason).with_preconditions(repository.unchanged_precondition)
 
-    def _find_shared_attempt(self, record: VolumeBackups, member: Volume, run: BackupRun) -> dict[str, object]:
-        """Return the changes to the record of another volume of the set, for whose own attempt the run may count."""
-        is_same_place = self._repository_name(record, member) == run.repository
-        needs_more = record.request is not None and record.request.is_tested and not run.is_tested
-        return (self._find_due(record, member) or {}) if is_same_place and not needs_more else {}
+    def _plan_shared_attempt(self, record: VolumeBackups, member: Volume, run: BackupRun) -> dict[str, object]:
+        """Return the record updates for another volume of the group, if the run also satisfies its own due backup."""
+        is_same_repository = self._repository_name(record, member) == run.repository
+        lacks_requested_test = record.request is not None and record.request.is_tested and not run.is_tested
+        return (self._plan_due_attempt(record, member) or {}) if is_same_repository and not lacks_requested_test else {}
 
     def _build_part(self, run: BackupRun, member: Volume, method: BackupMethod) -> BackupRun:
+        """Return the run as it is stored in one volume's record, with that volume's id, method and dumping service."""
         policy = policy_of(member)
         fields = {"volume_id": member.id, "epoch": member.epoch, "method": method}
         service = require_writer(self._state, member, policy).service.id if method.is_dump else ServiceId("")
         return run.model_copy(update={**fields, "service": service, "is_automatic": policy.method is BackupMethod.AUTO})
 
-    def _require_repository(self, record: VolumeBackups, members: Sequence[Volume]) -> Versioned[BackupRepository]:
+    def _require_repository(
+        self, record: VolumeBackups, group_volumes: Sequence[Volume]
+    ) -> Versioned[BackupRepository]:
         """Return the repository of a run that can start now. Raises `BackupFailed`."""
-        volume = members[0]
+        volume = group_volumes[0]
         name = self._repository_name(record, volume)
         if volume.volume_class not in MANAGED_CLASSES:
             raise BackupFailed(f"it is a {volume.volume_class} volume, whose data swarmlet does not manage")
-        if any(member.is_awaiting_restore for member in members):  # the next attempt would choose this backup
+        # A backup of a half-restored stack would become the newest, and the next restore would choose it.
+        if any(member.is_awaiting_restore for member in group_volumes):
             raise BackupFailed(f"the restore of its stack has failed: repeat 'swarmlet stack restore {volume.stack}'")
         if not is_available(self._inputs, volume.node):
             raise BackupFailed(f"its node {node_name(self._state, volume.node)} is not available")
@@ -327,12 +360,12 @@ class _Pass:
             raise BackupFailed(f"repository {name} is read-only: see 'swarmlet volume backup repository take-over'")
         return repository
 
-    def _is_test_due(self, members: Sequence[Volume], methods: Sequence[BackupMethod], repository: str) -> bool:
-        """Return whether a new set must be tested. A test proves nothing for another volume, repository or method."""
-        if choose_test_mode(members) is RestoreTestMode.NONE:
+    def _is_test_due(self, group_volumes: Sequence[Volume], methods: Sequence[BackupMethod], repository: str) -> bool:
+        """Return whether the new backups need a test restore. A test covers only its volume, repository and method."""
+        if choose_test_mode(group_volumes) is RestoreTestMode.NONE:
             return False
-        interval_s = policy_of(members[0]).test_interval_s
-        for member, method in zip(members, methods, strict=True):
+        interval_s = policy_of(group_volumes[0]).test_interval_s
+        for member, method in zip(group_volumes, methods, strict=True):
             record = self._record_of(member)
             test = record.last_test_of(member.id)
             newest = record.newest_of(member.id)
@@ -345,8 +378,8 @@ class _Pass:
                 return True
         return False
 
-    def _choose_node(self, repository: BackupRepository, record: VolumeBackups, volume: Volume) -> NodeId:
-        """Return the node that stores the next backup: the last one if possible, so that the backup is incremental."""
+    def _choose_storage_node(self, repository: BackupRepository, record: VolumeBackups, volume: Volume) -> NodeId:
+        """Return the node that stores a volume's next backup, or `NO_NODE` if the repository is on S3 or SFTP."""
         if repository.url != NODES_URL:
             return volume.node if repository.is_on_nodes else NO_NODE
         state = self._state
@@ -357,8 +390,9 @@ class _Pass:
                 "or a second disk with 'swarmlet volume backup repository set'"
             )
 
-        pooled = {stored.value.node for stored in state.machines.values()}  # backups keep a pool from deleting a node
-        last_used = {backup.node: backup.created_at for backup in record.backups}
+        # Avoid the machines of node pools, since stored backups would keep a pool from deleting its node.
+        autoscaled_nodes = {stored.value.node for stored in state.machines.values()}
+        last_backup_at_by_node = {backup.node: backup.created_at for backup in record.backups}
         stored_bytes = Counter[NodeId]()
         for other in records_of(state).values():
             if other.value.backups:
@@ -366,15 +400,22 @@ class _Pass:
                 stored_bytes[newest.node] += newest.size_bytes
 
         def rank(node: NodeId) -> tuple[bool, bool, float, bool, int]:
+            """Return a sort key, lowest best. Reusing the previous node keeps the backup incremental."""
             is_draining = state.nodes[node].value.drain is not None
             has_replica = node in volume.replica_nodes
-            return is_draining, node in pooled, -last_used.get(node, 0), has_replica, stored_bytes[node]
+            return (
+                is_draining,
+                node in autoscaled_nodes,
+                -last_backup_at_by_node.get(node, 0),
+                has_replica,
+                stored_bytes[node],
+            )
 
         return min(candidates, key=rank)
 
 
-def _supervise(inputs: ReconcileInput, parts: Parts) -> Transaction | None:
-    """Fail a run that cannot complete, or release it to its node once its snapshot has been taken."""
+def _supervise_run(inputs: ReconcileInput, parts: RunParts) -> Transaction | None:
+    """Fail a backup run that cannot complete, or let its node begin once the volume snapshot has been taken."""
     state = inputs.state
     now = inputs.now
     _, run = parts[0]
@@ -388,6 +429,7 @@ def _supervise(inputs: ReconcileInput, parts: Parts) -> Transaction | None:
     if now >= run.started_at + RUN_TIMEOUT_S:
         return build_run_failure(parts, now, f"it did not finish within {format_duration(RUN_TIMEOUT_S)}")
 
+    # `run.operation` is the snapshot operation that the run waits for. Clearing it tells the node to begin.
     if not run.operation:
         return None
     operation = state.volume_operations.get(run.operation)
@@ -405,30 +447,34 @@ def _supervise(inputs: ReconcileInput, parts: Parts) -> Transaction | None:
 def _continue_restore(
     inputs: ReconcileInput, stored: Versioned[VolumeBackups], volume: Volume | None
 ) -> Transaction | None:
-    """Follow a restore to its end, or start a pending one. It waits only while the volume has no data to serve."""
+    """Advance a volume's restore: record the end of its running operation, or start the restore that is pending."""
     state = inputs.state
     record = stored.value
 
-    def end(error: str, **fields: object) -> Transaction:
+    def end_restore(error: str, **fields: object) -> Transaction:
         return stored.build_update(pending_restore="", restore_operation="", restore_error=error, **fields)
 
+    # The restore has started: wait for its operation to finish or fail.
     if record.restore_operation:
         operation = state.volume_operations.get(record.restore_operation)
         if operation is None or operation.value.step is OperationStep.FAILED:
-            return end(operation.value.error if operation else "")
+            return end_restore(operation.value.error if operation else "")
         source = operation.value.restore_from
         ref = next(ref for ref in operation.value.volumes if ref.name == record.name)
         backup = record.find(source.names[ref.name]) if source else None
+        # `heirs` records which volume has inherited a removed volume's backups by being restored from them.
         heirs = record.heirs_after_restore(backup, ref.id) if backup else record.heirs
-        return end("", heirs=heirs, restored_at=inputs.now) if operation.value.is_finished else None
+        return end_restore("", heirs=heirs, restored_at=inputs.now) if operation.value.is_finished else None
 
+    # The restore is pending: start it once no other operation uses the volume.
     if volume is None or volume.epoch != record.pending_epoch:
-        return end("the volume was changed or removed before its restore could start")
+        return end_restore("the volume was changed or removed before its restore could start")
     if state.operation_of(volume):
         return None
     try:
         return build_backup_restore(inputs, record.name, record.pending_restore).transaction
-    except AdmissionError as refused:
+    except AdmissionError as refusal:
+        # Give up if the volume still has its data. Otherwise its services have nothing to run on, so keep trying.
         if is_available(inputs, volume.node) and not is_missing(inputs, volume):
-            return end(str(refused))
-        return None if record.restore_error == str(refused) else stored.build_update(restore_error=str(refused))
+            return end_restore(str(refusal))
+        return None if record.restore_error == str(refusal) else stored.build_update(restore_error=str(refusal))

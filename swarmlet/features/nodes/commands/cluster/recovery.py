@@ -52,7 +52,7 @@ def restore(
         restore_from_file,
         restore_from_repository,
     )
-    from swarmlet.features.backups.core.recovery import describe_doubt
+    from swarmlet.features.backups.core.recovery import describe_suspect_backup
 
     with prepare_config(config, settings or [], dry_run=dry_run) as loaded:
         if password_file:
@@ -75,7 +75,7 @@ def restore(
     for volume, backup in sorted(backups.items()):
         if backup:
             print(f"volume {volume}: the running cluster restores backup {backup.id}")
-            if doubt := describe_doubt(volume, backup):
+            if doubt := describe_suspect_backup(volume, backup):
                 print(f"warning: {doubt}", file=sys.stderr)
         else:
             print(f"warning: volume {volume} has no backup, so its services wait for its data", file=sys.stderr)
