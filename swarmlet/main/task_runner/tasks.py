@@ -165,8 +165,8 @@ class TasksComponent(AgentComponent):
             self._catch_up,
             self._follow_assignments,
             self._remove_stale_secrets,
-            partial(_call_on_signal, self._volumes.changed, self.loop.recheck_volumes),
-            partial(_call_on_signal, self._network.data_plane.reports.rules_repaired, self.loop.request_firewall_check),
+            self._follow_copies,
+            self._follow_firewall_repairs,
             self._remove_unused_bundles,
             self._follow_rollbacks,
             self._remove_disposable_volumes,
@@ -267,6 +267,14 @@ class TasksComponent(AgentComponent):
                     await self._bundles.remove_all_except(used)
                 await asyncio.sleep(BUNDLE_SWEEP_S)
                 await changed.wait()
+
+    async def _follow_copies(self) -> None:
+        """Let waiting tasks check their volumes again whenever a copy has changed on disk."""
+        await _call_on_signal(self._volumes.changed, self.loop.recheck_volumes)
+
+    async def _follow_firewall_repairs(self) -> None:
+        """Have the engine's firewall rules checked whenever the data plane has had to restore its own."""
+        await _call_on_signal(self._network.data_plane.reports.rules_repaired, self.loop.request_firewall_check)
 
     async def _follow_rollbacks(self) -> None:
         await self._is_current.wait()

@@ -1,7 +1,7 @@
 """Optional policy rules: allowed registries, image signatures and required service settings.
 
 Signatures are not verified here. A deploy does that before admission and records the key in the template
-(`features.stacks.deploy.image_pins`), so a rollback needs no registry and is rejected once the key is withdrawn.
+(`features.images.pinning`), so a rollback needs no registry and is rejected once the key is withdrawn.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
