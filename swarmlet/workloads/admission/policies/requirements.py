@@ -1,7 +1,7 @@
 """Optional policy rules: allowed registries, image signatures and required service settings.
 
 Signatures are not verified here. A deploy verifies them before admission, and records the signer's public key in the
-template (`features.stacks.deploy.image_pins`). So a rollback needs no registry, and is rejected once that signer has
+template (`features.images.pinning`). So a rollback needs no registry, and is rejected once that signer has
 been removed from the policy.
 """
 
