@@ -138,11 +138,7 @@ def _select_backups_to_restore(
 
     # Refuse an incomplete set if the lost backup belongs to a volume that is still in the group.
     stored = state.volumes.get(record.volume_name)
-    group = (
-        {member_record.name for member_record in find_members(state, stored.value)}
-        if stored
-        else set(records_by_volume)
-    )
+    group = {member.name for member in find_members(state, stored.value)} if stored else set(records_by_volume)
     if len(backups_by_record) < backup.set_size and (lost_volumes := sorted(group - records_by_volume.keys())):
         raise refuse(
             record.name,

@@ -47,7 +47,6 @@ class CrashReportService:
         self._membership = membership
         self._consensus = consensus
         self.call_notes: TaskNetworkLogClient | None = None
-        """Fetches DNS lookups and refused connections. Like `fetch_ports`, it is set only if there is a data plane."""
         self.recent_requests = RecentRequests()
         self.fetch_ports: Callable[[NodeId], Awaitable[list[PortStats]]] | None = None
         sources = EvidenceSources(
