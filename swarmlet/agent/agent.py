@@ -39,11 +39,13 @@ class Agent:
         self, config: Config, data: DataDirectory, runtime: Runtime, token: str | None, features: Sequence[AgentParts]
     ) -> None:
         self._supervisor = LoopSupervisor()
-        self.cluster = cluster = ClusterComponent(config, data)
+        # Joins need consensus, which needs the network. The listener opens only after all three are built.
+        cluster = ClusterComponent(config, data, on_join=lambda client, host: identity.joins.serve(client, host))  # noqa: PLW0108
+        self.cluster = cluster
         self._reachability = ReachabilityComponent(config, cluster)
         outbound = load_outbound_rules(config)
         audit = AuditComponent(config, cluster)
-        identity = IdentityComponent(config, cluster, audit.log)
+        identity: IdentityComponent = IdentityComponent(config, cluster, audit.log)
 
         self.context = context = AgentContext(
             cluster=config.cluster,

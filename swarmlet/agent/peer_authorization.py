@@ -26,6 +26,8 @@ class AppliedTrust:
         self._trust = trust
         self._network = network
         self.current = trust.current
+        self.denial_listeners: list[Callable[[NodeId, Declaration], None]] = []
+        """Called for each RPC that `may_call` denies."""
 
     def refresh(self) -> PeerGate:
         """Update permissions and connections together, so that no connection outlives a change of its node's key."""
@@ -33,6 +35,14 @@ class AppliedTrust:
         peer_authorizer = self.current.build_authorizer(self._trust.roots)
         self._network.set_peer_authorizer(peer_authorizer)
         return peer_authorizer
+
+    def may_call(self, peer: NodeId, rpc: Declaration) -> bool:
+        """Return True if the peer may call the RPC."""
+        if peer == self._network.node_id or TRUST_BY_ROLE[self.current.role_of(peer)] >= rpc.trust:
+            return True
+        for listener in self.denial_listeners:
+            listener(peer, rpc)
+        return False
 
     def may_lead(self, peer: NodeId, membership: Membership) -> bool:
         """Return True if the peer may lead, campaign and vote.
@@ -47,22 +57,20 @@ class AppliedTrust:
 
 
 class PeerAuthorizer:
-    """Authorizes RPCs from other nodes by their roles."""
+    """Keeps the permissions of other nodes current, and audits the RPCs that are denied."""
 
     def __init__(
         self,
         trust: TrustStore,
-        network: PeerNetwork,
         applied: AppliedTrust,
         update_data_plane: Callable[[PeerGate], None],
         audit: AuditLog,
     ) -> None:
         self._trust = trust
-        self._network = network
         self._applied = applied
         self._update_data_plane = update_data_plane
         self._audit = audit
-        network.set_authorizer(self.may_call)
+        applied.denial_listeners.append(self._audit_denial)
         self._update_data_plane(self._applied.refresh())
 
     async def run(self) -> None:
@@ -73,10 +81,6 @@ class PeerAuthorizer:
                 self._update_data_plane(self._applied.refresh())
                 await changed.wait()
 
-    def may_call(self, peer: NodeId, rpc: Declaration) -> bool:
-        """Return True if the peer may call the RPC. Denials are audited."""
-        if peer == self._network.node_id or TRUST_BY_ROLE[self._applied.current.role_of(peer)] >= rpc.trust:
-            return True
+    def _audit_denial(self, peer: NodeId, rpc: Declaration) -> None:
         identity = self._applied.current.identities.get(peer)
         self._audit.record(f"node:{identity.name if identity else peer}", "peer.call", rpc.name, "denied", source=peer)
-        return False

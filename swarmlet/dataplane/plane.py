@@ -13,18 +13,21 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct
+
 from swarmlet._util import interpreter
 from swarmlet._util.connection_budget import ConnectionBudget
 from swarmlet._util.counters import flatten_counters
 from swarmlet._util.memory_budget import compute_bytes_max
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
-from swarmlet.cluster.transport import CannotListen, PeerNetwork
+from swarmlet.cluster.transport import CannotListen, PeerHooks, PeerNetwork
 from swarmlet.cluster.transport.accepting import BATCH_MAX
 from swarmlet.cluster.transport.sockets import abort_lost_connections, open_listener
 from swarmlet.dataplane.ingress.canary_counter import CountsByTask
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
 from swarmlet.dataplane.policy.relay_guard import RelayPolicyChecker
+from swarmlet.dataplane.protocol.directory import ServiceEntry
 from swarmlet.dataplane.protocol.messages import ControlKind, DataPlaneConfig, RelayPeer, StartupState
 from swarmlet.dataplane.protocol.port_stats import PortStats
 from swarmlet.dataplane.protocol.table import (
@@ -39,8 +42,9 @@ from swarmlet.dataplane.protocol.table import (
 )
 from swarmlet.dataplane.proxy.call_log import TaskNetworkLog
 from swarmlet.dataplane.proxy.node_connector import NodeConnector
-from swarmlet.dataplane.proxy.proxy import Proxy
+from swarmlet.dataplane.proxy.proxy import Proxy, ProxyHooks
 from swarmlet.dataplane.proxy.relay import RelayRestriction, RelayServer
+from swarmlet.dataplane.proxy.task_connector import RecordRefusal
 from swarmlet.dataplane.service_ips.handshakes import LOG_SOCKET, RAW_SOCKET
 from swarmlet.dataplane.service_ips.host_rules import remove_nftables_rules
 from swarmlet.dataplane.task_network import ALL_ADDRESSES, TaskNetwork
@@ -56,10 +60,26 @@ DataPlaneReport = tuple[dict[str, int], tuple[PortProblem, ...], list[str], tupl
 """A process's status: counters, ports that failed to listen, other problems, and the firewall's among them."""
 
 
+class DataPlaneHooks(Struct, frozen=True, kw_only=True):
+    """The functions through which a data plane reaches its process, which is the main process or a worker."""
+
+    offload_client: Callable[[PublishedAddress, socket.socket], bool]
+    """Offers a client to a worker process, and returns whether that process took it."""
+    on_service_used: Callable[[ServiceId], None]
+    """Called when a service that can scale to zero receives traffic."""
+    on_canary_counts: Callable[[CountsByTask], None]
+    """Called with the response to a request for canary counts."""
+    on_refused: RecordRefusal
+    """Called for a refused connection."""
+    on_firewall_installed: Callable[[], None]
+    """Called repeatedly while the firewall rules for this node's subnet are installed."""
+
+
 class DataPlane:
     """The proxy, relay server, DNS server and ingress of one process, configured by control messages."""
 
-    def __init__(self, start: StartupState) -> None:
+    def __init__(self, start: StartupState, hooks: DataPlaneHooks) -> None:
+        self.hooks = hooks
         self._setup = start.setup
         self._shared_udp_ports = frozenset(Address(*address) for address in start.shared)
         host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
@@ -69,17 +89,33 @@ class DataPlane:
 
         # Connections to other nodes.
         self._tls_contexts = PeerTlsContexts(*start.certificates)
-        self._node_connector = NodeConnector(start.setup.node, self._serving_nodes)
+        self._relay_addresses: dict[NodeId, Address] = {}
+        """Each node's relay address. Removed nodes stay in it, at a few bytes each."""
+        peer_hooks = PeerHooks(
+            # Agents make no RPCs to a data plane. Relays are authorized separately, by the relay server.
+            is_authorized=lambda _peer, _rpc: False,
+            # Relays take detours through `NodeConnector`, not tunnels.
+            list_gateways=list,
+            is_alive=lambda _node: False,
+            list_warm_peers=self._list_distant_nodes,
+            on_join=None,
+        )
         self._network = PeerNetwork(
             start.setup.node,
             self._tls_contexts,
             start.setup.relays,
-            self._node_connector.addresses.get,
+            self._relay_addresses.get,
             self._budget,
+            hooks=peer_hooks,
         )
         self._network.set_peer_authorizer(PeerAuthorizer(*start.gate))
-        self._node_connector.open_direct_relay = self._network.open_relay
-        self._node_connector.has_path = self._network.can_relay_to
+        self._node_connector = NodeConnector(
+            start.setup.node,
+            self._serving_nodes,
+            self._network.open_relay,
+            self._network.can_relay_to,
+            self._relay_addresses,
+        )
         self._offered_connection_counts: dict[NodeId, int] = {}
         """For each peer, how many spare connections this node opens to it, because the peer cannot dial this node."""
 
@@ -101,45 +137,49 @@ class DataPlane:
         self._local_endpoints = dict[tuple[TaskId, int], Address]()
         self._serving_nodes_cache: tuple[object, set[NodeId]] = None, set()
         """A cache: the routes, and the nodes that have serving tasks according to them."""
+        self._relay_policy = RelayPolicyChecker(self._table)
+        self._relay_restrictions = tuple(RelayRestriction(*row) for row in start.guarded)
+        proxy_hooks = ProxyHooks(
+            caller_at=self._relay_policy.service_of_task_ip,
+            client_at=self._find_client_service,
+            offload_client=hooks.offload_client,
+            on_use=self._report_service_use,
+            on_refused=hooks.on_refused,
+        )
         self.proxy = Proxy(
             node,
             host,
             self._node_connector.open_relay,
             published,
             inherited,
+            hooks=proxy_hooks,
+            listens=start.helps is None,
             shared=self._shared_udp_ports,
             memory=self._budget.memory,
         )
         self._relay_server = RelayServer(
-            self._find_local_endpoint, self._budget, self.proxy.tasks.here, self._node_connector.forward_relay
+            self._find_local_endpoint,
+            self._budget,
+            self.proxy.tasks.here,
+            self._node_connector.forward_relay,
+            admits=self._relay_policy.is_allowed,
+            list_restrictions=lambda: self._relay_restrictions,
+            stack_of_task=self._relay_policy.stack_of_task,
         )
-        self._relay_policy = RelayPolicyChecker(self._table)
-        self._relay_server.admits = self._relay_policy.is_allowed
-        self.proxy.tasks.caller_at = self._relay_policy.service_of_task_ip
-        self._relay_server.stack_of_task = self._relay_policy.stack_of_task
-        self._apply_peer_message(ControlKind.RELAY_RESTRICTIONS, start.guarded)
         self._network.on_relay(self._relay_server)
-        self._network.list_warm_peers = self._list_distant_nodes
 
         # DNS, service IPs and the firewall belong to the main process, not to its workers.
         service_ip_range = start.setup.virtual if start.helps is None else ""
-        self._task_network = self._create_task_network(service_ip_range) if service_ip_range else None
+        self._task_network = (
+            self._create_task_network(service_ip_range, handshake_sockets) if service_ip_range else None
+        )
         self.notes = self._task_network.notes if self._task_network is not None else TaskNetworkLog()
-        self.proxy.tasks.on_refused = self.notes.record_refusal
         self._may_have_stale_rules = self._task_network is None and start.helps is None
         """True if service discovery is off, so that nftables rules from an earlier configuration must be removed."""
-        if self._task_network is not None:
-            self.proxy.client_at = self._task_network.service_of_task_ip
-            self._task_network.set_wake_callback(self._report_service_use)
-            self._task_network.hold_handshakes(self.proxy.port_checker.is_open, handshake_sockets)
 
         self._ingress: Ingress | None = None
         """Loaded lazily with the first ingress rule."""
-        self.proxy.tasks.on_use = self._report_service_use
         self._use_reported_at: dict[ServiceId, float] = {}
-        self.on_service_used: Callable[[ServiceId], None] = lambda _service: None
-        """Called when a service that can scale to zero receives traffic."""
-        self.on_canary_counts: Callable[[CountsByTask], None] = lambda _counts: None
         self._next_dead_connection_check_at = time.monotonic() + DEAD_CONNECTION_CHECK_INTERVAL_S
 
     async def open(self, start: StartupState) -> None:
@@ -190,7 +230,7 @@ class DataPlane:
             case ControlKind.CHALLENGES if self._ingress is not None:
                 self._ingress.certificates.set_challenges(*fields)
             case ControlKind.CANARY_COUNTS_REQUEST if self._ingress is not None:
-                self.on_canary_counts(self._ingress.canaries.poll(fields[0]))
+                self.hooks.on_canary_counts(self._ingress.canaries.poll(fields[0]))
             case ControlKind.SERVICES:
                 self._update_services(StateVersion(*fields[0]), *fields[1:])
             case ControlKind.LOCAL_TASKS:
@@ -209,8 +249,7 @@ class DataPlane:
             case ControlKind.AUTHORIZED_PEERS:
                 self._network.set_peer_authorizer(PeerAuthorizer(*fields))
             case ControlKind.RELAY_RESTRICTIONS:
-                restrictions = tuple(RelayRestriction(*row) for row in fields)
-                self._relay_server.guarded = lambda: restrictions
+                self._relay_restrictions = tuple(RelayRestriction(*row) for row in fields)
             case ControlKind.NODE_UNREACHABLE:
                 self._network.abort_unresponsive_connections(fields[0])
             case ControlKind.CERTIFICATES:
@@ -219,8 +258,8 @@ class DataPlane:
     def _update_peers(self, rows: tuple[tuple[Any, ...], ...]) -> None:
         """Record the relay addresses of the other nodes, and how many spare connections to open to each."""
         peers = [RelayPeer(*row) for row in rows]
-        self._node_connector.addresses.update({peer.node: Address(peer.host, peer.port) for peer in peers})
-        self._network.inbound.member_hosts = {address.host for address in self._node_connector.addresses.values()}
+        self._relay_addresses.update({peer.node: Address(peer.host, peer.port) for peer in peers})
+        self._network.inbound.member_hosts = {address.host for address in self._relay_addresses.values()}
         self._offered_connection_counts = {peer.node: peer.offers for peer in peers}
         self._network.offered_relays.maintain(self._offered_connection_counts)
 
@@ -242,11 +281,6 @@ class DataPlane:
     def expect_new_agent(self) -> None:
         """Prepare for a newly connected agent, which does not know the current routing table."""
         self._table.require_full_update()
-
-    def on_firewall_installed(self, callback: Callable[[], None]) -> None:
-        """Register a callback for when the firewall rules for this node's subnet are installed."""
-        if self._task_network is not None:
-            self._task_network.on_firewall_installed = callback
 
     def _apply_table_update(self, update: RoutingUpdate) -> bool:
         """Apply a routing table update and pass the routes to all components. Return False if it was rejected."""
@@ -291,7 +325,7 @@ class DataPlane:
         now = time.monotonic()
         if now >= self._use_reported_at.get(service, 0.0) + USE_REPORT_INTERVAL_S:
             self._use_reported_at[service] = now
-            self.on_service_used(service)
+            self.hooks.on_service_used(service)
 
     # Handover to other processes
 
@@ -305,14 +339,14 @@ class DataPlane:
             self._table.as_update().pack() if self._table.stamp else b"",
             tuple(
                 (node, *address, self._offered_connection_counts.get(node, 0))
-                for node, address in self._node_connector.addresses.items()
+                for node, address in self._relay_addresses.items()
             ),
             tuple((*address, listener.fileno()) for address, listener in listening.items()),
             names=self._task_network.handover_state if self._task_network is not None else (),
             rules=self._ingress.handover_state if self._ingress is not None else (),
             host_certificates=(self._ingress.certificates.by_host,) if self._ingress is not None else (),
             gate=self._tls_contexts.gate,
-            guarded=self._relay_server.guarded(),
+            guarded=self._relay_restrictions,
             **others,
         )
 
@@ -411,7 +445,9 @@ class DataPlane:
         """The local port to which nftables redirects DNS queries and TCP connections to service IPs."""
         return self._setup.relays.port + 1
 
-    def _create_task_network(self, service_ip_range: str) -> TaskNetwork:
+    def _create_task_network(
+        self, service_ip_range: str, handshake_sockets: dict[Address, socket.socket]
+    ) -> TaskNetwork:
         return TaskNetwork(
             service_ip_range,
             self._redirect_port,
@@ -420,15 +456,23 @@ class DataPlane:
             self._table,
             containers=self._setup.containers,
             shared=self._shared_udp_ports,
+            wake=self._report_service_use,
+            on_firewall_installed=self.hooks.on_firewall_installed,
+            check_port=self.proxy.port_checker.is_open,
+            handshake_sockets=handshake_sockets,
         )
 
     def _accept_service_ip_client(self, destination: Address, client: socket.socket) -> None:
         """Pass a connection to a service IP to a worker process, or else serve it in this process."""
         published = PublishedAddress(*destination)
-        if not self.proxy.offload_client(published, client):
+        if not self.hooks.offload_client(published, client):
             self.proxy.serve_client(published, client)
 
     # Callbacks of the peer network and the proxy
+
+    def _find_client_service(self, address: str) -> ServiceEntry | None:
+        """Return the service of the local task with an IP address, if this process runs service discovery."""
+        return self._task_network.service_of_task_ip(address) if self._task_network is not None else None
 
     def _find_local_endpoint(self, task: TaskId, target_port: int, protocol: str) -> Address | None:
         """Return a local task's address for a relay. This node's published ports are excluded, as they would loop."""

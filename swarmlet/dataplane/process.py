@@ -23,7 +23,7 @@ from swarmlet.dataplane.gate_file import reload_authorized_peers, save_authorize
 from swarmlet.dataplane.host.privileges import describe_excess_privileges
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
 from swarmlet.dataplane.launch import OUTPUT_FILE_NAME, launch_process
-from swarmlet.dataplane.plane import DataPlane, DataPlaneReport
+from swarmlet.dataplane.plane import DataPlane, DataPlaneHooks, DataPlaneReport
 from swarmlet.dataplane.protocol.lifecycle import DataPlaneLifecycle, LifecycleStage
 from swarmlet.dataplane.protocol.messages import (
     HEARTBEAT_INTERVAL_S,
@@ -52,10 +52,16 @@ class DataPlaneProcess:
         self._directory = directory
         self._setup = start.setup
         self._initial_directory = directory.absolute()
-        self._plane = DataPlane(start)
-        self._plane.on_service_used = partial(self._send_to_agent, ControlKind.SERVICE_USED)
-        self._plane.on_canary_counts = partial(self._send_to_agent, ControlKind.CANARY_COUNTS)
-        self._workers = WorkerPool(directory, start.setup, self._plane)
+        # The lambdas refer to objects that are built from these hooks.
+        hooks = DataPlaneHooks(
+            offload_client=lambda published, client: self._workers.dispatch_client(published, client),  # noqa: PLW0108
+            on_service_used=partial(self._send_to_agent, ControlKind.SERVICE_USED),
+            on_canary_counts=partial(self._send_to_agent, ControlKind.CANARY_COUNTS),
+            on_refused=lambda *refusal: self._plane.notes.record_refusal(*refusal),  # noqa: PLW0108
+            on_firewall_installed=self._announce_firewall,
+        )
+        self._plane: DataPlane = DataPlane(start, hooks)
+        self._workers: WorkerPool = WorkerPool(directory, start.setup, self._plane)
         self._lifecycle = DataPlaneLifecycle(start.setup.agent_timeout_s, time.monotonic())
         self._server: asyncio.Server | None = None
         self._socket_inode = 0
@@ -64,6 +70,7 @@ class DataPlaneProcess:
         self._buffered_log_events: deque[tuple[str, str, dict[str, str]]] = deque(maxlen=BUFFERED_EVENTS_MAX)
         self._last_sent_report: DataPlaneReport | None = None
         self._last_sent_metrics: list[RouteMetrics] | None = None
+        self._has_announced_firewall = False
         self._last_heartbeat_at = 0.0
         self._successor: subprocess.Popen[bytes] | None = None
         forward_logs(self._forward_log_event)
@@ -158,12 +165,12 @@ class DataPlaneProcess:
         self._agent = writer
         self._last_sent_report = None
         self._last_sent_metrics = None
+        self._has_announced_firewall = False
         if previous is not None:
             previous.close()
 
         self._plane.expect_new_agent()
         write_message(writer, ControlKind.SETUP, self._setup, os.getpid())
-        self._plane.on_firewall_installed(partial(write_message, writer, ControlKind.FIREWALL_INSTALLED))
         while self._buffered_log_events:
             write_message(writer, ControlKind.LOG, *self._buffered_log_events.popleft())
         try:
@@ -249,6 +256,12 @@ class DataPlaneProcess:
     def _send_to_agent(self, kind: ControlKind, payload: object) -> None:
         if self._agent is not None:
             write_message(self._agent, kind, payload)
+
+    def _announce_firewall(self) -> None:
+        """Tell each agent once that the firewall rules for this node's subnet are installed."""
+        if self._agent is not None and not self._has_announced_firewall:
+            write_message(self._agent, ControlKind.FIREWALL_INSTALLED)
+            self._has_announced_firewall = True
 
     def _forward_log_event(self, *event: Any) -> None:
         """Send a log event to the agent, or buffer it while no agent is connected."""

@@ -50,11 +50,20 @@ class TaskNetwork:
         *,
         containers: str = "",
         shared: Collection[Address],
+        wake: Callable[[ServiceId], None],
+        on_firewall_installed: Callable[[], None],
+        check_port: CheckPort | None,
+        handshake_sockets: Mapping[Address, socket.socket],
     ) -> None:
         """Create the components without opening any socket.
 
         `containers` is the cluster-wide task IP range. Connections to service IPs are redirected to `port`, and
         datagrams to the next port. `shared` lists the UDP ports that the predecessor process still has open.
+
+        `wake` is called for DNS queries about services that are scaled to zero. `on_firewall_installed` is called after
+        each reconciliation that leaves the rules for this node's subnet installed. Connections to ports that
+        `check_port` finds closed are refused, on the predecessor's `handshake_sockets` if there are any. If it is None,
+        all handshakes complete.
         """
         self.at = Address(ALL_ADDRESSES, port)
         self._discovery = DiscoveryState(table)
@@ -65,7 +74,7 @@ class TaskNetwork:
 
         DNS serves it only after the firewall admits its tasks, since clients connect as soon as a name resolves.
         """
-        self._dns_server = DnsServer(self._discovery, UpstreamResolver())
+        self._dns_server = DnsServer(self._discovery, UpstreamResolver(), wake)
         self._tcp_listener = ServiceIpTcpListener(
             self._discovery, self._dns_server, dns_server_ip(service_ip_range), forward_connection
         )
@@ -74,6 +83,8 @@ class TaskNetwork:
         )
         self._listener: socket.socket | None = None
         self._handshakes: HandshakeGate | None = None
+        if check_port is not None:
+            self._handshakes = HandshakeGate(self._discovery, port, check_port, handshake_sockets)
         self._rules = NftablesReconciler(service_ip_range, containers, port)
         self._repair_count = 0
         self._scope = TaskScope("names")
@@ -88,12 +99,7 @@ class TaskNetwork:
         """The rules that were last applied to the kernel."""
         self._next_firewall_check_at = 0.0
         self._is_draining = False
-        self.on_firewall_installed: Callable[[], None] | None = None
-        """Called once, when the firewall rules for this node's subnet are installed."""
-
-    def hold_handshakes(self, check_port: CheckPort, inherited: Mapping[Address, socket.socket]) -> None:
-        """Refuse connections to ports that `check_port` finds closed. Call before `open`."""
-        self._handshakes = HandshakeGate(self._discovery, self.at.port, check_port, inherited)
+        self._on_firewall_installed = on_firewall_installed
 
     async def open(self, inherited: socket.socket | None) -> None:
         """Start serving, on the predecessor's listener if there is one."""
@@ -157,9 +163,8 @@ class TaskNetwork:
             self._repair_count += 1
             self._next_firewall_check_at = 0.0  # the firewall may have been reloaded
             log.warning(RULES_RESTORED_EVENT, hint="another program changed the rules for tasks and service IPs")
-        if self.on_firewall_installed is not None and self._applied_rules.subnet:
-            self.on_firewall_installed()
-            self.on_firewall_installed = None
+        if self._applied_rules.subnet:
+            self._on_firewall_installed()
 
         # Log each problem only when it appears or changes.
         unavailable |= self._rules.problems
@@ -291,10 +296,6 @@ class TaskNetwork:
             self._is_egress_up_to_date = is_up_to_date
             self._has_egress = True
             self._changed.set()
-
-    def set_wake_callback(self, wake: Callable[[ServiceId], None]) -> None:
-        """Register a callback for DNS queries about services that are scaled to zero."""
-        self._dns_server.wake = wake
 
     def service_of_task_ip(self, address: str) -> ServiceEntry | None:
         """Return the service of the local task that has this address."""

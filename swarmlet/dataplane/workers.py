@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import msgpack
@@ -24,7 +25,7 @@ from swarmlet._util.task_scope import TaskScope
 from swarmlet.dataplane.gate_file import reload_authorized_peers
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics, merge_route_metrics
 from swarmlet.dataplane.launch import build_command_line, build_environment, launch_process
-from swarmlet.dataplane.plane import DataPlane, DataPlaneReport
+from swarmlet.dataplane.plane import DataPlane, DataPlaneHooks, DataPlaneReport
 from swarmlet.dataplane.protocol.lifecycle import DataPlaneLifecycle, LifecycleStage
 from swarmlet.dataplane.protocol.messages import (
     ControlKind,
@@ -80,8 +81,6 @@ class WorkerPool:
     def start(self) -> None:
         """Start one worker for each additional CPU core."""
         self._supervisors = [self._scope.spawn(self._supervise_worker()) for _ in range(self._setup.cores - 1)]
-        if self._supervisors:
-            self._plane.proxy.offload_client = self._dispatch_client
 
     def drain(self) -> None:
         """Disconnect from the workers, which makes them drain."""
@@ -130,7 +129,7 @@ class WorkerPool:
             return main_process_stats
         return merge_route_metrics([main_process_stats, *(worker.route_metrics for worker in self._ready)])
 
-    def _dispatch_client(self, published: PublishedAddress, client: socket.socket) -> bool:
+    def dispatch_client(self, published: PublishedAddress, client: socket.socket) -> bool:
         """Pass a client's socket to the next worker in turn. Return False if the main process must serve it."""
         # The index after the last worker stands for the main process.
         self._next_index = (self._next_index + 1) % (len(self._ready) + 1)
@@ -200,9 +199,9 @@ class WorkerPool:
             case ControlKind.PORT_STATS:
                 worker.port_stats = decode_port_stats(fields[0])  # type: ignore[arg-type]
             case ControlKind.SERVICE_USED:
-                self._plane.on_service_used(*fields)  # type: ignore[arg-type]
+                self._plane.hooks.on_service_used(*fields)  # type: ignore[arg-type]
             case ControlKind.CANARY_COUNTS:
-                self._plane.on_canary_counts(*fields)  # type: ignore[arg-type]
+                self._plane.hooks.on_canary_counts(*fields)  # type: ignore[arg-type]
             case ControlKind.CONNECTION_REFUSED:
                 self._plane.notes.record_refusal(*fields)  # type: ignore[arg-type]
             case ControlKind.LOG:
@@ -217,13 +216,14 @@ async def run_worker(directory: Path, start: StartupState) -> None:
     reader, main_process = await asyncio.open_unix_connection(sock=control)
     forward_logs(lambda *event: write_message(main_process, ControlKind.LOG, *event))
 
-    plane = DataPlane(start)
-    plane.proxy.listens = False
-    plane.on_service_used = lambda service: write_message(main_process, ControlKind.SERVICE_USED, service)
-    plane.on_canary_counts = lambda counts: write_message(main_process, ControlKind.CANARY_COUNTS, counts)
-    plane.proxy.tasks.on_refused = lambda *refusal: write_message(
-        main_process, ControlKind.CONNECTION_REFUSED, *refusal
+    hooks = DataPlaneHooks(
+        offload_client=lambda _published, _client: False,  # a worker serves every client that it receives
+        on_service_used=partial(write_message, main_process, ControlKind.SERVICE_USED),
+        on_canary_counts=partial(write_message, main_process, ControlKind.CANARY_COUNTS),
+        on_refused=partial(write_message, main_process, ControlKind.CONNECTION_REFUSED),
+        on_firewall_installed=lambda: None,  # the firewall belongs to the main process
     )
+    plane = DataPlane(start, hooks)
     await plane.open(start)
 
     loop = asyncio.get_running_loop()

@@ -13,6 +13,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from msgspec.structs import replace
 
 from lab.outbound import LOOPBACK_RULES
+from lab.peer_hooks import TRUSTING_HOOKS
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.server import create_api_app
 from swarmlet.cluster.audit.gathering import AuditAggregator
@@ -20,8 +21,6 @@ from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
-from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.identity.bootstrap import bootstrap_cluster
@@ -106,9 +105,8 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
     await asyncio.to_thread(_found, directory)
     key, trust = NodeKey.load_or_create(directory), TrustStore(directory)
     vault, signers = Vault(key), GossipSigners(NODE, key, trust, time.time)
-    network = PeerNetwork(NODE, NodeCredentials(key, trust.bundle), ANY_PORT, lambda _: None)
+    network = PeerNetwork(NODE, NodeCredentials(key, trust.bundle), ANY_PORT, lambda _: None, hooks=TRUSTING_HOOKS)
     now = asyncio.get_running_loop().time()
-    datagrams = DatagramEndpoint(ANY_PORT, PairwiseCipher(signers))
     gossip = Gossip(Member(NODE, "node1", ANY_PORT, 1), "test", GossipSettings(), Random(1), now, signers)
     hooks = PLAIN_HOOKS._replace(
         encrypt_texts=partial(encrypt_texts, vault), load_text_keys=partial(StateKeyring.load, vault)
@@ -118,7 +116,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
         async with network:
             audit = AuditLog(directory, "node1")
             running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)
-            membership = Memberlist(gossip, datagrams, network)
+            membership = Memberlist(gossip, ANY_PORT, signers, network)
             clocks = VoterClocks(consensus, network)
             registries = UpstreamRegistries(OutboundRules(), dict)
             images = ImageServices(

@@ -9,14 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from lab.certificates import LabCa
+from lab.peer_hooks import TRUSTING_HOOKS
 from lab.ports import a_free_address
 from swarmlet._util.channel import run_with_background
 from swarmlet.cluster.duty import DutyRunner
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
-from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, RestoredState, bootstrap_state
@@ -90,14 +89,14 @@ class Node:
     ) -> None:
         self.id, self.path = NodeId(name * 16), directory / f"{name}.db"
         address = addresses.setdefault(self.id, a_free_address())
-        self.network = PeerNetwork(self.id, CA.credentials(self.id), address, addresses.get)
+        self.network = PeerNetwork(self.id, CA.credentials(self.id), address, addresses.get, hooks=TRUSTING_HOOKS)
         now = asyncio.get_running_loop().time()
         signers = CA.signers(self.id)
-        self.datagrams = DatagramEndpoint(address, PairwiseCipher(signers))
         local = Member(self.id, name, address, generation=time.time_ns())
         settings = GossipSettings(probe_interval_s=0.1)
         gossip = Gossip(local, "test", settings, random.Random(name), now, signers)
-        self.membership = Memberlist(gossip, self.datagrams, self.network)
+        self.membership = Memberlist(gossip, address, signers, self.network)
+        self.datagrams = self.membership.datagrams
         self.datagrams.on_unreachable = lambda _: None
         self.storage = RaftStorage.open(self.path, log_size_max)
         if founds and self.storage.lineage == NO_LINEAGE:

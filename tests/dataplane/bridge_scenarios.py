@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
+from msgspec.structs import replace
+
 from lab.bridge import filter_bridges, join, within
 from lab.workspace import run
 from swarmlet._util.connection_budget import DescriptorQuota
@@ -22,6 +24,7 @@ from swarmlet.dataplane.protocol.table import (
 from swarmlet.dataplane.proxy.proxy import Proxy
 from swarmlet.dataplane.task_network import TaskNetwork
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
+from tests.dataplane.proxy_hooks import STANDALONE_HOOKS
 
 SUBNET, STAMP, NODE = "10.210.7.0/24", StateVersion(("log", 1, ""), 1), NodeId("node")
 DB, PORT = "10.211.0.3", 80
@@ -95,7 +98,9 @@ class SceneHost:
 
     async def start(self) -> None:
         self.table = RoutingTable()
-        self.proxy = Proxy(NODE, "0.0.0.0", no_relay, DescriptorQuota("published ports", 1_000))
+        fenced = asyncio.Event()
+        hooks = replace(STANDALONE_HOOKS, on_refused=lambda *refusal: self.names.notes.record_refusal(*refusal))  # noqa: PLW0108
+        self.proxy = Proxy(NODE, "0.0.0.0", no_relay, DescriptorQuota("published ports", 1_000), hooks=hooks)
         self.names = TaskNetwork(
             "10.211.0.0/16",
             8423,
@@ -104,11 +109,11 @@ class SceneHost:
             self.table,
             containers="10.210.0.0/16",
             shared=(),
+            wake=lambda _service: None,
+            on_firewall_installed=fenced.set,
+            check_port=self.proxy.port_checker.is_open,
+            handshake_sockets={},
         )
-        self.proxy.tasks.on_refused = self.names.notes.record_refusal
-        self.names.hold_handshakes(self.proxy.port_checker.is_open, {})
-        fenced = asyncio.Event()
-        self.names.on_firewall_installed = fenced.set
         await self.names.open(None)
         assert not fenced.is_set()
         self.names.update_services(STAMP, True, SERVICES)

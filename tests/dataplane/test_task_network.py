@@ -12,8 +12,23 @@ from tests.dataplane.network_namespace import run_in_network_namespace
 WEB = ServiceEntry(ServiceId("shop.web"), "10.211.0.5", {"shop_default": ()})
 
 
+def a_task_network() -> TaskNetwork:
+    return TaskNetwork(
+        "10.211.0.0/16",
+        8423,
+        lambda *_: None,
+        lambda *_: None,
+        RoutingTable(),
+        shared=(),
+        wake=lambda _service: None,
+        on_firewall_installed=lambda: None,
+        check_port=None,
+        handshake_sockets={},
+    )
+
+
 async def test_partial_client_list_from_a_restarted_agent_removes_no_clients() -> None:
-    names = TaskNetwork("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, RoutingTable(), shared=())
+    names = a_task_network()
     names.update_services(StateVersion(("log", 1, ""), 1), True, (tuple(WEB),))
     names.update_local_tasks({"10.88.0.5": WEB.id})
 
@@ -25,7 +40,7 @@ async def test_partial_client_list_from_a_restarted_agent_removes_no_clients() -
 
 
 async def test_an_agent_that_has_just_started_does_not_replace_the_egress_policy() -> None:
-    names = TaskNetwork("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, RoutingTable(), shared=())
+    names = a_task_network()
     names.update_services(StateVersion(("log", 1, ""), 1), True, (tuple(WEB),))
     assert names.handover_state[3:] == (), "a successor would enforce an empty policy, and close published ports"
     policy = EgressPolicy(nodes=("192.0.2.1",))
@@ -63,7 +78,8 @@ async def main(client):
     task = RoutedEndpoint(NodeId("a"), TaskId("t"), ANY_PORT, Address(AT, ANY_PORT), own_address=AT, slot=1)
     table.apply_update(RoutingUpdate(STAMP, True, True, {PublishedAddress("10.211.0.5", ANY_PORT): Route(DB, (task,))}))
     names = TaskNetwork(
-        "10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, table, containers="10.210.0.0/16", shared=()
+        "10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, table, containers="10.210.0.0/16", shared=(),
+        wake=lambda _service: None, on_firewall_installed=lambda: None, check_port=None, handshake_sockets={},
     )
     names.update_services(STAMP, True, [(DB, "10.211.0.5", {"shop": ()}), ("shop.web", "10.211.0.6", {"shop": ()})])
     names.update_local_tasks({AT: DB}, True, "10.210.7.0/24")
@@ -99,7 +115,10 @@ from swarmlet.dataplane.task_network import TaskNetwork
 from swarmlet.dataplane.protocol.table import StateVersion, RoutingTable
 
 async def main():
-    names = TaskNetwork("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, RoutingTable(), shared=())
+    names = TaskNetwork(
+        "10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, RoutingTable(), shared=(),
+        wake=lambda _service: None, on_firewall_installed=lambda: None, check_port=None, handshake_sockets={},
+    )
     names.update_services(StateVersion(("log", 1, ""), 1), False, [("shop.web", "10.211.0.5", {"shop": ()})])
     names.update_local_tasks({"10.210.7.2": "shop.web"}, True, "10.210.7.0/24")
     opening = asyncio.create_task(names.open(None))

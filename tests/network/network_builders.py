@@ -7,13 +7,14 @@ from dataclasses import dataclass, field
 
 from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet.dataplane.protocol.table import PublishedAddress, Route, RoutedEndpoint, RoutesByPort
-from swarmlet.dataplane.proxy.proxy import Proxy
+from swarmlet.dataplane.proxy.proxy import Proxy, ProxyHooks
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Address, Endpoint, Health, Liveness, ObservedNode, ObservedState, Phase, TaskStatus
 from swarmlet.model.spec import PublishedPort, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
+from tests.dataplane.proxy_hooks import STANDALONE_HOOKS
 
 ALICE, BOB, CAROL = (NodeId(letter * 16) for letter in "abc")
 WEB = ServiceId("shop.web")
@@ -143,9 +144,15 @@ async def no_relay(node: NodeId, header: bytes, factory: Callable[[], asyncio.Pr
 
 @asynccontextmanager
 async def a_proxy(
-    table: RoutesByPort, descriptors: int = 1_024, *, shared: Collection[Address] = ()
+    table: RoutesByPort,
+    descriptors: int = 1_024,
+    *,
+    shared: Collection[Address] = (),
+    hooks: ProxyHooks = STANDALONE_HOOKS,
 ) -> AsyncIterator[Proxy]:
-    proxy = Proxy(ALICE, "127.0.0.1", no_relay, DescriptorQuota("published ports", descriptors), shared=shared)
+    proxy = Proxy(
+        ALICE, "127.0.0.1", no_relay, DescriptorQuota("published ports", descriptors), shared=shared, hooks=hooks
+    )
     proxy.update(table)
     try:
         yield proxy

@@ -14,12 +14,11 @@ from random import SystemRandom
 
 import uvloop
 
+from lab.peer_hooks import TRUSTING_HOOKS
 from swarmlet._util.logging import configure_logging
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
-from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.identity.trust_store import TrustStore
@@ -38,12 +37,14 @@ class GossipAgent:
     def __init__(self, name: str, address: Address, directory: Path) -> None:
         node_id = NodeId(f"node-{name}")
         key, trust = NodeKey.load_or_create(directory), TrustStore(directory)
-        self.network = PeerNetwork(node_id, NodeCredentials(key, trust.bundle), address, self._address_of)
+        self.network = PeerNetwork(
+            node_id, NodeCredentials(key, trust.bundle), address, self._address_of, hooks=TRUSTING_HOOKS
+        )
         signers = GossipSigners(node_id, key, trust, time.time)
-        self.datagrams = DatagramEndpoint(address, PairwiseCipher(signers))
         local = Member(node_id, name, address, generation=int(time.time() * 1000))
         gossip = Gossip(local, CLUSTER, GossipSettings(), SystemRandom(), time.monotonic(), signers)
-        self.membership = Memberlist(gossip, self.datagrams, self.network)
+        self.membership = Memberlist(gossip, address, signers, self.network)
+        self.datagrams = self.membership.datagrams
         self._facts = NodeFacts(name=name, version="bench", runtime="none", cpus=1.0, memory_bytes=1)
 
     async def run(self, join: tuple[Address, ...], stop: asyncio.Event) -> None:

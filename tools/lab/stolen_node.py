@@ -10,6 +10,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from lab.cluster import Agent, Cluster
+from lab.peer_hooks import TRUSTING_HOOKS
 from swarmlet.cluster.pki.authority import ClusterCa, parse_node_certificate
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
@@ -74,7 +75,9 @@ def certified(ca: ClusterCa, node: NodeId, key: NodeKey) -> PeerTlsContexts:
 async def posing_as(victim: Agent, lab: Cluster, port: int = AGENT_PORT) -> AsyncIterator[PeerNetwork]:
     """Yield a peer network that impersonates the victim and connects to the other nodes on `port`."""
     addresses = {id_of(agent): Address(agent.host.address, port) for agent in lab.agents}
-    async with PeerNetwork(id_of(victim), keys_of(victim), Address("127.0.0.1", 0), addresses.get) as network:
+    async with PeerNetwork(
+        id_of(victim), keys_of(victim), Address("127.0.0.1", 0), addresses.get, hooks=TRUSTING_HOOKS
+    ) as network:
         yield network
 
 

@@ -22,9 +22,7 @@ from swarmlet.agent.peer_authorization import AppliedTrust
 from swarmlet.agent.peers import KnownPeers
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
-from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 from swarmlet.cluster.gossip.duplicate_nodes import DuplicateNodeGuard
-from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.identity.trust_store import TrustStore
@@ -38,7 +36,10 @@ from swarmlet.cluster.raft.state_refresh import StateRefresh
 from swarmlet.cluster.raft.state_transfer import StateTransfer
 from swarmlet.cluster.raft.storage import DataDirectory, RaftStorage, finish_log_archiving
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
-from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.cluster.reachability.routes import RouteFinder
+from swarmlet.cluster.transport import PeerHooks, PeerNetwork
+from swarmlet.cluster.transport.listener import JoinHandler
+from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.model.state import ClusterState
@@ -54,7 +55,7 @@ HANDOVER_S = 1.0
 class ClusterComponent(AgentComponent):
     """Membership and consensus, on which all other components build."""
 
-    def __init__(self, config: Config, data: DataDirectory) -> None:
+    def __init__(self, config: Config, data: DataDirectory, on_join: JoinHandler) -> None:
         self.config = config
         self.data = data
         self.node_id = data.node_id
@@ -65,11 +66,20 @@ class ClusterComponent(AgentComponent):
         self.peers = KnownPeers(data, config.join)
         self.descriptor_limit = interpreter.raise_descriptor_limit()
         self.budget = ConnectionBudget.from_descriptor_limit(self.descriptor_limit)
-        self.network = PeerNetwork(self.node_id, self.credentials, config.address, self._route_to, self.budget)
-
-        self.local_member, self._datagrams, self.membership = _create_gossip(
-            config, data, self.key, self.trust, self.network
+        # The lambdas refer to objects that need the network, and are built below.
+        peer_hooks = PeerHooks(
+            is_authorized=lambda peer, rpc: self.applied_trust.may_call(peer, rpc),  # noqa: PLW0108
+            list_gateways=lambda: self.routes.list_gateways(),  # noqa: PLW0108
+            is_alive=lambda node: self.routes.is_alive(node),  # noqa: PLW0108
+            list_warm_peers=list,  # only the data plane opens relays
+            on_join=on_join,
         )
+        self.network = PeerNetwork(
+            self.node_id, self.credentials, config.address, self._route_to, self.budget, hooks=peer_hooks
+        )
+
+        self.local_member, self.membership = _create_gossip(config, data, self.key, self.trust, self.network)
+        self.routes: RouteFinder = RouteFinder(self.network, self.membership, self.is_voter)
         self._duplicate_detector = DuplicateNodeGuard(
             self.network,
             self.local_member.address,
@@ -81,7 +91,7 @@ class ClusterComponent(AgentComponent):
 
         finish_log_archiving(data.raft_log)
         self.storage = RaftStorage.open(data.raft_log)
-        self.applied_trust = AppliedTrust(self.trust, self.network)
+        self.applied_trust: AppliedTrust = AppliedTrust(self.trust, self.network)
         hooks = ConsensusHooks(
             on_follower_silent=self.membership.probe_now,
             round_trip_to=self.membership.response_time_s,
@@ -109,6 +119,10 @@ class ClusterComponent(AgentComponent):
         """This node's replica of the desired state."""
         return self.consensus.replica.state
 
+    def is_voter(self, node: NodeId) -> bool:
+        """Return whether the trust store gives a node the role of a voter."""
+        return self.trust.current.role_of(node) is NodeRole.VOTER
+
     def address_of(self, node: NodeId) -> Address | None:
         """Return a peer's address from gossip, or else the last one saved on disk."""
         return self.membership.address(node) or self.peers.address(node)
@@ -122,7 +136,7 @@ class ClusterComponent(AgentComponent):
         resources.push_async_callback(asyncio.to_thread, self.storage.close)
         await self.network.start()
         resources.push_async_callback(self.network.close)
-        await resources.enter_async_context(self._datagrams)
+        await resources.enter_async_context(self.membership.datagrams)
         await self._duplicate_detector.check(self.data.last_address())
         await asyncio.to_thread(self.data.save_address, advertised_address(self.config))
 
@@ -185,7 +199,7 @@ class ClusterComponent(AgentComponent):
     @override
     def counters(self) -> CounterGroups:
         return {
-            "datagrams": flatten_counters(self._datagrams.counters),
+            "datagrams": flatten_counters(self.membership.datagrams.counters),
             "peers": flatten_counters(self.network.counters),
             "api": {"shed_for_memory": self.budget.memory.shed_count},
             "gossip": flatten_counters(self.membership.counters),
@@ -209,14 +223,13 @@ class ClusterComponent(AgentComponent):
 
 def _create_gossip(
     config: Config, data: DataDirectory, key: NodeKey, trust: TrustStore, network: PeerNetwork
-) -> tuple[Member, DatagramEndpoint, Memberlist]:
-    """Create this node's gossip member record, its encrypted UDP endpoint, and the member list that uses them."""
+) -> tuple[Member, Memberlist]:
+    """Create this node's gossip member record, and the member list that starts with it."""
     now = asyncio.get_running_loop().time()
     # Host clock: it checks the validity of certificates, as TLS does.
     signers = GossipSigners(data.node_id, key, trust, time.time)
-    datagrams = DatagramEndpoint(config.address, PairwiseCipher(signers))
     # Peers reject any name other than the one in this node's identity.
     name = signers.name_of(data.node_id) or config.name
     local = Member(data.node_id, name, advertised_address(config), data.next_generation())
     gossip = Gossip(local, config.cluster, gossip_settings(config), SystemRandom(), now, signers)
-    return local, datagrams, Memberlist(gossip, datagrams, network)
+    return local, Memberlist(gossip, config.address, signers, network)

@@ -32,8 +32,6 @@ class IdentityComponent(AgentComponent):
         self._catch_up = TrustBundleSync(trust, consensus, network, lambda: cluster.storage.lineage)
         network.serve(RENEW, self.authority.on_renewal)
         self.joins = JoinServer(config.cluster, key, trust, self.authority, audit, cluster.address_of)
-        # Set later: joins need consensus, which needs the network. The listener refuses them until then.
-        network.inbound.on_join = self.joins.serve
 
     @override
     def loops(self) -> list[Loop]:

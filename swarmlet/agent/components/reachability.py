@@ -15,10 +15,8 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.cluster.link_survey import ClusterProber
 from swarmlet.cluster.reachability.core import find_public_address
 from swarmlet.cluster.reachability.dial_back import DialBackRpc
-from swarmlet.cluster.reachability.routes import RouteFinder
 from swarmlet.dataplane.host.own_addresses import list_own_addresses
-from swarmlet.model.identity import NodeRole
-from swarmlet.model.ids import NO_ADDRESS, Address, NodeId, describe_peer_ports, is_private_address
+from swarmlet.model.ids import NO_ADDRESS, Address, describe_peer_ports, is_private_address
 from swarmlet.model.observed import CONNECTIVITY_KEY, OTHER_ADDRESSES_MAX, Liveness, NodeConnectivity
 from swarmlet.model.voting import majority, timeout_scale_factor
 from swarmlet.node.config import Config, current_advertised_address
@@ -50,7 +48,7 @@ class ReachabilityComponent(AgentComponent):
         self._config = config
         self._cluster = cluster
         self._membership = cluster.membership
-        self._routes = RouteFinder(cluster.network, cluster.membership, self._is_voter)
+        self._routes = cluster.routes
         self._dial_back = DialBackRpc(cluster.network)
         self.prober = ClusterProber(cluster.network, cluster.membership)
         self.data_plane_needed = asyncio.Event()
@@ -74,15 +72,12 @@ class ReachabilityComponent(AgentComponent):
         problems = self.prober.describe_broken_links()
         if self._published is not None and self._published.lacks_log:
             problems.append("this node does not receive the cluster's log, so it gets no new tasks")
-        if self._membership.is_outbound_only and self._is_voter(self._cluster.node_id):
+        if self._membership.is_outbound_only and self._cluster.is_voter(self._cluster.node_id):
             problems.append(
                 f"this node reaches the voters, but they cannot connect to it at {self._local}, so it is unfit to "
                 f"vote: allow {describe_peer_ports(self._local.port)}, or `swarmlet node demote` it"
             )
         return problems
-
-    def _is_voter(self, node: NodeId) -> bool:
-        return self._cluster.trust.current.role_of(node) is NodeRole.VOTER
 
     async def _monitor_links(self) -> None:
         await self.prober.monitor_links(lambda: self._cluster.state.nodes)

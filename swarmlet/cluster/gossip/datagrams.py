@@ -76,12 +76,18 @@ class DatagramCounters(Struct):
 class DatagramEndpoint:
     """An encrypted UDP socket with non-blocking `on_datagram` and `on_unreachable` callbacks."""
 
-    def __init__(self, listen: Address, cipher: PairwiseCipher) -> None:
+    def __init__(
+        self,
+        listen: Address,
+        cipher: PairwiseCipher,
+        on_datagram: Callable[[Address, bytes, NodeId | None], object],
+        on_unreachable: Callable[[Address], object],
+    ) -> None:
+        """Create the endpoint. `on_datagram` gets the source, the payload and the authenticated sender, if any."""
         self._listen = listen
         self.cipher = cipher
-        self.on_datagram: Callable[[Address, bytes, NodeId | None], object] = lambda *_: None
-        """Called with the source address, the payload and the authenticated sender, if any."""
-        self.on_unreachable: Callable[[Address], object] = lambda _address: None
+        self._on_datagram = on_datagram
+        self.on_unreachable = on_unreachable
         self._socket: socket.socket | None = None
         self._epoll: select.epoll | None = None
         self.counters = DatagramCounters()
@@ -163,7 +169,7 @@ class DatagramEndpoint:
         if result.reply is not None:
             self.send_packet(sender, result.reply)
         if result.payload is not None:
-            self.on_datagram(sender, result.payload, result.sender)
+            self._on_datagram(sender, result.payload, result.sender)
         return True
 
     def _count_packet(self, result: DatagramDecryptResult) -> None:

@@ -53,10 +53,9 @@ class KeyExchange:
         self._network = network
         self._pending: set[Address] = set()
         self.tasks = TaskScope("gossip keys")
-        self._cipher.on_keys_needed = self._start_fetch
         network.serve(KEYS, self._issue_keys)
 
-    def _start_fetch(self, address: Address) -> None:
+    def start_fetch(self, address: Address) -> None:
         """Start fetching keys from an address in the background, unless that is in progress or too many fetches are."""
         if address not in self._pending and len(self._pending) < EXCHANGES_MAX:
             self._pending.add(address)

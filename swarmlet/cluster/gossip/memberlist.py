@@ -18,6 +18,8 @@ from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.shared import GossipCounters
 from swarmlet.cluster.gossip.datagrams import PAYLOAD_SIZE_BYTES_MAX, DatagramEndpoint
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
+from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.key_exchange import KeyExchange
 from swarmlet.cluster.gossip.record_validation import find_invalid_field
 from swarmlet.cluster.gossip.stream_probes import TcpProbeRunner
@@ -53,14 +55,14 @@ RecordT = TypeVar("RecordT", bound=FrozenModel)
 class Memberlist:
     """The gossip service: runs the gossip core on the network and exposes the observed cluster state."""
 
-    def __init__(self, gossip: Gossip, datagrams: DatagramEndpoint, network: PeerNetwork) -> None:
+    def __init__(self, gossip: Gossip, listen: Address, signers: GossipSigners, network: PeerNetwork) -> None:
         self.changed = ChangeSignal()
         self.liveness_changed = ChangeSignal()
         self.connectivity_changed = ChangeSignal()
         """Set when a node's addresses or liveness may have changed."""
         self.seed_addresses: dict[NodeId, Address] = {}
         """The seed addresses at which nodes have responded."""
-        self.on_unanswered: Callable[[NodeId], None] = lambda _node: None
+        self.unanswered_listeners: list[Callable[[NodeId], None]] = []
         """Called when a node does not ack a ping in time."""
         self.state_hashes_changed = ChangeSignal()
         self.state_hashes: dict[NodeId, records.StateHashes] = {}
@@ -74,7 +76,6 @@ class Memberlist:
         self.unpublishable = 0
         """The number of this node's records that exceeded a size limit."""
         self._gossip = gossip
-        self._datagrams = datagrams
         self._network = network
         self._nodes: dict[NodeId, ObservedNode] = {}
         self._usage: dict[NodeId, records.NodeUsage] = {}
@@ -89,10 +90,17 @@ class Memberlist:
         self._exchanges = TaskScope("gossip")
         self._exchanging_with: set[NodeId | Address] = set()
         self._stream_probes = TcpProbeRunner(network, self._step)
-        self._key_exchange = KeyExchange(datagrams, network)
+        # The cipher asks the key exchange for keys, which in turn needs the endpoint and its cipher.
+        cipher = PairwiseCipher(signers, lambda address: self._key_exchange.start_fetch(address))  # noqa: PLW0108
+        self.datagrams = DatagramEndpoint(
+            listen,
+            cipher,
+            on_datagram=lambda *received: self._step(events.DatagramReceived(*received)),
+            on_unreachable=lambda address: self._step(events.PortUnreachable(address)),
+        )
+        """The UDP endpoint. The owner of this service opens and closes it."""
+        self._key_exchange: KeyExchange = KeyExchange(self.datagrams, network)
         self._deadline_timer = DeadlineTimer()
-        datagrams.on_datagram = lambda *received: self._step(events.DatagramReceived(*received))
-        datagrams.on_unreachable = lambda address: self._step(events.PortUnreachable(address))
         network.serve(EXCHANGE, self._on_exchange)
         network.serve(DATAGRAM, self._on_streamed_datagram)
         self.publish(records.LEVEL_KEY, FeatureLevel(level=SUPPORTED_LEVEL))
@@ -259,7 +267,8 @@ class Memberlist:
             case events.SendDatagram():
                 self._send_datagram(effect)
             case events.SendTcpProbe(node_id=node_id):
-                self.on_unanswered(node_id)
+                for listener in self.unanswered_listeners:
+                    listener(node_id)
                 self._stream_probes.begin(replace(effect, address=self.route(node_id) or effect.address))
             case events.StartPushPull():
                 self._begin_exchange(effect)
@@ -293,7 +302,7 @@ class Memberlist:
             # Replace a node's advertised address with the address at which it is actually reachable. Any other address,
             # such as the source of a ping that is being acked, is used as it is.
             destination = node.route if node and address == node.address else address
-            self._datagrams.send(destination, datagram.payload)
+            self.datagrams.send(destination, datagram.payload)
 
     def _on_streamed_datagram(self, sender: NodeId, payload: bytes) -> None:
         """Process a gossip datagram that has arrived over a TCP peer connection instead of UDP."""

@@ -33,11 +33,13 @@ class RouteFinder:
         self._is_voter = is_voter
         self._routes: dict[NodeId, PeerRoute] = {}
         self._checking: set[NodeId] = set()
-        membership.on_unanswered = self._on_ping_unanswered
-        network.tunnels.list_gateways = self._list_gateways
-        network.tunnels.is_alive = lambda node: membership.observed().liveness(node) is Liveness.ALIVE
+        membership.unanswered_listeners.append(self._on_ping_unanswered)
 
-    def _list_gateways(self) -> list[NodeId]:
+    def is_alive(self, node: NodeId) -> bool:
+        """Return whether gossip considers a peer alive."""
+        return self._membership.observed().liveness(node) is Liveness.ALIVE
+
+    def list_gateways(self) -> list[NodeId]:
         """Return the Raft voters that accept connections and can thus forward tunnels, the nearest first."""
         nodes = self._membership.observed().nodes
         return [voter for voter in self.list_voters() if not nodes[voter].connectivity.is_outbound_only]

@@ -11,7 +11,7 @@ from swarmlet.cluster.transport.errors import (
     PeerUnavailable,
     RemoteError,
 )
-from swarmlet.cluster.transport.peers import PeerNetwork
+from swarmlet.cluster.transport.peers import PeerHooks, PeerNetwork
 from swarmlet.cluster.transport.rpc.declarations import (
     EMPTY,
     DuplexRpc,

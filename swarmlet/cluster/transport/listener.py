@@ -53,6 +53,9 @@ IPV4_MAPPED = "::ffff:"
 SEGMENT_BYTES_MAX = 1_220
 """TCP MSS in both directions. Fits an MTU of 1,280, for tunnels that send no ICMP (RFC 2923, section 2.1)."""
 
+JoinHandler = Callable[[socket.socket, str], Awaitable[None]]
+"""Serves a host that requests a certificate. It sets its own deadline, and the host stays unauthenticated."""
+
 log = structlog.get_logger()
 
 
@@ -93,9 +96,8 @@ class ServedConnection(PeerProtocol):
         if is_rpc:
             server = RpcServer(*server_args)
         else:
-            server = RelayServer(*server_args)
+            server = RelayServer(*server_args, self.on_relay_requested)
             self._relay_server = server
-            server.on_request = self.on_relay_requested
         transport.set_protocol(server)
         server.connection_made(transport)
 
@@ -151,7 +153,8 @@ class InboundConnection(ServedConnection):
             self.abort()
             return
         self.timer = asyncio.get_running_loop().call_later(REMOVED_NOTICE_S, self.abort)
-        server = RpcServer(self.peer, RemovedNodeHandlers(), self._listener.scope, lambda: None, self.connection_lost)
+        handlers = RemovedNodeHandlers(is_authorized=lambda _peer, _rpc: False)
+        server = RpcServer(self.peer, handlers, self._listener.scope, lambda: None, self.connection_lost)
         transport.set_protocol(server)
         server.connection_made(transport)
 
@@ -167,11 +170,12 @@ class PeerListener:
         scope: TaskScope,
         on_peer: Callable[[NodeId], None],
         on_offer: Callable[[asyncio.BaseTransport, AuthenticatedPeer], None],
+        on_join: JoinHandler | None,
     ) -> None:
         """Create an unbound listener.
 
         `on_peer` is called for each peer that connects as a client. `on_offer` takes over the connections that peers
-        open for this node's own requests.
+        open for this node's own requests. Without `on_join`, a host that has no certificate fails the handshake.
         """
         self.listener: socket.socket | None = None
         """The listening socket, which the owner binds and sets once."""
@@ -185,8 +189,7 @@ class PeerListener:
         self._handshaking: dict[Handshake, InboundConnection] = {}
         self._acceptor: Acceptor | None = None
         self._logged_at = -LOG_INTERVAL_S
-        self.on_join: Callable[[socket.socket, str], Awaitable[None]] | None = None
-        """Handler for a host that requests a certificate. It sets its own deadline; the host stays unauthenticated."""
+        self._on_join = on_join
         self.batch_max = COSTLY_BATCH_MAX
         """Connections accepted per loop iteration."""
         self.member_hosts: Collection[str] = ()
@@ -331,8 +334,8 @@ class PeerListener:
             client_hello = await peek_first_bytes(connection.accepted, FIRST_BYTES_TIMEOUT_S)
             self._handshakes.mark_data_received(handshake)
             # The TLS ClientHello names the requested protocol (ALPN) in plain text.
-            if self.on_join is not None and ALPN_JOIN.encode() in client_hello:
-                await self.on_join(connection.accepted, handshake.host)
+            if self._on_join is not None and ALPN_JOIN.encode() in client_hello:
+                await self._on_join(connection.accepted, handshake.host)
                 self._drop(connection)
                 return
             await self._take_over(connection, is_relay=ALPN_RELAY.encode() in client_hello)

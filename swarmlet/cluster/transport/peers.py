@@ -36,7 +36,7 @@ from swarmlet.cluster.transport.errors import (
     UntrustedPeer,
 )
 from swarmlet.cluster.transport.link import PeerLink
-from swarmlet.cluster.transport.listener import LOG_INTERVAL_S, ListenerCounters, PeerListener
+from swarmlet.cluster.transport.listener import LOG_INTERVAL_S, JoinHandler, ListenerCounters, PeerListener
 from swarmlet.cluster.transport.mux import StreamPriority
 from swarmlet.cluster.transport.offers import ConnectionOffers
 from swarmlet.cluster.transport.protocol import PeerProtocol
@@ -98,6 +98,21 @@ class PeerCounters(Struct):
     connected: int = 0
 
 
+class PeerHooks(Struct, frozen=True, kw_only=True):
+    """The functions through which the network consults its owner about peers."""
+
+    is_authorized: Callable[[NodeId, Declaration], bool]
+    """Returns whether a node may call a served RPC."""
+    list_gateways: Callable[[], list[NodeId]]
+    """Returns the nodes that forward tunnels, the best first."""
+    is_alive: Callable[[NodeId], bool]
+    """Returns whether gossip considers a peer alive, which means that some node still reaches it."""
+    list_warm_peers: Callable[[], list[NodeId]]
+    """Returns the peers to which relay connections are dialled in advance, the most important first."""
+    on_join: JoinHandler | None
+    """Serves hosts that ask to join. None refuses them."""
+
+
 class PeerNetwork:
     """The RPC client and server through which an agent communicates with all other agents."""
 
@@ -108,6 +123,8 @@ class PeerNetwork:
         listen: Address,
         resolve: Callable[[NodeId], Address | None],
         budget: ConnectionBudget | None = None,
+        *,
+        hooks: PeerHooks,
     ) -> None:
         """Create the network. `budget` limits file descriptors and defaults to the usual Linux limit."""
         self.node_id = node_id
@@ -116,7 +133,7 @@ class PeerNetwork:
         self._resolve = resolve
         self._budget = budget or ConnectionBudget.from_descriptor_limit(DEFAULT_DESCRIPTOR_LIMIT)
         self._rng = SystemRandom()
-        self._handlers = RpcHandlers()
+        self._handlers = RpcHandlers(hooks.is_authorized)
         self._dial_limiter = DialLimiter()
         self._scope = TaskScope("peers")
         self._links: dict[Target, PeerLink] = {}
@@ -128,19 +145,26 @@ class PeerNetwork:
             self._scope,
             self._on_inbound_peer,
             self._adopt_offered_connection,
+            hooks.on_join,
         )
         # A node that accepts no connections opens them itself and offers them to its peers, for RPCs and for relays
         # (forwarded client connections). Two such nodes reach each other by a tunnel through a third.
         self.offered_links = ConnectionOffers(credentials, self.inbound, self._scope, resolve, is_rpc=True)
         self.offered_relays = ConnectionOffers(credentials, self.inbound, self._scope, resolve, is_rpc=False)
         self.tunnels = Tunnels(
-            self.duplex, self._is_directly_reachable, self._is_connected, lambda: self.address, self._scope
+            self.duplex,
+            self._is_directly_reachable,
+            self._is_connected,
+            lambda: self.address,
+            self._scope,
+            hooks.list_gateways,
+            hooks.is_alive,
         )
         self.serve(FORWARD, self.tunnels.forward)
         self.serve(DELIVER, self.tunnels.deliver)
-        self.list_warm_peers: Callable[[], list[NodeId]] = list
-        """Returns the peers to which relay connections are dialled in advance, the most important first."""
-        self._on_refused: Callable[[NodeId], None] | None = None
+        self._list_warm_peers = hooks.list_warm_peers
+        self._refusal_listeners: list[Callable[[NodeId], None]] = []
+        self._is_draining = False
         self._closed = False
         self._counters = PeerCounters(self.inbound.counters, self._relays.counters)
         self._last_untrusted_peer: tuple[float, UntrustedPeer] | None = None
@@ -196,10 +220,6 @@ class PeerNetwork:
 
     # Handlers
 
-    def set_authorizer(self, may_call: Callable[[NodeId, Declaration], bool]) -> None:
-        """Set the check of whether a node may call a served RPC. By default everything is allowed."""
-        self._handlers.is_authorized = may_call
-
     @overload
     def serve(self, rpc: Rpc[RequestT, ResponseT], handler: handlers.CallHandler[RequestT, ResponseT]) -> None: ...
     @overload
@@ -225,7 +245,7 @@ class PeerNetwork:
 
     def on_refused(self, handler: Callable[[NodeId], None]) -> None:
         """Register a non-blocking callback for peers whose host refuses the connection."""
-        self._on_refused = handler
+        self._refusal_listeners.append(handler)
 
     # Requests
 
@@ -369,7 +389,7 @@ class PeerNetwork:
 
     def stop_accepting(self) -> None:
         """Take no new connections or relays, while active ones continue. Call it repeatedly while draining."""
-        self.list_warm_peers = list  # returns no peers, so that no more connections are dialled in advance
+        self._is_draining = True
         self.offered_relays.maintain({})
         self._relays.close_offers()
         self.inbound.stop_accepting()
@@ -478,8 +498,9 @@ class PeerNetwork:
     def _on_dial_failed(self, target: Target, error: PeerUnavailable) -> None:
         """Count a failed dial. Report a refused connection to the callback, and log an untrusted certificate."""
         self._counters.dials_failed += 1
-        if isinstance(error, PeerRefused) and self._on_refused is not None and not isinstance(target, Address):
-            self._on_refused(target)
+        if isinstance(error, PeerRefused) and not isinstance(target, Address):
+            for listener in self._refusal_listeners:
+                listener(target)
         elif isinstance(error, UntrustedPeer):
             self._counters.dials_foreign += 1
             now = asyncio.get_running_loop().time()
@@ -520,8 +541,9 @@ class PeerNetwork:
         self._relays.expire(now)
 
         # Keep relay connections open to the most important peers, so that clients don't wait for a handshake.
+        warm_peers = [] if self._is_draining else self._list_warm_peers()
         warm_addresses = {}
-        for peer in self.list_warm_peers()[:WARM_PEERS_MAX]:
+        for peer in warm_peers[:WARM_PEERS_MAX]:
             if address := self._resolve(peer):
                 warm_addresses[peer] = address
         self._relays.keep_warm(warm_addresses)

@@ -83,6 +83,8 @@ class Tunnels:
         is_connected: Callable[[NodeId], bool],
         listen_address: Callable[[], Address],
         scope: TaskScope,
+        list_gateways: Callable[[], list[NodeId]],
+        is_alive: Callable[[NodeId], bool],
     ) -> None:
         """Create the service. `duplex` opens a stream to a peer, and `listen_address` returns this agent's port."""
         self._duplex = duplex
@@ -90,14 +92,12 @@ class Tunnels:
         self._is_connected = is_connected
         self._listen_address = listen_address
         self._scope = scope
-        self.list_gateways: Callable[[], list[NodeId]] = list
-        """Returns the nodes that forward tunnels, the best first."""
-        self.is_alive: Callable[[NodeId], bool] = lambda _node: False
-        """Returns whether gossip considers a peer alive, which means that some node still reaches it."""
+        self._list_gateways = list_gateways
+        self._is_alive = is_alive
 
     async def open(self, target: NodeId) -> Address:
         """Open a tunnel, and return a loopback address that leads one connection through it. Raises `NoConnection`."""
-        if address := await self._open_through(self.list_gateways(), target):
+        if address := await self._open_through(self._list_gateways(), target):
             return address
         raise NoConnection(target, NOT_CONNECTED)
 
@@ -107,8 +107,8 @@ class Tunnels:
         Only a live target and already connected gateways are tried. Waiting for others would delay the next direct
         dial.
         """
-        gateways = [gateway for gateway in self.list_gateways() if gateway != target and self._is_connected(gateway)]
-        return await self._open_through(gateways, target) if self.is_alive(target) else None
+        gateways = [gateway for gateway in self._list_gateways() if gateway != target and self._is_connected(gateway)]
+        return await self._open_through(gateways, target) if self._is_alive(target) else None
 
     async def _open_through(self, gateways: list[NodeId], target: NodeId) -> Address | None:
         """Try the gateways in order, and return the local address of the first tunnel that opens, if any."""

@@ -170,7 +170,11 @@ class DiscoveryState:
 class DnsServer:
     """The DNS server that resolves service names for local tasks and forwards other queries."""
 
-    def __init__(self, discovery: DiscoveryState, upstream: UpstreamResolver) -> None:
+    def __init__(
+        self, discovery: DiscoveryState, upstream: UpstreamResolver, wake: Callable[[ServiceId], None]
+    ) -> None:
+        """Create the server. `wake` scales a service up from zero when its name is queried."""
+        self._wake = wake
         self._discovery = discovery
         self._upstream = upstream
         self._scope = TaskScope("name server")
@@ -186,8 +190,6 @@ class DnsServer:
         """A limit shared between stacks, with one slot for each TCP connection and pending UDP query."""
         self.refused = 0
         """The number of queries and connections that were dropped at a limit or came from an unknown client."""
-        self.wake: Callable[[ServiceId], None] = lambda _service: None
-        """Called to scale a service up from zero when its name is queried."""
 
     def open(self, host: str, port: int) -> None:
         """Bind the UDP socket, taking over new queries from any predecessor process. Raises `OSError`."""
@@ -352,7 +354,7 @@ class DnsServer:
             and discovery.is_scaled_to_zero(service)
             and is_caller_allowed(discovery.allowed_callers(service), task_ip, client)
         ):
-            self.wake(service.id)
+            self._wake(service.id)
             return service if lists_tasks else result
 
         # Cache the response, without the two-byte message ID. A TCP connection may outlive its task, so check that the

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from random import Random
 
 from swarmlet.cluster.transport import PeerUnavailable, RemoteError
@@ -24,24 +24,32 @@ Factory = Callable[[], asyncio.Protocol]
 class NodeConnector:
     """Opens relays to other nodes, using a detour if the direct path is down."""
 
-    def __init__(self, own_node: NodeId, list_live_nodes: Callable[[], Collection[NodeId]]) -> None:
-        """Create the connector. `list_live_nodes` returns the nodes that have serving tasks."""
+    def __init__(
+        self,
+        own_node: NodeId,
+        list_live_nodes: Callable[[], Collection[NodeId]],
+        open_direct_relay: OpenRelay,
+        has_path: Callable[[NodeId], bool],
+        addresses: Mapping[NodeId, Address],
+    ) -> None:
+        """Create the connector.
+
+        `list_live_nodes` returns the nodes that have serving tasks. `has_path` returns whether `open_direct_relay` can
+        reach a node at all. `addresses` holds each node's relay address, and its owner keeps it current.
+        """
         self._detours = RelayDetours(own_node, Random())  # nosec B311 # no secret
         self._list_live_nodes = list_live_nodes
-        self.addresses: dict[NodeId, Address] = {}
-        """Each node's relay address. Removed nodes stay in it, at a few bytes each."""
-        self.open_direct_relay: OpenRelay
-        """`PeerNetwork.open_relay` of the network that uses `addresses`."""
-        self.has_path: Callable[[NodeId], bool] = lambda _node: True
-        """`PeerNetwork.can_relay_to` of the same network: whether a direct relay to a node is possible at all."""
+        self._open_direct_relay = open_direct_relay
+        self._has_path = has_path
+        self._addresses = addresses
 
     async def open_relay(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
         """Open a relay to a node, through an intermediate node if necessary. Raises `SwarmletError`."""
         deadline = time.monotonic() + timeout_s
-        if not self.has_path(node) or (
+        if not self._has_path(node) or (
             self._detours.needs_detour(node, time.monotonic()) and node in self._list_live_nodes()
         ):
-            dialable = (peer for peer, address in self.addresses.items() if address != NO_ADDRESS)
+            dialable = (peer for peer, address in self._addresses.items() if address != NO_ADDRESS)
             for intermediate in self._detours.select_intermediates(
                 node, dialable, self._list_live_nodes(), time.monotonic()
             ):
@@ -64,7 +72,7 @@ class NodeConnector:
 
     async def forward_relay(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
         """Open a direct relay on behalf of a peer that cannot reach the node. Raises `SwarmletError`."""
-        if not self.has_path(node) or self._detours.needs_detour(node, time.monotonic()):
+        if not self._has_path(node) or self._detours.needs_detour(node, time.monotonic()):
             raise RelayNotForwarded(node, "it is unreachable from this node too")
         self._detours.record_direct_attempt(node, time.monotonic())
         return await self._open_direct(node, header, factory, timeout_s)
@@ -72,7 +80,7 @@ class NodeConnector:
     async def _open_direct(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
         """Open a relay without an intermediate node, and record whether the node was reachable."""
         try:
-            transport = await self.open_direct_relay(node, header, factory, timeout_s)
+            transport = await self._open_direct_relay(node, header, factory, timeout_s)
         except RemoteError:
             self._detours.record_success(node)  # the node has responded, so the path to it works
             raise

@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 import structlog
+from msgspec import Struct
 
 from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation
 from swarmlet._util.memory_budget import MemoryBudget
@@ -37,7 +38,7 @@ from swarmlet.dataplane.protocol.table import (
 )
 from swarmlet.dataplane.proxy.port_checks import PortChecker
 from swarmlet.dataplane.proxy.relay import OpenRelay
-from swarmlet.dataplane.proxy.task_connector import TaskConnector
+from swarmlet.dataplane.proxy.task_connector import RecordRefusal, TaskConnector
 from swarmlet.dataplane.proxy.tcp_listener import ProxyCounters, ProxyListener, TcpPort
 from swarmlet.dataplane.proxy.udp.sockets import DatagramOrigin, bind_udp_socket
 from swarmlet.dataplane.proxy.udp_forwarder import SendReply, UdpForwarder
@@ -63,6 +64,21 @@ class TooManyPorts(SwarmletError):
     """This process cannot open another published port."""
 
 
+class ProxyHooks(Struct, frozen=True, kw_only=True):
+    """The functions through which the proxy consults and informs the rest of the data plane."""
+
+    caller_at: Callable[[str], str]
+    """Returns the ID of the service whose local task has an IP address, or "". Workers know it too."""
+    client_at: Callable[[str], ServiceEntry | None]
+    """Returns that service's directory entry, which only a process with service discovery has."""
+    offload_client: Callable[[PublishedAddress, socket.socket], bool]
+    """Offers a client to a worker process, and returns whether that process took it."""
+    on_use: Callable[[ServiceId], None]
+    """Called on each use of a scale-to-zero service."""
+    on_refused: RecordRefusal
+    """Called for a refused connection."""
+
+
 class Proxy:
     """The TCP and UDP proxy of one node. Create it in a running event loop and `close` it when done."""
 
@@ -74,6 +90,8 @@ class Proxy:
         descriptor_quota: DescriptorQuota,
         inherited: Mapping[Address, socket.socket] | None = None,
         *,
+        hooks: ProxyHooks,
+        listens: bool = True,
         shared: Collection[Address] = (),
         memory: MemoryBudget | None = None,
     ) -> None:
@@ -81,9 +99,11 @@ class Proxy:
 
         `inherited` holds the predecessor process's listening sockets. Those that the first routing table does not need
         are closed. `shared` lists the predecessor's UDP ports. Without `memory`, the proxy has its own memory budget.
+        `listens` is False if another process listens and passes clients to `serve_client`.
         """
         self._listen_host = listen_host
-        self.tasks = TaskConnector(open_relay)
+        self._hooks = hooks
+        self.tasks = TaskConnector(open_relay, hooks.on_use, hooks.on_refused, hooks.caller_at)
         self.port_checker = PortChecker(self._resolve_cluster_address, self.tasks)
         self.balancer_offset = zlib.crc32(local_node.encode())
         """A number that differs between nodes, so that their load balancers start at different endpoints."""
@@ -99,8 +119,6 @@ class Proxy:
         """Routes by service IP."""
         self._service_ip_by_task_ip: Mapping[str, PublishedAddress] = {}
         """The service IP for each task IP."""
-        self.client_at: Callable[[str], ServiceEntry | None] = lambda _address: None
-        """Returns the service of the local task with a given IP address."""
         self._inherited = dict(inherited or {})
         self._shared_udp_ports = shared
         self._listeners: dict[PublishedAddress, Listener] = {}
@@ -118,10 +136,7 @@ class Proxy:
         self._next_eviction_at = 0.0
         self._retry_task: asyncio.Task[None] | None = None
         self._closed = False
-        self.listens = True
-        """False if another process listens and passes clients to `serve_client`."""
-        self.offload_client: Callable[[PublishedAddress, socket.socket], bool] = lambda _published, _client: False
-        """Offers a client to a worker process, and returns whether that process took it."""
+        self.listens = listens
         self.counters = ProxyCounters()
 
     def update(
@@ -429,7 +444,9 @@ class Proxy:
             reservation.release()
             raise
         listener = self._create_tcp_port(published, route)
-        listener.listen(bound_socket, reservation, partial(self.offload_client, published), self.client_at)
+        listener.listen(
+            bound_socket, reservation, partial(self._hooks.offload_client, published), self._hooks.client_at
+        )
         return listener
 
     def _reserve_descriptor(self, route: Route) -> DescriptorReservation:
@@ -450,7 +467,9 @@ class Proxy:
         except CannotListen:
             reservation.release()
             raise
-        return DatagramListener(bound_socket, reservation, partial(self._create_udp_forwarder, route), self.client_at)
+        return DatagramListener(
+            bound_socket, reservation, partial(self._create_udp_forwarder, route), self._hooks.client_at
+        )
 
     def _create_udp_forwarder(self, route: Route, send_reply: SendReply) -> UdpForwarder:
         self.counters.ports += 1

@@ -144,17 +144,30 @@ class RelayServer:
         self,
         local_endpoint: Callable[[TaskId, int, str], Address | None],
         budget: ConnectionBudget,
-        local_connector: LocalTaskConnector | None = None,
-        open_relay: OpenRelay | None = None,
+        local_connector: LocalTaskConnector,
+        open_relay: OpenRelay,
+        *,
+        admits: Callable[[RelayHeader, str], bool],
+        list_restrictions: Callable[[], tuple[RelayRestriction, ...]],
+        stack_of_task: Callable[[TaskId], str],
     ) -> None:
         """Create the handler.
 
-        `local_endpoint` resolves a task, port and protocol to a local address. `open_relay` forwards relays for peers
-        that cannot reach their destination.
+        Args:
+            local_endpoint: Resolves a task, port and protocol to a local address.
+            budget: Limits the descriptors and memory of relays.
+            local_connector: Connects to the tasks on this node.
+            open_relay: Forwards relays for peers that cannot reach their destination.
+            admits: Returns whether the network policy allows a relay from a client IP.
+            list_restrictions: Returns the restrictions on which nodes may open relays to which tasks.
+            stack_of_task: Returns the stack whose share of the budget a task's relays use.
         """
         self._open_relay = open_relay
         self._local_endpoint = local_endpoint
-        self._local_connector = local_connector or LocalTaskConnector()
+        self._local_connector = local_connector
+        self._admits = admits
+        self._list_restrictions = list_restrictions
+        self._stack_of_task = stack_of_task
         self._descriptor_quota = budget.relays
         self._memory = budget.memory
         self._udp_resources = UdpRelayResources(self._local_connector, budget.datagrams, self._count_dropped_reply)
@@ -167,11 +180,6 @@ class RelayServer:
         self.refused = 0
         self.replies_dropped = 0
         """Reply datagrams dropped because their relay's buffer was full."""
-        self.admits: Callable[[RelayHeader, str], bool] = lambda _header, _client: True
-        """Returns whether the network policy allows a relay from a client IP."""
-        self.guarded: Callable[[], tuple[RelayRestriction, ...]] = tuple
-        """Returns the restrictions on which nodes may open relays to which tasks. By default there are none."""
-        self.stack_of_task: Callable[[TaskId], str] = lambda _task: ""
 
     @property
     def connection_count(self) -> int:
@@ -222,14 +230,14 @@ class RelayServer:
 
         if protocol == UDP:
             find_address = partial(self._local_endpoint, task, target_port, protocol)
-            admits = partial(self.admits, request)
+            admits = partial(self._admits, request)
             udp_relay = UdpRelayServer(
-                self._udp_resources, find_address, admits, request.idle_s, self.stack_of_task(task)
+                self._udp_resources, find_address, admits, request.idle_s, self._stack_of_task(task)
             )
             self._udp_relays.add(udp_relay)
             return udp_relay
 
-        if not self.admits(request, client):
+        if not self._admits(request, client):
             raise RelayRefused(task, NOT_ALLOWED)
 
         # The task is connected before the relay is accepted, so that a refusal lets the proxy try another endpoint.
@@ -252,7 +260,7 @@ class RelayServer:
     def _decode_and_authorize(self, sender: NodeId, header: bytes) -> RelayHeader:
         """Parse a relay header. Raises `RelaySourceDenied` if the sending node may not reach that task's port."""
         request = decode_header(header)
-        for restriction in self.guarded():
+        for restriction in self._list_restrictions():
             if (
                 sender not in restriction.nodes
                 and request.target_port not in restriction.open_ports
@@ -266,7 +274,7 @@ class RelayServer:
 
     def _reserve_pipe(self, task: TaskId) -> Pipe:
         """Create a pipe with a descriptor reservation. Raises `RelayRefused`."""
-        reservation = self._descriptor_quota.reserve(1, asyncio.get_running_loop().time(), self.stack_of_task(task))
+        reservation = self._descriptor_quota.reserve(1, asyncio.get_running_loop().time(), self._stack_of_task(task))
         if reservation is None:
             raise RelayRefused(task, "this node has no file descriptor left for another relay")
         pipe = Pipe(self._release_pipe, self._memory)
@@ -275,7 +283,7 @@ class RelayServer:
 
     async def _forward_relay(self, sender: NodeId, node: NodeId, header: bytes) -> asyncio.Protocol:
         """Forward a relay to a node that its sender cannot reach. Only one intermediate hop is allowed."""
-        if self._open_relay is None or self._closed or decode_forwarded_header(header) is not None:
+        if self._closed or decode_forwarded_header(header) is not None:
             raise RelayNotForwarded(node, "this node can't forward the relay")
         try:
             request = self._decode_and_authorize(sender, header)

@@ -15,23 +15,29 @@ from swarmlet.model.ids import NodeId, ServiceId
 
 LISTENING_MAX = 4_096
 
+RecordRefusal = Callable[[str, str, int, Reason, int], None]
+"""(client IP, destination, port, reason, change of the count): `TaskNetworkLog.record_refusal`."""
+
 
 class TaskConnector:
     """Connector to local and remote tasks."""
 
-    def __init__(self, open_relay: OpenRelay) -> None:
+    def __init__(
+        self,
+        open_relay: OpenRelay,
+        on_use: Callable[[ServiceId], None],
+        on_refused: RecordRefusal,
+        caller_at: Callable[[str], str],
+    ) -> None:
         self._open_relay = open_relay
         self._timeouts = CoarseTimeouts()
         self._known_listening: set[RoutedEndpoint] = set()
         """The distant endpoints that have accepted a probe, and have neither changed nor failed a connection since."""
         self.here = LocalTaskConnector()
         """The connector to tasks on this node."""
-        self.on_use: Callable[[ServiceId], None] = lambda _service: None
-        """Called on each use of a scale-to-zero service."""
-        self.on_refused: Callable[[str, str, int, Reason, int], None] = lambda *_refusal: None
-        """Called for a refused connection, with the arguments of `TaskNetworkLog.record_refusal`."""
-        self.caller_at: Callable[[str], str] = lambda _address: ""
-        """Returns the service of the local task with a given IP address."""
+        self.on_use = on_use
+        self.on_refused = on_refused
+        self.caller_at = caller_at
 
     async def connect(
         self, endpoint: RoutedEndpoint, protocol: asyncio.Protocol, client: str, timeout_s: float

@@ -59,7 +59,7 @@ class NetworkComponent(AgentComponent):
         agent.provide(self.data_plane.reports)
         self.calls = agent.provide(ProxyStatsRpc(self.data_plane, network))
         self._authorizer = PeerAuthorizer(
-            cluster.trust, network, cluster.applied_trust, self.data_plane.send_authorized_peers, agent.audit
+            cluster.trust, cluster.applied_trust, self.data_plane.send_authorized_peers, agent.audit
         )
 
     @override

@@ -11,6 +11,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
+from lab.peer_hooks import TRUSTING_HOOKS
 from lab.ports import a_free_address
 from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet.api.access.forwarding import NETWORK
@@ -96,6 +97,7 @@ async def a_guarded_api(
             NodeCredentials(NodeKey.load_or_create(directory), load_trust_bundle(directory)),
             ANY_PORT,
             lambda _: None,
+            hooks=TRUSTING_HOOKS,
         ) as network,
     ):
         trust, vault = TrustStore(directory), agent.vault

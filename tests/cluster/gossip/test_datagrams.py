@@ -9,6 +9,7 @@ from random import SystemRandom
 import pytest
 
 from lab.certificates import CA, LabCa
+from lab.peer_hooks import TRUSTING_HOOKS
 from lab.ports import a_free_port
 from swarmlet.cluster.gossip.datagrams import DATAGRAM_SIZE_BYTES_MAX, PAYLOAD_SIZE_BYTES_MAX, DatagramEndpoint
 from swarmlet.cluster.gossip.encryption.pairwise_cipher import DATA, PairwiseCipher
@@ -29,12 +30,10 @@ class Witness:
         self.received: list[tuple[Address, bytes]] = []
         self.senders: list[NodeId | None] = []
         self.unreachable: list[Address] = []
-        self.sealer = PairwiseCipher(ca.signers(self.id))
-        self.endpoint = DatagramEndpoint(listen, self.sealer)
-        self.network = PeerNetwork(self.id, ca.credentials(self.id), listen, lambda _: None)
+        self.sealer = PairwiseCipher(ca.signers(self.id), lambda address: self.keys.start_fetch(address))  # noqa: PLW0108
+        self.endpoint = DatagramEndpoint(listen, self.sealer, self._on_datagram, self.unreachable.append)
+        self.network = PeerNetwork(self.id, ca.credentials(self.id), listen, lambda _: None, hooks=TRUSTING_HOOKS)
         self.keys = KeyExchange(self.endpoint, self.network)
-        self.endpoint.on_datagram = self._on_datagram
-        self.endpoint.on_unreachable = self.unreachable.append
 
     def _on_datagram(self, source: Address, payload: bytes, sender: NodeId | None) -> None:
         self.received.append((source, payload))

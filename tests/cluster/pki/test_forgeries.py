@@ -5,7 +5,9 @@ import time
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from lab.peer_hooks import TRUSTING_HOOKS
 from lab.rpcs import raw_call
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.identity.join_client import JoinClient, JoinUnanswered
@@ -50,8 +52,10 @@ async def test_t9_13_the_data_plane_may_relay_but_neither_make_nor_serve_rpcs() 
     own.gate = bundle_of(HERE).trusted_nodes.build_authorizer(())
     assert key_pem(KEYS[OTHER].signing) not in other.relay_pem[0]
     async with (
-        PeerNetwork(HERE, own, ANYWHERE, lambda _: None) as here,
-        PeerNetwork(OTHER, PeerTlsContexts(*other.relay_pem), ANYWHERE, lambda _: here.address) as taken,
+        PeerNetwork(HERE, own, ANYWHERE, lambda _: None, hooks=TRUSTING_HOOKS) as here,
+        PeerNetwork(
+            OTHER, PeerTlsContexts(*other.relay_pem), ANYWHERE, lambda _: here.address, hooks=TRUSTING_HOOKS
+        ) as taken,
     ):
         with pytest.raises(RemoteError, match="does not accept relays"):
             await taken.open_relay(HERE, b"", pytest.fail, WITHIN_S)
@@ -88,8 +92,9 @@ async def test_t2_9_the_join_client_does_not_trust_a_former_voter(claimed: NodeI
             stream.send(encode(greeting))
             await stream.wait_closed()
 
-    async with PeerNetwork(claimed, forged, ANYWHERE, lambda _: None) as forger:
-        forger.inbound.on_join = greet
+    async with PeerNetwork(
+        claimed, forged, ANYWHERE, lambda _: None, hooks=replace(TRUSTING_HOOKS, on_join=greet)
+    ) as forger:
         assert await JoinClient([forger.address], bundle_of(HERE)).cluster_name() == "c"
 
         with pytest.raises(JoinUnanswered, match="is not a voter"):

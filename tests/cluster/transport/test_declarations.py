@@ -124,7 +124,7 @@ async def test_a_denied_request_is_not_decoded() -> None:
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
         bob.serve(BUILD, build)
-        bob.set_authorizer(lambda _peer, rpc: rpc.trust < TrustLevel.MEMBER)
+        cluster.authorizers[BOB] = lambda _peer, rpc: rpc.trust < TrustLevel.MEMBER
 
         with pytest.raises(RemoteError) as refused:
             await alice.call(BOB, raw_call(BUILD.name), b"\xc1")  # the caller's own declaration says CERTIFIED

@@ -91,7 +91,7 @@ async def test_the_handler_is_cancelled_when_the_caller_leaves_or_loses_access(
         elif cause == "is lost":
             bob.abort_connections(ALICE)
         else:
-            bob.set_authorizer(lambda _peer, _rpc: False)
+            cluster.authorizers[BOB] = lambda _peer, _rpc: False
 
         await ended.wait()
         assert isinstance((await asyncio.gather(asking, return_exceptions=True))[0], BaseException)

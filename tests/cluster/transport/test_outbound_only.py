@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from lab.certificates import CA
+from lab.peer_hooks import TRUSTING_HOOKS
 from lab.ports import a_free_address
 from lab.rpcs import raw_call, raw_stream
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
@@ -36,7 +37,7 @@ async def start_behind_nat(cluster: Cluster, node: NodeId, server: PeerNetwork) 
     home = await cluster.start(node)
     cluster.addresses[node] = NO_ADDRESS
     home.serve(raw_call("who"), name_sender)
-    home.tunnels.list_gateways = lambda: [server.node_id]
+    cluster.gateways[node] = [server.node_id]
     home.offered_links.maintain({server.node_id: 1})
     await until(lambda: server.has_offered_link(node))
     return home
@@ -107,7 +108,7 @@ async def test_tunnel_ends_with_its_gateway() -> None:
 async def test_data_plane_certificate_cannot_offer_a_link_for_calls() -> None:
     async with a_cluster() as cluster:
         alice, relay_only = await cluster.start(ALICE), PeerTlsContexts(*CA.credentials(BOB).relay_pem)
-        async with PeerNetwork(BOB, relay_only, ANY_PORT, cluster.addresses.get) as data_plane:
+        async with PeerNetwork(BOB, relay_only, ANY_PORT, cluster.addresses.get, hooks=TRUSTING_HOOKS) as data_plane:
             data_plane.offered_links.maintain({ALICE: 1})
             await until(lambda: alice.counters.inbound.rejected > 0)
             assert not alice.has_offered_link(BOB)

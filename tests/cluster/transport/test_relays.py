@@ -317,7 +317,8 @@ async def test_a_burst_to_a_distant_peer_is_dialled_at_once(
 async def test_relays_to_a_warm_peer_need_no_handshake_even_after_idling() -> None:
     async with a_cluster() as cluster:
         alice, bob = await two_agents(cluster, [])
-        alice.list_warm_peers, now = lambda: [BOB], asyncio.get_running_loop().time()
+        cluster.warm_peers[ALICE] = [BOB]
+        now = asyncio.get_running_loop().time()
 
         alice._clean_up(now)
         await until(lambda: sum(inbound.is_idle for inbound in bob.inbound.connections) == sizing.WARM_PER_PEER)

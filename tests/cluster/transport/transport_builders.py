@@ -7,7 +7,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from lab.certificates import CA, LabCa
 from swarmlet._util.connection_budget import ConnectionBudget
 from swarmlet.cluster.pki.peer_tls import ALPN_RELAY, ALPN_RPC
-from swarmlet.cluster.transport.peers import DEFAULT_DESCRIPTOR_LIMIT, PeerNetwork
+from swarmlet.cluster.transport.peers import DEFAULT_DESCRIPTOR_LIMIT, PeerHooks, PeerNetwork
+from swarmlet.cluster.transport.rpc.declarations import Declaration
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
@@ -31,12 +32,27 @@ class Cluster:
 
     def __init__(self) -> None:
         self.addresses: dict[NodeId, Address] = {}
+        self.authorizers: dict[NodeId, Callable[[NodeId, Declaration], bool]] = {}
+        """Each agent's check of its callers. An agent without an entry allows every call."""
+        self.gateways: dict[NodeId, list[NodeId]] = {}
+        self.warm_peers: dict[NodeId, list[NodeId]] = {}
         self._stack = AsyncExitStack()
+
+    def _build_hooks(self, node_id: NodeId) -> PeerHooks:
+        return PeerHooks(
+            is_authorized=lambda peer, rpc: node_id not in self.authorizers or self.authorizers[node_id](peer, rpc),
+            list_gateways=lambda: self.gateways.get(node_id, []),
+            is_alive=lambda _node: False,
+            list_warm_peers=lambda: self.warm_peers.get(node_id, []),
+            on_join=None,
+        )
 
     def make(self, node_id: NodeId, ca: LabCa = CA, listen: Address = ANY_PORT) -> PeerNetwork:
         credentials = ca.credentials(node_id)
         budget = ConnectionBudget.from_descriptor_limit(self.descriptors)
-        return PeerNetwork(node_id, credentials, listen, self.addresses.get, budget=budget)
+        return PeerNetwork(
+            node_id, credentials, listen, self.addresses.get, budget=budget, hooks=self._build_hooks(node_id)
+        )
 
     async def start_old(self, node_id: NodeId) -> PeerNetwork:
         """An agent that offers no protocol by ALPN, as the first releases did."""
@@ -47,7 +63,7 @@ class Cluster:
             credentials.context_for(ALPN_RELAY),
         ):
             context.set_alpn_protocols([])
-        network = PeerNetwork(node_id, credentials, ANY_PORT, self.addresses.get)
+        network = PeerNetwork(node_id, credentials, ANY_PORT, self.addresses.get, hooks=self._build_hooks(node_id))
         await self._stack.enter_async_context(network)
         self.addresses[node_id] = network.address
         return network

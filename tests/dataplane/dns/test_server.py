@@ -71,12 +71,17 @@ def answered(query: bytes, code: int = RCODE.NOERROR) -> bytes:
 
 class Bench:
     def __init__(
-        self, names: DnsServer, known: DiscoveryState, elsewhere: Elsewhere, port: int, table: RoutingTable
+        self,
+        names: DnsServer,
+        known: DiscoveryState,
+        elsewhere: Elsewhere,
+        port: int,
+        table: RoutingTable,
+        woken: list[str],
     ) -> None:
         self.names, self.known, self.elsewhere, self.port = names, known, elsewhere, port
         self._table = table
-        self.woken: list[str] = []
-        names.wake = self.woken.append
+        self.woken = woken
 
     def route_db(self, route: Route) -> None:
         self._table.apply_update(
@@ -112,10 +117,11 @@ async def a_bench(tmp_path: Path, directory: ServiceDirectory = HERE) -> AsyncIt
     config.write_text(f"# ours\nsearch example.org\nnameserver {HOME}\n")
     known = DiscoveryState(table := RoutingTable())
     known.set_directory(directory)
-    names = DnsServer(known, UpstreamResolver(config, port))
+    woken: list[str] = []
+    names = DnsServer(known, UpstreamResolver(config, port), woken.append)
     names.open(HOME, listens)
     try:
-        yield Bench(names, known, elsewhere, listens, table)
+        yield Bench(names, known, elsewhere, listens, table, woken)
     finally:
         await names.close()
         transport.close()

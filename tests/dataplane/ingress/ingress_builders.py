@@ -19,6 +19,7 @@ from swarmlet.dataplane.protocol.table import Route, StateVersion, backend_route
 from swarmlet.dataplane.proxy.proxy import Proxy
 from swarmlet.features.ingress.certificates.internal_ca import IngressCa, create_ingress_ca
 from swarmlet.model.ids import Address
+from tests.dataplane.proxy_hooks import STANDALONE_HOOKS
 from tests.network.network_builders import ALICE, ANY_PORT, DEADLINE_S, WEB, an_endpoint, no_relay
 
 HOST = "shop.example.org"
@@ -150,7 +151,7 @@ async def an_ingress(
     setup = setup._replace(http_port=http, https_port=https, trusted_proxies=trusted)
     setup = setup._replace(internal_networks=internal)
     account = DescriptorQuota("published ports", descriptors)
-    proxy = proxy or Proxy(ALICE, "127.0.0.1", no_relay, account, memory=memory)
+    proxy = proxy or Proxy(ALICE, "127.0.0.1", no_relay, account, memory=memory, hooks=STANDALONE_HOOKS)
     ingress = Ingress(setup, proxy, account)
     ingress.certificates.apply_update(certificates)
     served = RunningIngress(ingress, proxy, http, https)

@@ -37,13 +37,10 @@ def a_guard(callers: tuple[AllowedCaller, ...] | None = None) -> RelayPolicyChec
 
 
 def call_from_another_network(nodes: TwoNodes, task: Address) -> RelayPolicyChecker:
-    guard, tasks = a_guard(), nodes.proxy.tasks
+    guard = a_guard()
     guard.update_local_tasks({"127.0.0.1": BLOG_WEB.id}, is_complete=True)
-    nodes.relay_server.admits, tasks.caller_at, nodes.serving[TASK, 80] = (
-        guard.is_allowed,
-        guard.service_of_task_ip,
-        task,
-    )
+    nodes.policy = guard
+    nodes.serving[TASK, 80] = task
     return guard
 
 

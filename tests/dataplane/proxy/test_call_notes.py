@@ -4,9 +4,11 @@ import asyncio
 import time
 
 from dnslib import RCODE, RR, DNSRecord
+from msgspec.structs import replace
 
 from lab.ports import a_free_port
 from swarmlet.dataplane.proxy.call_log import RECORDS_PER_ADDRESS_MAX, TaskNetworkLog
+from tests.dataplane.proxy_hooks import STANDALONE_HOOKS
 from tests.network.network_builders import a_backend, a_proxy, a_table, an_endpoint, send_and_receive, until
 
 TASK = "127.0.0.1"
@@ -45,9 +47,8 @@ def test_records_are_bounded_and_not_attributed_to_a_later_task() -> None:
 
 async def test_refusal_record_is_cleared_once_the_connection_succeeds() -> None:
     port, notes = a_free_port(), TaskNetworkLog()
-    async with a_backend("one:") as one, a_proxy(a_table(port)) as proxy:
-        proxy.tasks.on_refused, proxy.tasks.caller_at = notes.record_refusal, lambda _address: "shop.client"
-
+    hooks = replace(STANDALONE_HOOKS, on_refused=notes.record_refusal, caller_at=lambda _address: "shop.client")
+    async with a_backend("one:") as one, a_proxy(a_table(port), hooks=hooks) as proxy:
         asking = asyncio.create_task(send_and_receive(port, b"x"))
         await until(lambda: [record["reason"] for record in notes.records_since(TASK, 0)[1]] == ["no_tasks"])
         proxy.update(a_table(port, an_endpoint("a", one.address)))

@@ -46,6 +46,7 @@ from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.dataplane.protocol.directory import ServiceEntry
 from swarmlet.dataplane.service_ips.host_rules import NftablesReconciler, DesiredRules
 from swarmlet.dataplane.proxy.proxy import Proxy
+from tests.dataplane.proxy_hooks import STANDALONE_HOOKS
 from swarmlet.dataplane.protocol.table import UDP, PublishedAddress, Route, RoutedEndpoint
 
 CONTAINERS, SUBNET = "10.210.0.0/16", "10.210.7.0/24"
@@ -93,7 +94,7 @@ async def reaches_out(name):
     return await ping.wait() == 0
 
 async def look():
-    proxy = Proxy(NodeId("a" * 16), "0.0.0.0", None, DescriptorQuota("published ports", 1_000))
+    proxy = Proxy(NodeId("a" * 16), "0.0.0.0", None, DescriptorQuota("published ports", 1_000), hooks=STANDALONE_HOOKS)
     endpoint = RoutedEndpoint(NodeId("a" * 16), TaskId("t"), 80, Address("10.210.7.2", 80))
     route = Route(ServiceId("shop.web"), (endpoint,))
     proxy.update({PublishedAddress("", 8080): route, PublishedAddress("", 8080, UDP): route})

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from lab.certificates import CA
+from lab.peer_hooks import TRUSTING_HOOKS
 from lab.ports import a_free_port
 from swarmlet._util.backoff import Backoff
 from swarmlet._util.connection_budget import ConnectionBudget
@@ -16,8 +17,9 @@ from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
 from swarmlet.dataplane.proxy import detours
 from swarmlet.dataplane.proxy.detours import DIRECT_RETRY_BACKOFF, RelayDetours
 from swarmlet.dataplane.proxy.node_connector import NodeConnector
-from swarmlet.dataplane.proxy.relay import RelayHeader, RelayServer, encode_header
+from swarmlet.dataplane.proxy.relay import RelayHeader, encode_header
 from swarmlet.model.ids import Address, NodeId, TaskId
+from tests.dataplane.relay_nodes import a_relay_server
 from tests.network.network_builders import ALICE, BOB, CAROL, a_backend
 
 TASK = TaskId("t1")
@@ -37,7 +39,7 @@ class FirstBytes(asyncio.Protocol):
 async def three_nodes(serving: Address) -> AsyncIterator[NodeConnector]:
     """Yield Alice's connector. The task runs on Bob's node, which Alice can reach only through Carol."""
     addresses: dict[NodeId, Address] = {}
-    to_nodes = NodeConnector(ALICE, lambda: [BOB, CAROL])
+    known_to_alice: dict[NodeId, Address] = {}
 
     def network(node: NodeId, resolve: object = None) -> PeerNetwork:
         credentials = CA.credentials(node)
@@ -45,21 +47,23 @@ async def three_nodes(serving: Address) -> AsyncIterator[NodeConnector]:
             node,
             credentials,
             Address("127.0.0.1", 0),
-            resolve or addresses.get,  # type: ignore[arg-type]
+            resolve or addresses.get,
+            hooks=TRUSTING_HOOKS,  # type: ignore[arg-type]
         )
 
-    alice, bob, carol = network(ALICE, to_nodes.addresses.get), network(BOB), network(CAROL)
+    alice, bob, carol = network(ALICE, known_to_alice.get), network(BOB), network(CAROL)
     bob.on_relay(
-        RelayServer(lambda task, *_: serving if task == TASK else None, ConnectionBudget.from_descriptor_limit(1_024))
+        a_relay_server(
+            lambda task, *_: serving if task == TASK else None, ConnectionBudget.from_descriptor_limit(1_024)
+        )
     )
     carol.on_relay(
-        RelayServer(lambda *_: None, ConnectionBudget.from_descriptor_limit(1_024), open_relay=carol.open_relay)
+        a_relay_server(lambda *_: None, ConnectionBudget.from_descriptor_limit(1_024), open_relay=carol.open_relay)
     )
     async with alice, bob, carol:
         addresses.update({BOB: bob.address, CAROL: carol.address})
-        to_nodes.addresses.update({BOB: Address("127.0.0.1", a_free_port()), CAROL: carol.address})
-        to_nodes.open_direct_relay = alice.open_relay
-        yield to_nodes
+        known_to_alice.update({BOB: Address("127.0.0.1", a_free_port()), CAROL: carol.address})
+        yield NodeConnector(ALICE, lambda: [BOB, CAROL], alice.open_relay, alice.can_relay_to, known_to_alice)
 
 
 async def test_a_node_that_is_cut_off_is_reached_by_a_third(monkeypatch: pytest.MonkeyPatch) -> None:

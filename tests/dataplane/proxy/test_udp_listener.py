@@ -30,6 +30,7 @@ from swarmlet.dataplane.proxy.udp_forwarder import RETRY_DELAY_S
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Address
 from tests.dataplane.dataplane_host import DataPlaneHost, wait_for_message
+from tests.dataplane.proxy_hooks import STANDALONE_HOOKS
 from tests.dataplane.relay_nodes import two_nodes
 from tests.network.network_builders import ALICE, BOB, DEADLINE_S, WEB, a_proxy, an_endpoint, no_relay, until
 
@@ -125,7 +126,7 @@ async def test_datagrams_keep_their_boundaries_and_may_be_empty_or_large(connect
 @pytest.mark.parametrize("listens, asked", [("0.0.0.0", "127.0.0.7"), ("::", "127.0.0.7"), ("::", "::1")])
 async def test_reply_comes_from_the_address_the_client_sent_to(connect: Connect, listens: str, asked: str) -> None:
     port = a_free_port()
-    proxy = Proxy(ALICE, listens, no_relay, DescriptorQuota("published ports", 10))
+    proxy = Proxy(ALICE, listens, no_relay, DescriptorQuota("published ports", 10), hooks=STANDALONE_HOOKS)
     async with an_echo("a") as a:
         proxy.update(a_table(port, an_endpoint("a", a.address)))
         assert (await connect(port, asked).ask(b"?"))[2] == b"?"

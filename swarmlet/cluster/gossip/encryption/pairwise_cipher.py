@@ -82,9 +82,9 @@ class PairwiseCipher:
     Pure except for randomness. `now` is any monotonic clock, in seconds.
     """
 
-    def __init__(self, signers: GossipSigners) -> None:
+    def __init__(self, signers: GossipSigners, on_keys_needed: Callable[[Address], object]) -> None:
         self.signers = signers
-        self.on_keys_needed: Callable[[Address], object] = lambda _address: None
+        self._on_keys_needed = on_keys_needed
         """Called when keys for an address are needed. It must not block, and leads to a later `accept_keys`."""
         self._sessions: dict[bytes, EncryptionSession] = {}
         """Oldest first."""
@@ -142,12 +142,12 @@ class PairwiseCipher:
             or session.counter >= datagram_security.COUNTER_MAX
             or not self.signers.name_of(session.peer)
         ):
-            self.on_keys_needed(address)
+            self._on_keys_needed(address)
             return None
 
         # Request new keys for an old session, but keep using the session until they arrive.
         if now - session.began_at >= datagram_security.SESSION_S:
-            self.on_keys_needed(address)
+            self._on_keys_needed(address)
         session.address = address
         return _encrypt(session, payload, now)
 
@@ -220,7 +220,7 @@ class PairwiseCipher:
         if destination.session_id != session_id:
             return DatagramDecryptResult(refusal=DropReason.REPLAYED)
         if _recent_payloads(destination, now):
-            self.on_keys_needed(session.address)
+            self._on_keys_needed(session.address)
         return DatagramDecryptResult()
 
 

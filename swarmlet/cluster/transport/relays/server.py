@@ -30,6 +30,7 @@ class RelayServer(RelayConnection):
         scope: TaskScope,
         on_hello: Callable[[], None],
         on_lost: Callable[[Exception | None], None],
+        on_request: Callable[[], None],
     ) -> None:
         super().__init__(has_dialled=False)
         self.peer = peer
@@ -37,8 +38,8 @@ class RelayServer(RelayConnection):
         self._scope = scope
         self._on_hello = on_hello
         self._on_lost = on_lost
+        self._on_request = on_request
         self._handler_task: asyncio.Task[None] | None = None
-        self.on_request: Callable[[], None] = lambda: None
 
     @property
     def is_idle(self) -> bool:
@@ -77,7 +78,7 @@ class RelayServer(RelayConnection):
             raise ProtocolViolation("a non-relay stream on a relay connection")
         # Stop the idle timer, and read nothing more until the handler has accepted or refused the relay.
         self.close_after(None)
-        self.on_request()
+        self._on_request()
         if self.wire is not None:
             self.wire.pause_reading()
         self._handler_task = self._scope.spawn(self._run_handler(received.stream, header))

@@ -70,7 +70,7 @@ _error_log = RateLimitedErrorLog()
 class RpcHandlers(Struct):
     """The RPC handlers by method name, with the authorization check."""
 
-    is_authorized: Callable[[NodeId, Declaration], bool] = lambda _peer, _rpc: True
+    is_authorized: Callable[[NodeId, Declaration], bool]
     served: dict[str, tuple[Declaration, Callable[..., Any]]] = field(default_factory=dict)
     """The declaration and the handler of each RPC, by method name."""
     relay: RelayHandler | None = None

@@ -43,7 +43,7 @@ class PullEndpoint:
         """Why a request last failed."""
         self.sent_bytes: Counter[str] = Counter()
         """By layer."""
-        self.on_progress: Callable[[], None] = lambda: None
+        self.progress_listeners: list[Callable[[], None]] = []
         self._image = image
         self._read_layer = read_layer
 
@@ -90,5 +90,6 @@ class PullEndpoint:
         async with aclosing(self._read_layer(digest)) as chunks:
             async for chunk in chunks:
                 self.sent_bytes[digest] += len(chunk)
-                self.on_progress()
+                for listener in self.progress_listeners:
+                    listener()
                 yield chunk

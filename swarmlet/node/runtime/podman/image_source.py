@@ -17,7 +17,7 @@ class ServedImage(Protocol):
     """The digest of the manifest or index in its own repository."""
     failure: SwarmletError | OSError | None
     """Why a request last failed."""
-    on_progress: Callable[[], None]
+    progress_listeners: list[Callable[[], None]]
 
 
 class ImageProvider(Protocol):

@@ -105,7 +105,7 @@ class ImagePuller:
         image_id = ""
         try:
             async with asyncio.timeout(SILENCE_S_MAX) as deadline, self.source.serve(reference) as endpoint:
-                endpoint.on_progress = partial(_extend, deadline)
+                endpoint.progress_listeners.append(partial(_extend, deadline))
                 image_id = await self._pull_from_endpoint(image, endpoint)
         except (SwarmletError, TimeoutError, asyncio.CancelledError):
             if image_id:  # it may have borrowed a private layer

@@ -33,8 +33,7 @@ class Wire:
             self.start(name)
 
     def start(self, name: str) -> None:
-        self.sealers[name] = PairwiseCipher(self.nodes[name].signers)
-        self.sealers[name].on_keys_needed = self.desired.append
+        self.sealers[name] = PairwiseCipher(self.nodes[name].signers, self.desired.append)
 
     def encrypt(self, sender: str, receiver: str) -> bytes:
         return self.sealers[sender].encrypt(b"news", at(receiver), self.now) or b""

@@ -8,13 +8,12 @@ import pytest
 from msgspec.msgpack import encode
 
 from lab.certificates import CA
+from lab.peer_hooks import TRUSTING_HOOKS
 from lab.ports import a_free_address
 from lab.rpcs import raw_call
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
-from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.link_results import ConnectivityResult, NodeProbeResult
 from swarmlet.cluster.link_survey import TRY_LINKS, ClusterProber
@@ -31,11 +30,11 @@ async def surveyed(answers: dict[Rpc, bytes]) -> NodeProbeResult:
         return answer
 
     at, now = {node: a_free_address() for node in NODES}, time.monotonic()
-    voter, other = (PeerNetwork(node, CA.credentials(node), at[node], at.get) for node in NODES)
+    voter, other = (PeerNetwork(node, CA.credentials(node), at[node], at.get, hooks=TRUSTING_HOOKS) for node in NODES)
     for method, answer in answers.items():
         other.serve(raw_call(method.name), partial(give, answer))
     gossip = Gossip(Member(VOTER, "voter", at[VOTER], 1), "test", GossipSettings(), Random(1), now)
-    membership = Memberlist(gossip, DatagramEndpoint(at[VOTER], PairwiseCipher(CA.signers(VOTER))), voter)
+    membership = Memberlist(gossip, at[VOTER], CA.signers(VOTER), voter)
     async with voter, other:
         return (await ClusterProber(voter, membership).probe_nodes(NODES))[OTHER]
 
