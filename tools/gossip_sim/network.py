@@ -261,7 +261,7 @@ class GossipNetwork:
     ) -> None:
         identity = Member(node_id or NodeId(f"id-{name}"), name, address, starts, versions=versions)
         seed = self._rng.random()
-        core = Gossip(identity, CLUSTER, self.settings, Random(seed), self.now)
+        core = Gossip(identity, CLUSTER, self.settings, Random(seed), self.now, signers=None)
         node = SimNode(name, address, core, identity, seed, starts)
         self.nodes[name] = self._by_address[address] = node
         self._step(node, GossipTick())

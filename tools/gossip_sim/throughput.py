@@ -50,7 +50,7 @@ def measure(seed: int = 1) -> Throughput:
 
 def _replayed(network: GossipNetwork, since: float) -> Throughput:
     node = network.nodes["n1"]
-    core = Gossip(node.identity, CLUSTER, network.settings, Random(node.seed), network.recording[0][1])
+    core = Gossip(node.identity, CLUSTER, network.settings, Random(node.seed), network.recording[0][1], signers=None)
     # What the other simulated nodes decoded is not this one's.
     _decode_broadcast.cache_clear()
     quiet = [(event, now) for event, now in network.recording if now < since]

@@ -48,7 +48,7 @@ class Gossip(GossipComponent):
         settings: GossipSettings,
         rng: Random,
         now: float,
-        signers: NodeSignatures | None = None,
+        signers: NodeSignatures | None,
     ) -> None:
         shared = SharedGossipState(local, cluster, settings, rng, signers)
         self._shared = shared

@@ -22,7 +22,7 @@ class RecordStore:
     """The store of every node's gossip records. Mutations return the effective changes."""
 
     def __init__(
-        self, local: NodeId, generation: int, counters: GossipCounters, signers: NodeSignatures | None = None
+        self, local: NodeId, generation: int, counters: GossipCounters, signers: NodeSignatures | None
     ) -> None:
         self.own = NodeRecordsReplica(local, generation)
         self._copies: dict[NodeId, NodeRecordsReplica] = {local: self.own}

@@ -149,7 +149,7 @@ class SharedGossipState:
     """The state that all components of the gossip core share."""
 
     def __init__(
-        self, local: Member, cluster: str, settings: GossipSettings, rng: Random, signers: NodeSignatures | None = None
+        self, local: Member, cluster: str, settings: GossipSettings, rng: Random, signers: NodeSignatures | None
     ) -> None:
         self.settings = settings
         self.rng = rng

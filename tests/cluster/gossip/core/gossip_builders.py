@@ -30,7 +30,7 @@ def alive(letter: str, generation: int = 1, incarnation: int = 0, name: str | No
 
 
 def a_core(seed: int = 1, generation: int = 1, settings: GossipSettings | None = None) -> Gossip:
-    return Gossip(alive("a", generation), CLUSTER, settings or GossipSettings(), Random(seed), START)
+    return Gossip(alive("a", generation), CLUSTER, settings or GossipSettings(), Random(seed), START, signers=None)
 
 
 def a_core_with(*peers: str) -> Gossip:

@@ -33,13 +33,13 @@ def known(*spans: tuple[int, int]) -> KnownVersions:
 
 
 def an_owner_with(writes: int, keys: int = 1000) -> tuple[RecordStore, list[Record]]:
-    owner = RecordStore(OWNER, 1, GossipCounters())
+    owner = RecordStore(OWNER, 1, GossipCounters(), signers=None)
     created = [owner.set_local_record(f"k{number % keys}", b"%d" % number, 0.0) for number in range(writes)]
     return owner, [record for record in created if record is not None]
 
 
 def a_peer(*heard: Record) -> RecordStore:
-    peer = RecordStore(node("p"), 1, GossipCounters())
+    peer = RecordStore(node("p"), 1, GossipCounters(), signers=None)
     for record in heard:
         peer.apply_write(record, True, 0.0)
     return peer
@@ -206,7 +206,7 @@ def test_the_exchange_initiator_pushes_records_that_the_responder_is_missing() -
     core = a_core()
     receive_messages(core, "b", [alive("b")])
     core.step(SetRecord("mine", b"v"), START)
-    digest = RecordStore(core.node_id, 0, GossipCounters()).own.digest()
+    digest = RecordStore(core.node_id, 0, GossipCounters(), signers=None).own.digest()
 
     effects = core.step(
         ExchangeResponseReceived(encode_exchange(ExchangeState(node("b"), False, digests=(digest,)), "test")), START

@@ -15,11 +15,11 @@ OWNER = node("o")
 
 
 def an_owner(generation: int = 1) -> RecordStore:
-    return RecordStore(OWNER, generation, GossipCounters())
+    return RecordStore(OWNER, generation, GossipCounters(), signers=None)
 
 
 def a_peer() -> RecordStore:
-    return RecordStore(node("p"), 1, GossipCounters())
+    return RecordStore(node("p"), 1, GossipCounters(), signers=None)
 
 
 def written(owner: RecordStore, key: str, value: bytes | None) -> Record:

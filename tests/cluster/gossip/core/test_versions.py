@@ -21,7 +21,7 @@ from tests.cluster.gossip.core.gossip_builders import CLUSTER, START, address, a
 
 
 def a_core_speaking(lowest: int, highest: int) -> Gossip:
-    return Gossip(announced("a", lowest, highest), CLUSTER, GossipSettings(), Random(1), START)
+    return Gossip(announced("a", lowest, highest), CLUSTER, GossipSettings(), Random(1), START, signers=None)
 
 
 def announced(letter: str, lowest: int, highest: int) -> Member:

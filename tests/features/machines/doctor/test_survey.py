@@ -33,7 +33,7 @@ async def surveyed(answers: dict[Rpc, bytes]) -> NodeProbeResult:
     voter, other = (PeerNetwork(node, CA.credentials(node), at[node], at.get, hooks=TRUSTING_HOOKS) for node in NODES)
     for method, answer in answers.items():
         other.serve(raw_call(method.name), partial(give, answer))
-    gossip = Gossip(Member(VOTER, "voter", at[VOTER], 1), "test", GossipSettings(), Random(1), now)
+    gossip = Gossip(Member(VOTER, "voter", at[VOTER], 1), "test", GossipSettings(), Random(1), now, signers=None)
     membership = Memberlist(gossip, at[VOTER], CA.signers(VOTER), voter)
     async with voter, other:
         return (await ClusterProber(voter, membership).probe_nodes(NODES))[OTHER]
