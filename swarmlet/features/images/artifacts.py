@@ -21,7 +21,10 @@ async def upload_artifact(
     layers: Sequence[tuple[str, ImageBlob]],
     subject: ImageManifest | None = None,
 ) -> ImageManifest:
-    """Upload the manifest of an artifact whose type is that of its first layer, and return its unwritten record."""
+    """Upload an artifact's manifest, and return the manifest's record, which the caller must still commit.
+
+    Each layer is a media type and a blob. The artifact gets the type of its first layer.
+    """
     document = {
         "schemaVersion": 2,
         "mediaType": OCI_MANIFEST,

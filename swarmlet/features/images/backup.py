@@ -25,7 +25,7 @@ LINE_BYTES_MAX = 128
 
 
 def select_files(state: ClusterState) -> dict[str, str]:
-    """Return a repository that links each file to back up, by digest."""
+    """Return the files to back up. Each digest maps to a repository through which the file can be read."""
     manifests = (stored.value for stored in state.tables[IMAGE_MANIFESTS].objects.values())
     roots = (manifest for manifest in manifests if manifest.was_loaded or owning_stack(manifest.repository))
     return list_files(walk_manifests(state, roots, with_referrers=True))
@@ -54,43 +54,50 @@ class FileStreamParser:
     def __init__(self) -> None:
         self.size_bytes = 0
         self.missing = list[str]()
-        self._line = b""
+        """The digests of the files that the stream marks as unavailable."""
+        self._header_line = b""
+        """The received part of the next file's header line."""
         self._digest = ""
-        self._left_bytes = 0
+        """The digest of the file whose content is being read, or "" while a header line is being read."""
+        self._remaining_file_bytes = 0
 
     def feed(self, chunk: bytes) -> list[tuple[str, bytes, bool]]:
-        """Return a chunk's pieces of files, each with its digest and whether it is the last. Raises `BadBackup`."""
+        """Split the next chunk of the stream into pieces of files. Raises `BadBackup`.
+
+        Each piece is a tuple of the file's digest, some content, and whether that content ends the file.
+        """
         pieces = []
         while chunk:
             if not self._digest:
                 line, newline, chunk = chunk.partition(b"\n")
-                self._line += line
-                if newline or len(self._line) > LINE_BYTES_MAX:
+                self._header_line += line
+                if newline or len(self._header_line) > LINE_BYTES_MAX:
                     self._start_file()
             if self._digest:
-                piece = chunk[: self._left_bytes]
-                chunk = chunk[self._left_bytes :]
-                self._left_bytes -= len(piece)
-                pieces.append((self._digest, piece, not self._left_bytes))
-                if not self._left_bytes:
+                piece = chunk[: self._remaining_file_bytes]
+                chunk = chunk[self._remaining_file_bytes :]
+                self._remaining_file_bytes -= len(piece)
+                pieces.append((self._digest, piece, not self._remaining_file_bytes))
+                if not self._remaining_file_bytes:
                     self._digest = ""
         return pieces
 
     def _start_file(self) -> None:
-        digest, _, size = self._line[:LINE_BYTES_MAX].decode(errors="replace").partition(" ")
-        self._line = b""
+        """Parse a complete header line, `DIGEST SIZE`, and prepare to read the file's content."""
+        digest, _, size = self._header_line[:LINE_BYTES_MAX].decode(errors="replace").partition(" ")
+        self._header_line = b""
         if size == "-1":
             self.missing.append(digest)
         elif digest and size.isascii() and size.isdigit():
             self._digest = digest
-            self._left_bytes = int(size)
+            self._remaining_file_bytes = int(size)
             self.size_bytes += int(size)
         else:
             raise BadBackup("it is damaged: its images can't be read")
 
 
 class FileRestorer:
-    """Verifies the stream's files and writes them to a node's store: all, or only the wanted ones."""
+    """Verifies the stream's files and writes them to a node's store: all files, or only those in `digests`."""
 
     def __init__(self, store: "BlobStore", digests: Container[str] | None = None) -> None:
         self._store = store
@@ -110,7 +117,7 @@ class FileRestorer:
 
 
 def build_cluster_restore(state: ClusterState, node: NodeId, present: Container[str]) -> Transaction:
-    """Make a restored cluster's first node the holder of the files that it has, and forget all other files.
+    """Make a restored cluster's first node the holder of the files in `present`, and delete all other blob records.
 
     A pushed image that lacks a file stays recorded, so that it is reported as lost and can be pushed again.
     """
@@ -125,6 +132,7 @@ def build_cluster_restore(state: ClusterState, node: NodeId, present: Container[
 
 
 def _list_own_artifacts(state: ClusterState) -> Iterator[str]:
+    """Yield the keys of the tags and manifests that the cluster itself has pushed, which backups leave out."""
     for stored in (*state.tables[IMAGE_TAGS].objects.values(), *state.tables[IMAGE_MANIFESTS].objects.values()):
         if is_pushed(stored.value.repository) and not owning_stack(stored.value.repository):
             yield stored.key

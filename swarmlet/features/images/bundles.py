@@ -1,4 +1,6 @@
-"""The encoding of bundles (`model.bundles`) as chunks. Everything that is decoded here comes from a deployer.
+"""Encode bundles, the project files that a deploy sends for services to mount, as encrypted chunks.
+
+The formats are in `model.bundles`. Everything that is decoded here comes from a deployer, and is untrusted.
 
 A chunk is compressed, then encrypted with a key that is derived from its content and the path's salt. Equal content
 therefore gives an equal blob, while the blob's digest confirms nothing to someone who guesses the content.
@@ -57,17 +59,19 @@ def decode_listing(encoded: bytes, disk_bytes_max: int) -> Listing:
         listing = msgspec.msgpack.decode(encoded, type=Listing)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise InvalidBundle(f"its list of files is damaged ({str(error)[:100]})") from None
-    root, *others = listing.entries
+
+    # The first entry must be the root directory. A signature tells an entry's kind, such as a directory.
+    root, *other_entries = listing.entries
     signatures = {root.path: root.signature}
     if signatures != {"": DIRECTORY}:
         raise InvalidBundle("its root is not a directory")
 
     # Each entry must be new and lie in a listed directory, so that none is written through a link.
-    for entry in others:
+    for entry in other_entries:
         parts = entry.path.split("/")
-        is_plain = {"", ".", ".."}.isdisjoint(parts) and "\0" not in entry.path and len(parts) <= BUNDLE_DEPTH_MAX
+        is_safe_path = {"", ".", ".."}.isdisjoint(parts) and "\0" not in entry.path and len(parts) <= BUNDLE_DEPTH_MAX
         is_new_child = entry.path not in signatures and signatures.get("/".join(parts[:-1])) == DIRECTORY
-        if not (is_plain and is_new_child):
+        if not (is_safe_path and is_new_child):
             raise InvalidBundle(f"it has the invalid entry {quote_for_message(entry.path)}")
         signatures[entry.path] = entry.signature
 
@@ -77,7 +81,7 @@ def decode_listing(encoded: bytes, disk_bytes_max: int) -> Listing:
 
 
 def split_contents(listing: Listing, contents: bytes) -> dict[str, bytes]:
-    """Return the contents of a small bundle's files by path."""
+    """Split the concatenated contents of a small bundle's files, and return them by path."""
     files = {}
     offset = 0
     for entry in listing.entries:
@@ -100,14 +104,15 @@ class BundleReader:
 
     async def read_contents(self, index: BundleIndex) -> AsyncIterator[bytes]:
         """Yield the contents of a bundle's files, fetching each chunk only when it is needed."""
-        left_bytes = index.disk_bytes
+        remaining_bytes = index.disk_bytes
         async for content in self._read(index.repository, index.contents):
-            left_bytes -= len(content)
-            if left_bytes < 0:
+            remaining_bytes -= len(content)
+            if remaining_bytes < 0:
                 raise InvalidBundle("it expands to more than its deploy declared")
             yield content
 
     async def _read(self, repository: str, chunks: Iterable[Chunk]) -> AsyncIterator[bytes]:
+        """Fetch and decrypt chunks one at a time."""
         for chunk in chunks:
             blob = await self._distributor.read_bytes(repository, chunk.digest, 2 * CHUNK_BYTES_MAX)
             yield await asyncio.to_thread(decrypt_chunk, chunk, blob)

@@ -1,4 +1,4 @@
-"""The leader's duty that deletes the records of unused images. `catalog.garbage` decides which."""
+"""The leader's periodic task that deletes the records of unused images. `catalog.garbage` decides which."""
 
 import asyncio
 import time
@@ -32,25 +32,27 @@ def build_collection_duty(membership: Memberlist) -> LeaderDuty:
 
 
 class _Collector:
-    """The collections of one term."""
+    """Runs garbage collection during one Raft leadership term."""
 
     def __init__(self, term: Term, membership: Memberlist) -> None:
         self._term = term
         self._membership = membership
-        self._collected_at = -inf
+        self._last_collection_at = -inf
 
     async def step(self) -> StepResult:
+        """Collect garbage if the interval has passed, or at once if a node is short of disk space."""
         nodes = self._membership.observed().nodes.values()
         has_disk_pressure = any(node.liveness is Liveness.ALIVE and node.node_problems.readings.disk for node in nodes)
-        if has_disk_pressure or time.monotonic() - self._collected_at >= COLLECTION_INTERVAL_S:
+        if has_disk_pressure or time.monotonic() - self._last_collection_at >= COLLECTION_INTERVAL_S:
             await self._collect(SHORT_RETENTION if has_disk_pressure else Retention())
         return StepResult()
 
     async def _collect(self, retention: Retention) -> None:
+        """Delete the unused records. If a concurrent push or deploy invalidates the plan, the next step retries."""
         garbage = await asyncio.to_thread(find_garbage, self._term.state.copy(), self._term.now(), retention)
         for transaction in garbage.transactions:
             if not await self._term.commit(transaction):
                 return
-        self._collected_at = time.monotonic()
+        self._last_collection_at = time.monotonic()
         if garbage.manifests or garbage.blobs:
             log.info("images_collected", manifests=len(garbage.manifests), size_bytes=garbage.size_bytes)

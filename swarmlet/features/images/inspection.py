@@ -52,6 +52,7 @@ async def inspect_image(images: "ImageServices", name: str, *, needs_files: bool
             manifest = (await images.resolver.resolve(name)).manifest
             repository = manifest.repository
             children = (find_manifest(distributor.calls.state, repository, child.digest) for child in manifest.children)
+            # For an index, the first recorded child is inspected. A manifest's first blob is its configuration.
             config, *layers = next(filter(None, children), manifest).blobs
             content = await distributor.read_bytes(repository, config.digest, FILE_BYTES_MAX)
             facts = await asyncio.to_thread(_parse_config, content)
@@ -70,7 +71,7 @@ async def inspect_image(images: "ImageServices", name: str, *, needs_files: bool
             if not facts.problem:
                 cache[cache_key] = facts
                 if len(cache) > CACHED_IMAGES_MAX:
-                    del cache[next(iter(cache))]
+                    del cache[next(iter(cache))]  # the oldest entry
             return facts
     except (SwarmletError, TimeoutError) as error:
         return replace(facts, problem=str(error) or "reading it took too long: try again")
@@ -87,12 +88,15 @@ def read_layers(facts: ImageFacts, layers: Sequence[Path]) -> ImageFacts:
     except (tarfile.TarError, OSError, EOFError, zlib.error):
         return replace(facts, problem="a layer is damaged, or compressed with zstd")
 
-    # The entries are read backwards, so that the first for a name wins. A numeric name must not redefine an ID.
+    # The entries are read backwards, so that the first entry for a name wins. Numeric names are skipped, so that they
+    # cannot redefine an ID.
     passwd, group = (files.get(path, "") for path in ACCOUNT_FILES)
     users = {}
     for name, uid, gid in reversed(re.findall(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):([0-9]{1,10}):", passwd)):
         if not name.isdecimal():
-            users[name] = users[uid] = (int(uid), int(gid))
+            ids = (int(uid), int(gid))
+            users[name] = ids
+            users[uid] = ids
     groups = {}
     for name, gid in reversed(re.findall(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):", group)):
         if not name.isdecimal():
@@ -104,32 +108,38 @@ def read_layers(facts: ImageFacts, layers: Sequence[Path]) -> ImageFacts:
 
 
 def _parse_config(content: bytes) -> ImageFacts:
+    """Return the user, the health check and the volumes that an image's configuration declares."""
     config = json.loads(content).get("config") or {}
     check = parse_declared_health_check(config.get("Healthcheck") or {})
     volumes = tuple(normpath("/" + path.lstrip("/")) for path in config.get("Volumes") or ())
     return ImageFacts(user=str(config.get("User") or ""), health_check=check, volumes=volumes)
 
 
-def _apply_layer(lower: dict[str, str], layer: Path, volumes: Sequence[str]) -> dict[str, str]:
-    """Return the account files with their content, and the programs and volumes without it, after a layer's changes."""
+def _apply_layer(lower_files: dict[str, str], layer: Path, volumes: Sequence[str]) -> dict[str, str]:
+    """Apply one layer to the files of interest from the lower layers, and return the result by path.
+
+    Only the account files have their content. Programs and volume directories map to "".
+    """
     added = {}
-    removed = []
+    removed_prefixes = []
     with tarfile.open(layer) as archive:
         for entry in archive:
             path = normpath("/" + entry.name.lstrip("/"))
             directory, name = split(path)
             if name.startswith(".wh."):
-                # A whiteout hides one name of the lower layers, and an opaque one their whole directory.
+                # A whiteout `.wh.NAME` deletes NAME from the lower layers. An opaque whiteout deletes everything in its
+                # directory.
                 hidden_name = "" if name == ".wh..wh..opq" else f"{name.removeprefix('.wh.')}/"
-                removed.append(f"{directory.rstrip('/')}/{hidden_name}")
+                removed_prefixes.append(f"{directory.rstrip('/')}/{hidden_name}")
             elif path in ACCOUNT_FILES or directory in PROGRAM_DIRECTORIES:
                 file = archive.extractfile(entry) if path in ACCOUNT_FILES and entry.isfile() else None
                 added[path] = file.read(FILE_BYTES_MAX).decode(errors="replace") if file else ""
+            # A volume's path counts as existing if a layer has anything at or below it, or a link above it.
             for volume in volumes:
                 is_in_volume = f"{path}/".startswith(f"{volume}/")
                 is_link_above_volume = entry.issym() and volume.startswith(f"{path}/")
                 if is_in_volume or is_link_above_volume:
                     added.setdefault(volume, "")
 
-    hidden = tuple(removed)
-    return {path: text for path, text in lower.items() if not f"{path}/".startswith(hidden)} | added
+    whiteout_prefixes = tuple(removed_prefixes)
+    return {path: text for path, text in lower_files.items() if not f"{path}/".startswith(whiteout_prefixes)} | added

@@ -17,11 +17,12 @@ class PullMeter:
 
     def __init__(self) -> None:
         self._running: list[tuple[str, Callable[[], PullProgress]]] = []
+        """Each running pull, as the hash of its repository and a function that measures it."""
         self._has_started = asyncio.Event()
 
     @contextmanager
     def track(self, repository: str, measure: Callable[[], PullProgress]) -> Iterator[None]:
-        """List a pull for the duration of a block."""
+        """Include a pull in the published progress during the `with` block."""
         entry = repository_hash(repository), measure
         self._running.append(entry)
         self._has_started.set()
@@ -40,6 +41,7 @@ class PullMeter:
                 await self._has_started.wait()
             await asyncio.sleep(PUBLISH_INTERVAL_S)
 
+            # A pull that has ended stays listed for a while, marked as ended.
             now = asyncio.get_running_loop().time()
             pulls = self._measure()
             seen_at = {key: at for key, at in seen_at.items() if now - at < LINGER_S}
@@ -52,11 +54,12 @@ class PullMeter:
                 published = pulls
 
     def _measure(self) -> dict[str, PullProgress]:
+        """Return the progress of the running pulls, summed by repository hash."""
         pulls: dict[str, PullProgress] = {}
         for key, measure in self._running:
             pull = measure()
-            others = pulls.get(key, PullProgress(done_bytes=0, total_bytes=0))
+            subtotal = pulls.get(key, PullProgress(done_bytes=0, total_bytes=0))
             pulls[key] = PullProgress(
-                done_bytes=pull.done_bytes + others.done_bytes, total_bytes=pull.total_bytes + others.total_bytes
+                done_bytes=pull.done_bytes + subtotal.done_bytes, total_bytes=pull.total_bytes + subtotal.total_bytes
             )
         return pulls

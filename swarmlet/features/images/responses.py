@@ -27,7 +27,7 @@ log = structlog.get_logger()
 def error_response(
     code: ErrorCode, message: str, status: int, headers: Mapping[str, str] | None = None
 ) -> web.Response:
-    """Build an error response. Docker and Podman show only the status line of a 5xx, so that repeats the message."""
+    """Build an error response. A 5xx repeats the message in its status line, which is all that engines show."""
     printable = "".join(char if " " <= char <= "~" else "?" for char in message[:REASON_CHARS_MAX])
     reason = f"{HTTPStatus(status).phrase}: {printable}" if status >= HTTPStatus.INTERNAL_SERVER_ERROR else None
     body = json.dumps({"errors": [{"code": code, "message": message}]}).encode()
@@ -72,7 +72,11 @@ async def blob_response(
 async def send_content(
     request: web.BaseRequest, response: web.StreamResponse, chunks: AsyncGenerator[bytes, None]
 ) -> SwarmletError | TimeoutError | None:
-    """Send a response's body. A failure is raised before the response starts; later it aborts and is returned."""
+    """Stream a response's body.
+
+    A failure before the first chunk is raised. After that the status has been sent, so a failure aborts the connection
+    and is returned.
+    """
     try:
         async with aclosing(chunks):
             async for chunk in chunks:

@@ -25,6 +25,7 @@ import zlib
 from collections.abc import AsyncGenerator, AsyncIterable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -53,8 +54,9 @@ DISK_TIMEOUT_S = 120.0
 UPLOAD_IDLE_S = 3600.0
 UPLOAD_STALL_S = 60.0
 QUARANTINE_S = 7 * 86400.0
-_SIZE = struct.Struct("!Q")
-_CRC = struct.Struct("!I")
+# A checksums file has the blob's size, followed by one CRC for each chunk.
+_SIZE_FIELD = struct.Struct("!Q")
+_CRC_FIELD = struct.Struct("!I")
 
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -72,8 +74,9 @@ class BlobStore:
         """Notified when a blob is added or found missing, an upload starts, or the disk is full."""
         self.counters = {"bytes_written": 0, "bytes_read": 0, "quarantined": 0}
         self.writer_count = 0
+        """The number of uploads that are receiving a stream."""
         self.lock = threading.Lock()
-        """Held to delete a blob or to mark it as used, so that a blob in use is not deleted."""
+        """Taken to delete a blob or to mark it as used, so that a blob in use is not deleted."""
         self._threads = ThreadPoolExecutor(THREADS_MAX, "images")
 
     def start_upload(self, repository: str = "") -> "Upload":
@@ -109,6 +112,7 @@ class BlobStore:
             BlobMissing: If the blob is not here, or turns out to be corrupt and is quarantined.
         """
         while end is None or start < end:
+            # Whole chunks are read, because each has one checksum. The requested range is then cut out.
             index, skip_bytes = divmod(start, CHUNK_BYTES)
             try:
                 chunk = await self.run(self._read_chunk, digest, index)
@@ -145,7 +149,7 @@ class BlobStore:
         await self.run(delete)
 
     async def delete_leftovers(self) -> bool:
-        """Delete abandoned uploads and old quarantined files, and return whether any others remain."""
+        """Delete abandoned uploads and old quarantined files, and return whether uploads or quarantined files exist."""
         for upload in list(self.uploads.values()):
             if not upload.is_busy and time.monotonic() - upload.active_at > UPLOAD_IDLE_S:
                 await upload.discard()
@@ -156,7 +160,7 @@ class BlobStore:
         quarantined = await self.run(_list_files, quarantine)
         stale += [quarantine / name for name, at in quarantined.items() if time.time() - at > QUARANTINE_S]
         for path in stale:
-            await self.run(path.unlink, True)
+            await self.run(partial(path.unlink, missing_ok=True))
         return bool(self.uploads or quarantined)
 
     async def free_fraction(self) -> float:
@@ -166,6 +170,7 @@ class BlobStore:
 
     async def measure_disk(self) -> tuple[int, int]:
         """Return the bytes that images may still use, and the size of the disk."""
+        # The directory may not exist yet, so its nearest existing ancestor is measured.
         paths = (self.directory, *self.directory.absolute().parents)
         usage = await self.run(lambda: shutil.disk_usage(next(filter(strict_paths.exists, paths))))
         return max(0, usage.free - self.min_free_bytes), usage.total
@@ -189,34 +194,40 @@ class BlobStore:
             raise StorageFailed.from_os_error(self.directory, error) from None
 
     def _touch(self, digest: str) -> int:
+        """Mark a blob as used and return its size. The blob is verified if its recorded size differs."""
         try:
             with self.lock, suppress(OSError):  # a read-only disk can still serve
                 os.utime(self.path_of(digest), (time.time(),) * 2)
             size_bytes = self.path_of(digest).stat().st_size
-            if _read_range(self.path_of(digest, "checksums"), 0, _SIZE.size) != _SIZE.pack(size_bytes):
+            if _read_range(self.path_of(digest, "checksums"), 0, _SIZE_FIELD.size) != _SIZE_FIELD.pack(size_bytes):
                 self._verify(digest)
         except FileNotFoundError:
             raise BlobMissing(digest) from None
         return size_bytes
 
     def _read_chunk(self, digest: str, index: int) -> bytes:
+        """Return one chunk of a blob after checking its CRC, or b"" beyond the blob's end. Raises `BlobMissing`."""
         path = self.path_of(digest)
         checksums_path = self.path_of(digest, "checksums")
         chunk = _read_range(path, index * CHUNK_BYTES, CHUNK_BYTES)
         if chunk == b"" and index * CHUNK_BYTES > self._touch(digest):
             return b""
 
-        crc = _CRC.pack(zlib.crc32(chunk or b""))
-        position = _SIZE.size + index * _CRC.size
-        if chunk is None or _read_range(checksums_path, position, _CRC.size) != crc:
-            # The checksums may be what is damaged, and this may be the only copy.
-            expected = self._verify(digest)[position : position + _CRC.size]
+        crc = _CRC_FIELD.pack(zlib.crc32(chunk or b""))
+        crc_offset = _SIZE_FIELD.size + index * _CRC_FIELD.size
+        if chunk is None or _read_range(checksums_path, crc_offset, _CRC_FIELD.size) != crc:
+            # The checksums file may be damaged rather than the blob, and this may be the only copy. So the whole blob
+            # is verified against its digest before it is given up.
+            expected = self._verify(digest)[crc_offset : crc_offset + _CRC_FIELD.size]
             if chunk is None or expected != crc:
                 raise BlobMissing(digest)
         return chunk
 
     def _verify(self, digest: str) -> bytes:
-        """Hash a blob, and rewrite and return its checksums, or else quarantine it and raise `BlobMissing`."""
+        """Verify a blob against its digest, and rewrite and return its checksums.
+
+        A corrupt blob is moved to the quarantine directory, and `BlobMissing` is raised.
+        """
         hasher = _Hasher()
         path = self.path_of(digest)
         while chunk := _read_range(path, hasher.size_bytes, CHUNK_BYTES):
@@ -245,19 +256,23 @@ class Upload:
         self.id = secrets.token_hex(16)
         self.repository = repository
         self.size_bytes = 0
-        """How much was accepted, and so the offset at which a client resumes."""
+        """The bytes accepted so far, which is the offset at which a client resumes."""
         self.digest = ""
-        """Set once it has become a blob."""
+        """The content's digest, set once the upload has become a blob."""
         self.is_busy = False
+        """Whether a request is appending to the upload or finishing it."""
         self.active_at = time.monotonic()
         self.changed = ChangeSignal()
         """Notified when more can be read, and when the upload is finished or discarded."""
         self._store = store
         self._path = store.directory / "uploads" / self.id
         self._hasher = _Hasher()
+        """Covers the bytes that have been written to the file."""
         self._buffer: list[bytes] = []
         self._flushed_bytes = 0
+        """The bytes that have left the buffer for a write."""
         self._writing: asyncio.Task[StorageFailed | None] | None = None
+        """The latest background write, which returns its error instead of raising it."""
 
     @property
     def is_open(self) -> bool:
@@ -296,7 +311,7 @@ class Upload:
             await self._wait_written()
 
     async def write(self, chunk: bytes) -> None:
-        """Append bytes. They are written while the caller receives the next ones, so errors may be raised later."""
+        """Buffer bytes for writing in the background. A write error may be raised by a later call."""
         self._buffer.append(chunk)
         self.size_bytes += len(chunk)
         self.active_at = time.monotonic()
@@ -332,7 +347,7 @@ class Upload:
             if self._writing:
                 await asyncio.wait([self._writing])
             with suppress(StorageFailed):
-                await self._store.run(self._path.unlink, True)
+                await self._store.run(partial(self._path.unlink, missing_ok=True))
 
     async def read_unverified(self, start: int) -> bytes:
         """Return some of the bytes written from an offset, for a peer that verifies them. Empty if there are none."""
@@ -345,6 +360,7 @@ class Upload:
             raise UploadUnavailable(is_busy=self.is_open)
 
     async def _flush(self) -> None:
+        """Wait for the previous background write, and start writing the buffer."""
         await self._wait_written()
         if self._buffer and self.is_open:
             pieces = self._buffer
@@ -353,6 +369,7 @@ class Upload:
             self._writing = asyncio.create_task(self._write_in_thread(pieces))
 
     async def _wait_written(self) -> None:
+        """Wait for the background write. Raise its error, or `UploadUnavailable` if the upload has ended."""
         if self._writing and (error := await asyncio.shield(self._writing)):
             await self.discard()
             self._store.changed.notify()
@@ -361,6 +378,7 @@ class Upload:
             raise UploadUnavailable(is_busy=False)
 
     async def _write_in_thread(self, pieces: list[bytes]) -> StorageFailed | None:
+        """Write pieces to the file and wake its readers. Return the error if that fails."""
         try:
             written_bytes = await self._store.run(self._write_pieces, pieces)
         except StorageFailed as error:
@@ -370,6 +388,7 @@ class Upload:
         return None
 
     def _open(self) -> int:
+        """Return a descriptor for appending to the upload's file. Only the first write may create the file."""
         if self._hasher.size_bytes:
             return os.open(self._path, os.O_WRONLY | os.O_APPEND)
         if not strict_paths.exists(self._path.parent):
@@ -379,6 +398,7 @@ class Upload:
         return os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
 
     def _write_pieces(self, pieces: list[bytes]) -> int:
+        """Append pieces to the file and hash them, unless that would use the disk's reserved space. Blocks."""
         content = b"".join(pieces)
         with os.fdopen(self._open(), "ab") as file:
             if shutil.disk_usage(self._path).free - len(content) < self._store.min_free_bytes:
@@ -391,6 +411,7 @@ class Upload:
         return len(content)
 
     def _publish(self) -> None:
+        """Sync the upload's file, write its checksums, and atomically rename it to its digest. Blocks."""
         with os.fdopen(self._open(), "ab") as file:
             os.fsync(file.fileno())
         path = self._store.path_of(self._hasher.digest)
@@ -411,7 +432,9 @@ class _Hasher:
         self.size_bytes = 0
         self._sha256 = hashlib.sha256()
         self._crcs = bytearray()
+        """The packed CRCs of the complete chunks."""
         self._crc = 0
+        """The running CRC of the incomplete last chunk."""
 
     @property
     def digest(self) -> str:
@@ -419,10 +442,14 @@ class _Hasher:
 
     @property
     def checksums(self) -> bytes:
-        """The last chunk is always shorter than the others, if only by being empty. This reveals truncation."""
-        return _SIZE.pack(self.size_bytes) + self._crcs + _CRC.pack(self._crc)
+        """The content of the blob's checksums file.
+
+        The last CRC is always that of an incomplete chunk, which may be empty. This reveals a truncated blob.
+        """
+        return _SIZE_FIELD.pack(self.size_bytes) + self._crcs + _CRC_FIELD.pack(self._crc)
 
     def update(self, content: bytes) -> None:
+        """Add content, splitting it at the chunk boundaries for the CRCs."""
         self._sha256.update(content)
         rest = memoryview(content)
         while piece := rest[: CHUNK_BYTES - self.size_bytes % CHUNK_BYTES]:
@@ -430,7 +457,7 @@ class _Hasher:
             rest = rest[len(piece) :]
             self.size_bytes += len(piece)
             if self.size_bytes % CHUNK_BYTES == 0:
-                self._crcs += _CRC.pack(self._crc)
+                self._crcs += _CRC_FIELD.pack(self._crc)
                 self._crc = 0
 
 
@@ -446,13 +473,15 @@ def _read_range(path: Path, start: int, size_bytes: int) -> bytes | None:
 
 
 def _write_checksums(path: Path, checksums: bytes) -> None:
+    """Overwrite a checksums file in place. It is truncated last, so that a concurrent reader never sees it empty."""
     path.parent.mkdir(0o700, exist_ok=True)
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:  # readers must not see it empty
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
         file.write(checksums)
         file.truncate()
 
 
 def _list_files(directory: Path) -> dict[str, float]:
+    """Return the modification time of each file in a directory, by name. A missing directory has no files."""
     modified_times = {}
     with suppress(FileNotFoundError), os.scandir(directory) as entries:
         for entry in entries:

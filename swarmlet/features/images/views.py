@@ -38,18 +38,21 @@ class VisibleImages:
         Raises `NotFound`, or `HTTPConflict` if a short name matches several repositories.
         """
         matches = []
-        base, _, digest_prefix = name.partition("@")
-        is_short_digest = re.fullmatch("sha256:[0-9a-f]{12,63}", digest_prefix) is not None  # as in tables
-        if reference := ImageReference.parse(base if is_short_digest else name):
+        name_without_digest, _, digest_prefix = name.partition("@")
+        # Tables print digests shortened to 12 digits, so a prefix is accepted.
+        is_short_digest = re.fullmatch("sha256:[0-9a-f]{12,63}", digest_prefix) is not None
+        if reference := ImageReference.parse(name_without_digest if is_short_digest else name):
             for repository, manifests in self._state.image_manifests.items():
                 matches_short_name = not reference.registry and repository.partition("/")[2] in _paths_of(reference)
                 if matches_short_name or repository == reference.repository:
                     if digest_prefix:
-                        keys = [key for key in manifests if key.startswith(digest_prefix)]
+                        tags_or_digests = [
+                            tag_or_digest for tag_or_digest in manifests if tag_or_digest.startswith(digest_prefix)
+                        ]
                     else:
-                        keys = [reference.effective_tag]
-                    for key in keys:
-                        image = queries.find_manifest(self._state, repository, key)
+                        tags_or_digests = [reference.effective_tag]
+                    for tag_or_digest in tags_or_digests:
+                        image = queries.find_manifest(self._state, repository, tag_or_digest)
                         if image and self._is_visible(image):
                             matches.append(image)
 
@@ -67,6 +70,7 @@ class VisibleImages:
             if is_internal or stack not in (None, owning_stack(repository)):
                 continue
 
+            # Each row is a digest and a tag, or "" for an image in use without a tag. `sha256-…` tags are signatures.
             tags = sorted(self._state.image_tags.get(repository, {}).items())
             rows = [(tag.value.digest, name) for name, tag in tags if not name.startswith("sha256-")]
             tagged_digests = {digest for digest, _ in rows}
@@ -84,21 +88,25 @@ class VisibleImages:
 
     @cached_property
     def _users(self) -> dict[queries.ManifestKey, set[ServiceId]]:
+        """The services that use each image."""
         return queries.images_in_use(self._state)
 
     def _users_of(self, image: ImageManifest) -> Iterator[ServiceId]:
+        """Yield the services that use an image and that the caller may read."""
         return filter(self._principal.can_read, self._users.get((image.repository, image.digest), ()))
 
     def _is_visible(self, image: ImageManifest) -> bool:
+        """Return whether the caller may read an image's stack, or a service that uses the upstream image."""
         if self._principal.has_permission(Permission.READ, owning_stack(image.repository)):
             return True
         return not is_pushed(image.repository) and any(self._users_of(image))
 
     def _summarize(self, image: ImageManifest, tag: str) -> ImageView:
-        binding = self._state.image_tags[image.repository][tag].value if tag else None
+        """Describe one tag of an image, or the image without a tag if `tag` is empty."""
+        tag_record = self._state.image_tags[image.repository][tag].value if tag else None
         if is_pushed(image.repository):
             origin = "pushed"
-        elif binding and binding.is_loaded:
+        elif tag_record and tag_record.is_loaded:
             origin = "loaded"
         else:
             origin = "cached"
@@ -115,10 +123,11 @@ class VisibleImages:
             copies=copies.available,
             used_by=sorted(self._users_of(image)),
             problems=[copies.problem] if copies.problem and origin != "cached" else [],
-            updated_at=binding.updated_at if binding else image.created_at,
+            updated_at=tag_record.updated_at if tag_record else image.created_at,
         )
 
     def _describe_part(self, part: ImageManifest) -> ManifestView:
+        """Describe one manifest, with the nodes that hold each of its blobs."""
         blobs = []
         for blob in part.blobs:
             stored = self._state.image_blobs.get(blob.digest)
@@ -129,6 +138,7 @@ class VisibleImages:
 
 
 def _paths_of(short: ImageReference) -> tuple[str, str]:
+    """Return the repository paths that a short name can mean. Docker Hub's official images are under `library/`."""
     return short.path, f"library/{short.path}"
 
 

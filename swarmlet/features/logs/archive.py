@@ -1,9 +1,10 @@
 """A node's archive of task logs: compressed blocks of lines in SQLite. Every call blocks, and raises `ArchiveFailed`.
 
+- A gap is a block without lines, which records why the lines of some period are missing.
 - Blocks are committed together with the cursors of their containers, so a crash neither loses nor repeats lines.
 - When the archive is full, the largest stack loses its oldest blocks. Each stack therefore keeps an equal share.
-- A stack's deleted blocks leave one gap without a service. It takes the id of the last of them, so the sink receives
-  it only if it has missed a block.
+- The deleted blocks of a stack are replaced by one gap without a service. The gap takes the highest id of those blocks,
+  so it is shipped to the external log sink only if the sink has not received all of them.
 """
 
 import shutil
@@ -24,10 +25,13 @@ from swarmlet.model.volumes import compute_reserve_bytes
 
 RETENTION_S = 7 * 86_400
 EXPIRY_S = 3600
+"""How often expired blocks are deleted."""
 CAPACITY_BYTES_MIN = 16 << 20
 """The archive shrinks to this size while the disk has less than its reserve."""
 EVICTIONS_MAX = 64
+"""How many batches of old blocks one write may delete to make room."""
 ROW_BYTES = 150
+"""The estimated size of a database row without its body."""
 EXPIRED = "earlier lines were deleted after seven days"
 EVICTED = "earlier lines were deleted for lack of space"
 _SCHEMA = """
@@ -62,7 +66,7 @@ class Cursor(Struct, frozen=True):
 
 
 class Lines(NamedTuple):
-    """A block's lines by column, so that one search covers all their text."""
+    """A block's lines, stored by column. `text` joins them with newlines, so that one regex search covers all."""
 
     times: Sequence[float] = ()
     streams: Sequence[str] = ()
@@ -70,17 +74,19 @@ class Lines(NamedTuple):
 
     def compress(self) -> bytes:
         """Return the body of a block."""
-        return zlib.compress(msgpack.encode(self), 3)
+        return zlib.compress(msgpack.encode(self), level=3)
 
 
 class Block(NamedTuple):
-    """Consecutive lines of one task, or else the reason why lines of that period are missing."""
+    """Consecutive log lines of one task, or else a gap: the reason why the lines of that period are missing."""
 
     source: Source
     first_at: float
     last_at: float
     gap: str = ""
+    """The reason why lines are missing, or "" if the block has lines."""
     body: bytes = b""
+    """The compressed `Lines`."""
     id: int = 0
 
     def decompress(self) -> "Lines | None":
@@ -102,15 +108,17 @@ class LogArchive:
         self.path = directory / "logs.db"
         self.size_bytes_max = CAPACITY_BYTES_MIN
         self.cursors: dict[str, Cursor] = {}
+        """How far each container's log has been archived, by container id."""
         self.shipped = 0
-        """The id of the last block that the sink has received."""
+        """The id of the last block that the external log sink has received."""
         self.has_file = False
         self._database: sqlite3.Connection | None = None
         self._lock = threading.Lock()
-        self._expired_at = 0.0
+        self._last_expiry_at = 0.0
+        """When expired blocks were last deleted."""
 
     def load(self) -> None:
-        """Read the saved positions, if there is an archive."""
+        """Read the containers' cursors and the shipping position, if the database exists."""
         try:
             self.has_file = strict_paths.exists(self.path)
         except OSError:
@@ -134,10 +142,10 @@ class LogArchive:
             size_bytes = len(block.body) + ROW_BYTES
             rows.append((*astuple(block.source), block.first_at, block.last_at, block.gap, size_bytes, block.body))
 
-        if abs(now - self._expired_at) >= EXPIRY_S:
-            self._expire(now)
+        if abs(now - self._last_expiry_at) >= EXPIRY_S:  # `abs`, because the clock may have been set back
+            self._delete_expired(now)
         for _ in range(EVICTIONS_MAX):  # in small transactions, which a full disk may still accept
-            if not self._evict():
+            if not self._evict_if_full():
                 break
 
         with self._transaction() as database:
@@ -146,13 +154,13 @@ class LogArchive:
         self.cursors = dict(cursors)
 
     def mark_shipped(self, block_id: int) -> None:
-        """Advance the sink's position, in memory even if it cannot be saved."""
+        """Record the last block that the sink has received. The position advances in memory even if saving fails."""
         self.shipped = block_id
         with self._transaction() as database:
             database.execute("REPLACE INTO positions VALUES ('shipped', ?)", [block_id])
 
     def select(self, condition: str, parameters: Sequence[Any], bytes_max: int) -> list[Block]:
-        """Return the first blocks that an SQL condition and order select, up to about a compressed size."""
+        """Return the blocks that an SQL `WHERE ... ORDER BY ...` selects, until their size reaches `bytes_max`."""
         blocks: list[Block] = []
         if self.has_file:
             with self._transaction() as database:
@@ -166,6 +174,7 @@ class LogArchive:
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
+        """Lock the database, creating it on first use, and run the block in a transaction."""
         try:
             with self._lock:
                 if self._database is None:
@@ -178,25 +187,29 @@ class LogArchive:
         except (OSError, sqlite3.Error, DecodeError, UnicodeDecodeError) as error:
             raise ArchiveFailed(f"the log archive {self.path} has failed: {error}") from None
 
-    def _expire(self, now: float) -> None:
+    def _delete_expired(self, now: float) -> None:
+        """Replace each stack's blocks that are older than the retention with a gap, and delete very old gaps."""
         with self._transaction() as database:
+            # The gaps that replace deleted blocks have no service, and do not expire with the lines.
             query = "SELECT DISTINCT stack FROM blocks INDEXED BY by_time WHERE last_at < ? AND service != ''"
             for (stack,) in database.execute(query, [now - RETENTION_S]).fetchall():
                 _delete_until(database, stack, now - RETENTION_S, EXPIRED)
             database.execute("DELETE FROM blocks INDEXED BY by_time WHERE last_at < ?", [now - 4 * RETENTION_S])
-        self._expired_at = now
+        self._last_expiry_at = now
 
-    def _evict(self) -> bool:
+    def _evict_if_full(self) -> bool:
+        """Delete one batch of old blocks if the archive exceeds its capacity, and return whether it did."""
         with self._transaction() as database:
             size_query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
             (used_bytes,) = database.execute(size_query).fetchone()
+            # The capacity is the configured size, or less if the archive would otherwise use the disk's reserve.
             disk = shutil.disk_usage(self.path)
             available_bytes = used_bytes + disk.free - compute_reserve_bytes(disk.total)
             capacity_bytes = min(self.size_bytes_max, max(available_bytes, CAPACITY_BYTES_MIN))
             if used_bytes <= capacity_bytes:
                 return False
 
-            # The largest stack loses its oldest blocks.
+            # The largest stack loses its oldest blocks: about 3 % of the archive, and about 8 MiB at most.
             (stack,) = database.execute("SELECT stack FROM blocks GROUP BY stack ORDER BY sum(size) DESC").fetchone()
             bytes_to_free = min(used_bytes // 32, 8 << 20)
             until = 0.0
@@ -210,8 +223,11 @@ class LogArchive:
 
 
 def _delete_until(database: sqlite3.Connection, stack: str, until: float, reason: str) -> None:
-    old = stack, until
-    last = database.execute("SELECT max(id), max(last_at) FROM blocks WHERE stack = ? AND last_at <= ?", old).fetchone()
-    database.execute("DELETE FROM blocks WHERE stack = ? AND last_at <= ?", old)
-    gap = last[0], stack, last[1], reason, ROW_BYTES
-    database.execute("INSERT INTO blocks VALUES (?, ?, '', '', 0, 0, 0, ?, ?, ?, x'')", gap)
+    """Replace a stack's blocks that end at or before `until` with one gap, which takes their highest id."""
+    selection = stack, until
+    last_id, last_at = database.execute(
+        "SELECT max(id), max(last_at) FROM blocks WHERE stack = ? AND last_at <= ?", selection
+    ).fetchone()
+    database.execute("DELETE FROM blocks WHERE stack = ? AND last_at <= ?", selection)
+    gap_row = last_id, stack, last_at, reason, ROW_BYTES
+    database.execute("INSERT INTO blocks VALUES (?, ?, '', '', 0, 0, 0, ?, ?, ?, x'')", gap_row)

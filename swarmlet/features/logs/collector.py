@@ -1,7 +1,7 @@
-"""Copies the log of each local container to the archive, redacted.
+"""Copy the log of each local container to this node's log archive, with secrets redacted.
 
 The container's own log is the buffer: while the archive is slow or failing, its reader waits and the task does not.
-Every line that cannot be archived is covered by a gap.
+Every line that cannot be archived is covered by a gap, a record that says why lines are missing.
 
 Host clock: the runtime stamps log lines with it.
 """
@@ -23,9 +23,11 @@ from swarmlet.node.runtime.interface import ContainerId, Runtime
 from swarmlet.node.tasks.state import LocalTaskState
 
 FLUSH_S = 5.0
-# How long a search, and the removal of a container, wait for unread lines.
+"""How long lines are collected before they are written, unless a flush is urgent."""
 CATCH_UP_S = 2.0
+"""How long a search waits for lines that are not archived yet."""
 LAST_LINES_S = 30.0
+"""How long the removal of a container waits for its last lines."""
 BYTES_PER_S_MAX = 8 << 20
 """Limits the processor time that a flood of output can take from the node."""
 
@@ -41,20 +43,29 @@ class LogCollector:
         """Set by the tasks feature."""
         self.changed = ChangeSignal()
         self.written = ChangeSignal()
+        """Notified after each successful write to the archive."""
         self.problem = ""
+        """The error of the last write to the archive, or ""."""
         self.counters = {"archived": 0, "gaps": 0}
         self._readers: dict[ContainerId, LogReader] = {}
-        self._current: dict[TaskId, LogReader] = {}
-        self._pending = asyncio.Event()
-        self._urgent = asyncio.Event()
+        self._reader_by_task: dict[TaskId, LogReader] = {}
+        """The reader of each task's current container."""
+        self._flush_requested = asyncio.Event()
+        """Set when there is something to write."""
+        self._flush_is_urgent = asyncio.Event()
+        """Set when the next write must not wait for more lines."""
 
-    def on_task_step(self, known: LocalTaskState) -> None:
-        """Follow a task's container. Must be called before a task that has ended loses its secrets."""
-        container = known.container
-        task = known.task
-        reader = self._current.get(known.task_id)
-        if reader and reader.container != container and (container or not known.needs_inspection):
-            self._current.pop(known.task_id).end()
+    def on_task_step(self, task_state: LocalTaskState) -> None:
+        """Start, update or end the reader of a task's container after the task's state has changed.
+
+        Must be called before the secrets of an ended task are discarded, because its last lines need redacting.
+        """
+        container = task_state.container
+        task = task_state.task
+        reader = self._reader_by_task.get(task_state.task_id)
+        # The reader ends if the task has another container, or is confirmed to have none.
+        if reader and reader.container != container and (container or not task_state.needs_inspection):
+            self._reader_by_task.pop(task_state.task_id).end()
         if container is None:
             return
 
@@ -66,99 +77,108 @@ class LogCollector:
                 first_cursor = Cursor(source, task.created_at)
             has_log = task is None or task.template.options.logging.driver != "none"
             if has_log and (cursor := self._archive.cursors.get(container, first_cursor)):
-                self._current[known.task_id] = self._add_reader(container, cursor)
+                self._reader_by_task[task_state.task_id] = self._add_reader(container, cursor)
 
         reader = self._readers.get(container)
-        if reader and reader.update(known):
-            self._refresh(reader)
-            self._request_flush(False)
+        if reader and reader.update(task_state):
+            self._refresh_metadata(reader)
+            self._request_flush(is_urgent=False)
 
     async def finish(self, container: ContainerId) -> None:
         """Archive the last lines of a container that is about to be removed, or else record a gap."""
         if reader := self._readers.get(container):
+            # Give the reader some time to finish, cancel it, and then wait until its lines are written.
             reader.end()
-            await asyncio.wait([reader.following], timeout=LAST_LINES_S)
-            reader.following.cancel()
-            await asyncio.wait([reader.following])
-            await self._wait(lambda: not reader.lines or self.problem, LAST_LINES_S)
+            await asyncio.wait([reader.follow_task], timeout=LAST_LINES_S)
+            reader.follow_task.cancel()
+            await asyncio.wait([reader.follow_task])
+            await self._flush_and_wait(lambda: not reader.lines or self.problem, LAST_LINES_S)
 
     async def catch_up(self, is_selected: Callable[[Source], bool]) -> list[Source]:
-        """Archive what some tasks have written until now, and return the tasks for which that takes too long."""
-        readers = [reader for reader in self._readers.values() if is_selected(reader.saved.source)]
+        """Archive the lines that the selected tasks have written so far. Return the tasks for which this timed out."""
+        readers = [reader for reader in self._readers.values() if is_selected(reader.archived_cursor.source)]
         now = time.time()
         for reader in readers:
             reader.woken.set()
 
         # First the readers reach the present, then their lines are written.
-        await self._wait(lambda: all(reader.read_to >= now for reader in readers), CATCH_UP_S)
-        await self._wait(lambda: not any(reader.has_lines_before(now) for reader in readers), CATCH_UP_S)
+        await self._flush_and_wait(lambda: all(reader.read_until >= now for reader in readers), CATCH_UP_S)
+        await self._flush_and_wait(lambda: not any(reader.has_lines_before(now) for reader in readers), CATCH_UP_S)
 
         lagging_sources = []
         for reader in readers:
-            if reader.read_to < now or reader.has_lines_before(now):
-                lagging_sources.append(reader.saved.source)
+            if reader.read_until < now or reader.has_lines_before(now):
+                lagging_sources.append(reader.archived_cursor.source)
         return lagging_sources
 
     async def run(self) -> None:
         """Write batches and delete expired lines, until cancelled."""
         while True:
-            await wait_for_event(self._pending, EXPIRY_S if self._archive.has_file else inf)
-            await wait_for_event(self._urgent, FLUSH_S)
-            self._pending.clear()
-            self._urgent.clear()
+            await wait_for_event(self._flush_requested, EXPIRY_S if self._archive.has_file else inf)
+            await wait_for_event(self._flush_is_urgent, FLUSH_S)
+            self._flush_requested.clear()
+            self._flush_is_urgent.clear()
             size_bytes = await self._flush()
+            # Pause after a failure, and otherwise in proportion to the bytes written, which limits the CPU use.
             await asyncio.sleep(FLUSH_S if self.problem else size_bytes / BYTES_PER_S_MAX)
 
     async def report_vanished_containers(self) -> None:
         """Record a gap for each container that was removed while the agent was down."""
-        while inherited := dict(self._archive.cursors):
+        # A container has vanished if it has a saved cursor, but neither exists nor has a reader. A reader that is ended
+        # at once fails to read its log, and records the gap.
+        while saved_cursors := dict(self._archive.cursors):
             with suppress(SwarmletError, TimeoutError):
                 async with asyncio.timeout(LAST_LINES_S):
                     existing = {container.id for container in await self._runtime.list()}
-                unattended = self._archive.cursors.keys() - existing - self._readers.keys()
-                for container in inherited.keys() & unattended:
-                    self._add_reader(ContainerId(container), inherited[container]).end()
+                vanished = self._archive.cursors.keys() - existing - self._readers.keys()
+                for container in saved_cursors.keys() & vanished:
+                    self._add_reader(ContainerId(container), saved_cursors[container]).end()
                 return
             await asyncio.sleep(FLUSH_S)
 
     async def close(self) -> None:
         """Stop the readers. The next agent continues from their saved cursors."""
-        followers = [reader.following for reader in self._readers.values()]
-        for following in followers:
-            following.cancel()
-        await asyncio.gather(*followers, return_exceptions=True)
+        follow_tasks = [reader.follow_task for reader in self._readers.values()]
+        for follow_task in follow_tasks:
+            follow_task.cancel()
+        await asyncio.gather(*follow_tasks, return_exceptions=True)
 
     def _add_reader(self, container: ContainerId, cursor: Cursor) -> LogReader:
         self._readers[container] = LogReader(self._runtime, container, cursor, self._request_flush, self.changed)
-        self._request_flush(True)  # only a saved cursor reveals a container that vanishes
+        # The cursor is saved at once. Without it, the next agent could not tell that the container has vanished.
+        self._request_flush(is_urgent=True)
         return self._readers[container]
 
     def _request_flush(self, is_urgent: bool) -> None:
-        self._pending.set()
+        self._flush_requested.set()
         if is_urgent:
-            self._urgent.set()
+            self._flush_is_urgent.set()
 
-    async def _wait(self, condition: Callable[[], object], timeout_s: float) -> None:
+    async def _flush_and_wait(self, condition: Callable[[], object], timeout_s: float) -> None:
+        """Request a flush and wait until a condition holds, or the timeout passes."""
         if not condition():
-            self._request_flush(any(reader.lines for reader in self._readers.values()))
+            self._request_flush(is_urgent=any(reader.lines for reader in self._readers.values()))
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await wait_until(condition, self.changed)
 
-    def _refresh(self, reader: LogReader) -> None:
+    def _refresh_metadata(self, reader: LogReader) -> None:
+        """Give a reader the current stack revisions and secrets of its task, for labeling and redacting lines."""
         if reader.task is not None:
             reader.revisions = list_revisions(self._state(), reader.task) or reader.revisions
             reader.add_secrets(self.read_secrets(reader.task))
 
     async def _flush(self) -> int:
+        """Write all readers' buffered lines and cursors in one transaction, and return the size of the lines."""
         for reader in self._readers.values():
             if reader.lines:
-                self._refresh(reader)
+                self._refresh_metadata(reader)
 
         batches = {container: reader.take_batch() for container, reader in self._readers.items()}
-        ended = {container for container, reader in self._readers.items() if reader.is_done}
+        ended_containers = {container for container, reader in self._readers.items() if reader.is_done}
+        # The cursors of removed containers are dropped from the archive.
         cursors = self._archive.cursors | {container: batch.cursor for container, batch in batches.items()}
-        cursors = {container: cursor for container, cursor in cursors.items() if container not in ended}
+        cursors = {container: cursor for container, cursor in cursors.items() if container not in ended_containers}
 
         def write() -> None:
             blocks: list[Block] = []
@@ -170,17 +190,18 @@ class LogCollector:
             await asyncio.to_thread(write)
         except ArchiveFailed as error:
             self.problem = str(error)
-            for container in ended:
+            # Live readers keep their lines for the retry. The lines of removed containers become a gap.
+            for container in ended_containers:
                 self._readers[container].discard_lines()
-            self._request_flush(True)
+            self._request_flush(is_urgent=True)
         else:
             self.problem = ""
             for container, batch in batches.items():
                 self._readers[container].commit(batch)
-                gaps = sum(line.stream == "gap" for line in batch.lines)
-                self.counters["archived"] += len(batch.lines) - gaps
-                self.counters["gaps"] += gaps
-            for container in ended - {reader.container for reader in self._current.values()}:
+                gap_count = sum(line.stream == "gap" for line in batch.lines)
+                self.counters["archived"] += len(batch.lines) - gap_count
+                self.counters["gaps"] += gap_count
+            for container in ended_containers - {reader.container for reader in self._reader_by_task.values()}:
                 del self._readers[container]
             self.written.notify()
         self.changed.notify()

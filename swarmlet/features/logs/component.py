@@ -32,6 +32,7 @@ from swarmlet.node.runtime.interface import Runtime
 
 SEARCH_S = 30.0
 SEARCHES_MAX = 2
+"""How many searches run on this node at once."""
 _HEADER = re.compile(r"([\w-]+): *([ -~]+)", re.ASCII)
 
 
@@ -55,7 +56,9 @@ class LogsComponent(AgentComponent):
         self.shipper = LogShipper(self._archive, agent.outbound, cluster.config.name, self._get_headers)
         self._searches = asyncio.Semaphore(SEARCHES_MAX)
         self._secret = ""
+        """The name of the secret that holds the HTTP headers for the log sink, or ""."""
         self._headers: tuple[SecretValue, dict[str, str]] | None = None
+        """The cached sink headers from a voter, with the version of the secret that they came from."""
         cluster.network.serve(SEARCH, self._search_here)
         self._voters.serve(SINK_HEADERS, lambda _node, _name: self._decrypt_headers())
 
@@ -76,14 +79,15 @@ class LogsComponent(AgentComponent):
         observed = cluster.membership.observed()
 
         async def ask(node: NodeId, name: str) -> None:
+            """Search one node's archive, and merge its reply into the findings."""
             is_alive = node == cluster.node_id or observed.liveness(node) is Liveness.ALIVE
+            timeout_s = None if is_alive else 3.0  # a node that seems to be down must not delay the search for long
             try:
-                reply = await cluster.network.call(
-                    node, SEARCH, _SearchRequest(stack, query), None if is_alive else 3.0
-                )
+                reply = await cluster.network.call(node, SEARCH, _SearchRequest(stack, query), timeout_s)
             except CallFailed:
                 unreached.append(name)
                 return
+            # The reply is cut to its limits, so that one node cannot flood the result.
             findings.matches += [replace(match, node=name) for match in reply.matches[: query.tail]]
             findings.gaps += [f"{name}: {gap[:500]}" for gap in reply.gaps[: 2 * GAPS_MAX]]
             findings.is_truncated |= reply.is_truncated
@@ -91,7 +95,7 @@ class LogsComponent(AgentComponent):
 
         await asyncio.gather(*(ask(node, stored.value.name) for node, stored in cluster.state.nodes.items()))
 
-        # A node that was removed before the reply's period began leaves no gap.
+        # A removed node took its lines with it. That is reported only if it was removed within the reply's period.
         period_start, _ = findings.trim(query)
         since = max(period_start, cluster.clocks.now() - RETENTION_S)
         removed = []
@@ -145,16 +149,22 @@ class LogsComponent(AgentComponent):
         return {"logs": self.collector.counters | self.shipper.counters}
 
     async def _search_here(self, _caller: NodeId, request: _SearchRequest) -> Findings:
+        """Search this node's archive, after archiving the newest lines of the selected tasks."""
         stack = request.stack
         query = request.query
         deadline = time.monotonic() + SEARCH_S
-        behind = await self.collector.catch_up(lambda source: source.stack == stack and is_selected(source, query))
+        lagging_tasks = await self.collector.catch_up(
+            lambda source: source.stack == stack and is_selected(source, query)
+        )
         async with self._searches:
             findings = await asyncio.to_thread(search_archive, self._archive, stack, query, deadline)
-        gaps = [f"the newest lines of task {task.task} of {task.service} are not archived yet" for task in behind]
+        gaps = [
+            f"the newest lines of task {task.task} of {task.service} are not archived yet" for task in lagging_tasks
+        ]
         return replace(findings, gaps=gaps + findings.gaps)
 
     async def _get_headers(self) -> dict[str, str]:
+        """Return the HTTP headers for the log sink. A node that cannot decrypt their secret asks a voter."""
         if not self._secret:
             return {}
         if self._cluster.vault.is_ready(self._cluster.state):
@@ -165,6 +175,7 @@ class LogsComponent(AgentComponent):
         return self._headers[1]
 
     def _find_secret(self) -> SecretValue:
+        """Return the current encrypted value of the secret with the sink's headers. Raises `KeysRefused`."""
         tables = self._cluster.state.tables
         if (secret := tables[SECRETS].objects.get(secret_id(SecretKind.SECRET, self._secret))) is None:
             raise KeysRefused(f"logs.headers_from names no secret: run 'swarmlet secret create {self._secret}'")
@@ -172,6 +183,7 @@ class LogsComponent(AgentComponent):
         return value
 
     def _decrypt_headers(self) -> dict[str, str]:
+        """Decrypt the secret with the sink's headers, and parse its `Name: value` lines. Raises `KeysRefused`."""
         text = self._cluster.vault.load_envelope(self._cluster.state, self._find_secret()).decrypt()
         headers = {}
         for line in text.decode(errors="replace").strip().splitlines():

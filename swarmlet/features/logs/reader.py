@@ -1,4 +1,6 @@
-"""Reads one container's log from a cursor, across its restarts, and turns the lines into redacted blocks.
+"""Read one container's log from a cursor, across its restarts, and turn the lines into redacted blocks.
+
+A "gap" is a pseudo-line, or a block without lines, whose text says why lines are missing.
 
 Host clock: the runtime stamps log lines with it.
 """
@@ -25,9 +27,11 @@ from swarmlet.node.tasks.state import LocalTaskState
 
 POLL_S = 1.0
 RETRY_S = 5.0
-# The size of a reader's buffer, and what each line counts besides its text.
 BLOCK_BYTES = 512 << 10
+"""The size of a reader's buffer. Reading pauses when the buffer is full."""
 LINE_BYTES = 100
+"""The memory that a buffered line takes besides its text."""
+# The texts of gaps.
 UNREAD = "its last lines may be missing: its container was removed before they were archived"
 ROTATED = "earlier lines may be missing: the log was rotated while it was not being read"
 WITHHELD = "lines were not archived, because this node cannot redact the task's secrets"
@@ -36,22 +40,24 @@ log = structlog.get_logger()
 
 
 def list_revisions(state: ClusterState, task: Task) -> list[tuple[float, int]]:
-    """Return the start and number of each stack revision that has a task's version of its service."""
-    name = task.service.partition(".")[2]
+    """Return the creation time and number of each stack revision that contains a task's version of its service."""
+    service_name = task.service.partition(".")[2]
     stored_revisions = state.stack_revisions.get(stack_of(task.service), {})
     history = [stored.value for _, stored in sorted(stored_revisions.items())]
-    is_deployed = any(revision.changed.get(name) == task.revision for revision in history)
+    # `changed` has the new version of each service that a stack revision changed.
+    was_version_deployed = any(revision.changed.get(service_name) == task.revision for revision in history)
 
     revisions = []
     has_task_version = True
     for revision in history:
-        service_revision = revision.changed.get(name)
-        if service_revision and is_deployed:
+        service_revision = revision.changed.get(service_name)
+        if service_revision and was_version_deployed:
             has_task_version = service_revision == task.revision
         elif service_revision:
-            # A service also changes without a deploy, as when a secret is rotated.
+            # The task's version came from no deploy, as when a secret is rotated. Time then decides: a stack revision
+            # that changed the service after the task's creation has another version.
             has_task_version = revision.created_at <= task.created_at
-        if has_task_version and name in revision.services:
+        if has_task_version and service_name in revision.services:
             revisions.append((revision.created_at, revision.number))
     return revisions
 
@@ -61,30 +67,36 @@ class Batch(Struct, frozen=True):
 
     lines: list[LogLine]
     size_bytes: int
-    after: float
+    previous_at: float
+    """The time of the last line that was archived before this batch."""
     cursor: Cursor
+    """The position in the log after this batch."""
     revisions: list[tuple[float, int]]
+    """The creation time and number of each stack revision that the lines may belong to, oldest first."""
     environment: dict[str, str]
     secrets: list[bytes] | None
 
     def encode(self) -> Iterator[Block]:
         """Yield a redacted block for each stack revision, and one for each gap."""
         redactor = TaskOutputFilter(self.environment if self.lines else {}, self.secrets)
-        after = self.after
-        for (number, gap), group in groupby(self.lines, self._classify):
+        previous_at = self.previous_at
+        for (revision, gap_reason), group in groupby(self.lines, self._classify):
             lines = list(group)
-            source = replace(self.cursor.source, revision=number)
+            source = replace(self.cursor.source, revision=revision)
             times = [line.at for line in lines]
-            if gap or not redactor.is_complete:
-                yield Block(source, min(after, *times), max(times), gap or WITHHELD)
+            # Lines that cannot be fully redacted are withheld, and become a gap too.
+            if gap_reason or not redactor.is_complete:
+                yield Block(source, min(previous_at, *times), max(times), gap_reason or WITHHELD)
             else:
                 text = redactor.redact_lines("\n".join(line.text for line in lines)).encode()
                 body = Lines(times, [line.stream for line in lines], text).compress()
                 yield Block(source, min(times), max(times), body=body)
-            after = times[-1]
+            previous_at = times[-1]
 
     def _classify(self, line: LogLine) -> tuple[int, str]:
-        for start, number in reversed(self.revisions):  # noqa: B007 - the oldest also has the earlier lines
+        """Return the key that groups lines into blocks: the stack revision, and the gap's text or ""."""
+        # Find the newest revision that began before the line. If there is none, the loop ends at the oldest.
+        for start, number in reversed(self.revisions):  # noqa: B007 - `number` is used after the loop
             if start <= line.at:
                 break
         return number, line.text if line.stream == "gap" else ""
@@ -97,79 +109,111 @@ class LogReader:
         self,
         runtime: Runtime,
         container: ContainerId,
-        saved: Cursor,
-        flush: Callable[[bool], None],
+        archived_cursor: Cursor,
+        request_flush: Callable[[bool], None],
         changed: ChangeSignal,
     ) -> None:
         self._runtime = runtime
         self.container = container
-        self.saved = saved
-        self._flush = flush
+        self.archived_cursor = archived_cursor
+        """The position up to which the log is in the archive."""
+        self._request_flush = request_flush
+        """Asks the collector to write the buffered lines. The argument tells whether that is urgent."""
         self._changed = changed
         self.task: Task | None = None
-        self.revisions = [(0.0, saved.source.revision)]
+        self.revisions = [(0.0, archived_cursor.source.revision)]
+        """The creation time and number of each stack revision that the lines may belong to, oldest first."""
         self.lines: list[LogLine] = []
-        self.read_to = 0.0
-        """The time up to which the log is known to be read."""
+        self.read_until = 0.0
+        """All lines written before this time have been read. Infinite while the reader has nothing to read."""
         self.woken = asyncio.Event()
-        self._at = saved.at
-        self._count = saved.count
+        # The position up to which the log has been read: the last line's time, and how many lines had that time.
+        self._last_line_at = archived_cursor.at
+        self._lines_at_last_time = archived_cursor.count
         self._size_bytes = 0
         self._environment: dict[str, str] | None = None
-        self._secrets: list[list[bytes]] = []
-        """The secrets at the start, before their last rotation, and now."""
-        self._seen: tuple[ContainerState | None, object] = ContainerState.CREATED, None
-        self._is_unread = False
+        """The task's variables, whose values are redacted, or None until they have been read."""
+        self._secret_versions: list[list[bytes]] = []
+        """Up to three versions of the task's secrets: the first, the previous and the current one."""
+        self._observed_state: tuple[ContainerState | None, object] = ContainerState.CREATED, None
+        """The container's state and the outcome of its last run, as of the last `update`."""
+        self._may_have_unread_lines = False
         self._is_ending = False
-        self.following = asyncio.create_task(self._follow())
+        """Whether the container is being removed, so that the reader stops at the end of the log."""
+        self.follow_task = asyncio.create_task(self._follow())
 
     @property
     def is_done(self) -> bool:
         """Whether the container is being removed, and no more lines will be read."""
-        return self._is_ending and self.following.done()
+        return self._is_ending and self.follow_task.done()
 
-    def update(self, known: LocalTaskState) -> bool:
-        """Take note of the container's state, and return whether it has changed."""
-        self.task = known.task
-        before = self._seen
-        self._seen = (known.state, known.last_end)
-        if before != self._seen:
-            self._is_unread |= before[0] is not ContainerState.RUNNING
-            self.read_to = 0.0
+    def update(self, task_state: LocalTaskState) -> bool:
+        """Note the container's state. Return True if it has changed, or if the task's secrets are still needed."""
+        self.task = task_state.task
+        previous_state = self._observed_state
+        self._observed_state = (task_state.state, task_state.last_end)
+        if previous_state != self._observed_state:
+            # A running container's log is being followed already. Any other change may have added lines.
+            was_running = previous_state[0] is ContainerState.RUNNING
+            self._may_have_unread_lines |= not was_running
+            self.read_until = 0.0
             self.woken.set()
-        return before != self._seen or not self._secrets
+        return previous_state != self._observed_state or not self._secret_versions
 
     def end(self) -> None:
-        """Read what is left, and stop."""
-        self._is_unread |= self.task is None
+        """Make the reader read the rest of the log and then stop."""
+        # Without a task, nothing is known about the container's runs, so its log must be read.
+        self._may_have_unread_lines |= self.task is None
         self._is_ending = True
-        self._flush(bool(self.lines))
+        self._request_flush(bool(self.lines))
         self.woken.set()
 
     def add_secrets(self, secrets: list[bytes] | None) -> None:
-        """Redact these values too. A task may print a secret long after its rotation."""
-        if secrets is not None and [secrets] != self._secrets[-1:]:
-            self._secrets[1:] = [*self._secrets[1:][-1:], secrets]
+        """Add the task's current secrets to the values to redact.
+
+        Earlier versions stay, because a task may print a secret long after its rotation.
+        """
+        if secrets is not None and [secrets] != self._secret_versions[-1:]:
+            # Keep the first version, and after it only the previous and the new version.
+            self._secret_versions[1:] = [*self._secret_versions[1:][-1:], secrets]
 
     def has_lines_before(self, at: float) -> bool:
         """Return whether a line that was written before a time still waits to be archived."""
         return bool(self.lines) and self.lines[0].at < at
 
     def take_batch(self) -> Batch:
-        """Return the buffered lines, unless they wait for secrets that the task's next start will bring."""
-        is_known = self._secrets and self._environment is not None
-        if not self._secrets and self.task is not None and self.task.may_start and not self._is_ending:
-            return Batch([], 0, 0.0, self.saved, [], {}, None)
-        cursor = Cursor(replace(self.saved.source, revision=self.revisions[-1][1]), self._at, self._count)
-        secrets = [*chain(*self._secrets)] if is_known else None
+        """Return the buffered lines as a batch. They stay in the buffer until `commit`.
+
+        The batch is empty while the task's secrets are unknown but may still arrive with its next start.
+        """
+        can_redact = self._secret_versions and self._environment is not None
+        if not self._secret_versions and self.task is not None and self.task.may_start and not self._is_ending:
+            return Batch(
+                lines=[],
+                size_bytes=0,
+                previous_at=0.0,
+                cursor=self.archived_cursor,
+                revisions=[],
+                environment={},
+                secrets=None,
+            )
+
+        _, latest_revision = self.revisions[-1]
+        source = replace(self.archived_cursor.source, revision=latest_revision)
         return Batch(
-            self.lines[:], self._size_bytes, self.saved.at, cursor, self.revisions, self._environment or {}, secrets
+            lines=self.lines[:],
+            size_bytes=self._size_bytes,
+            previous_at=self.archived_cursor.at,
+            cursor=Cursor(source, self._last_line_at, self._lines_at_last_time),
+            revisions=self.revisions,
+            environment=self._environment or {},
+            secrets=[*chain(*self._secret_versions)] if can_redact else None,
         )
 
     def commit(self, batch: Batch) -> None:
         """Forget lines that are now in the archive."""
         del self.lines[: len(batch.lines)]
-        self.saved = batch.cursor
+        self.archived_cursor = batch.cursor
         self._size_bytes = self._size_bytes - batch.size_bytes
 
     def discard_lines(self) -> None:
@@ -177,96 +221,111 @@ class LogReader:
         self.lines[:] = [LogLine(time.time(), "gap", UNREAD)] if self.lines else []
 
     async def _follow(self) -> None:
+        """Read the log whenever it may have new lines, until the container is removed."""
         try:
-            while self._is_unread or not self._is_ending:
-                if not self._is_unread:
-                    self.read_to = inf
-                    self._flush(bool(self.lines))  # the next agent would lack the secrets of an ended task
+            while self._may_have_unread_lines or not self._is_ending:
+                if not self._may_have_unread_lines:
+                    # Sleep until the container changes. Buffered lines are written at once, because after a restart the
+                    # agent would no longer have the secrets with which to redact an ended task's lines.
+                    self.read_until = inf
+                    self._request_flush(bool(self.lines))
                     self._changed.notify()
                     await self.woken.wait()
                     self.woken.clear()
                     continue
-                self._is_unread = False
+                self._may_have_unread_lines = False
                 try:
                     await self._read()
                 except BaseException as error:
-                    self._is_unread = True
+                    # A failed read is retried, unless the container is being removed or the reader is cancelled.
+                    self._may_have_unread_lines = True
                     if self._is_ending or not isinstance(error, Exception):
                         raise
                     log.debug("log_not_read", container=self.container, error=type(error).__name__)
                     await asyncio.sleep(RETRY_S)
-                if self._seen[0] is ContainerState.RUNNING and not self._is_ending:
-                    self._is_unread = True
+                # The stream can end although the container still runs, so it is opened again after a pause.
+                if self._observed_state[0] is ContainerState.RUNNING and not self._is_ending:
+                    self._may_have_unread_lines = True
                     await asyncio.sleep(POLL_S)
         except Exception as error:  # noqa: BLE001 - it becomes a gap
             log.info("last_log_lines_not_read", container=self.container, error=type(error).__name__)
         finally:
-            if self._is_unread and self._is_ending:
+            # Lines that could not be read before the container's removal are recorded as a gap.
+            if self._may_have_unread_lines and self._is_ending:
                 self.lines.append(LogLine(time.time(), "gap", UNREAD))
-            self.read_to = inf
-            self._flush(True)
+            self.read_until = inf
+            self._request_flush(True)
 
     async def _read(self) -> None:
         """Read the log from its start, and buffer the lines after the cursor."""
         began_at = time.time()
-        # Several lines may have the cursor's time, and `_count` of them were read before.
-        repeats_to_skip = self._count
-        is_past_cursor = self._count == 0
-        is_cursor_ahead = False
+        # Several lines may have the cursor's timestamp. Those that were read before must be skipped.
+        repeats_to_skip = self._lines_at_last_time
+        is_past_cursor = self._lines_at_last_time == 0
+        is_cursor_line_ahead = False
 
         async def pause() -> None:
+            """Wait for more output. The runtime calls this when it has reached the end of the log."""
             nonlocal began_at
-            self.read_to = began_at
+            self.read_until = began_at
             self._changed.notify()
             await wait_for_event(self.woken, POLL_S)
             self.woken.clear()
             began_at = time.time()
 
-        async with aclosing(self._runtime.logs(self.container, None, True, pause)) as lines:
+        async with aclosing(self._runtime.logs(self.container, tail=None, follow=True, pause=pause)) as lines:
             async for line in lines:
+                # Skip the lines up to the cursor.
                 if not is_past_cursor:
-                    if line.at == self._at and line.stream != "gap":
+                    if line.at == self._last_line_at and line.stream != "gap":
                         repeats_to_skip -= 1
                         is_past_cursor = repeats_to_skip == 0
                         continue
-                    if line.at < self._at:
+                    if line.at < self._last_line_at:
                         continue
-                    # A later time means either that the cursor's line is gone, or that the clock was set back.
-                    is_cursor_unseen = repeats_to_skip == self._count
-                    if is_cursor_unseen and (is_cursor_ahead := is_cursor_ahead or await self._find_cursor()):
+                    # This line is newer than the cursor. If the cursor's own line has not appeared yet, then either the
+                    # clock was set back and that line is still ahead, or log rotation has deleted it.
+                    is_cursor_unseen = repeats_to_skip == self._lines_at_last_time
+                    is_cursor_line_ahead = is_cursor_unseen and (
+                        is_cursor_line_ahead or await self._is_cursor_line_in_log()
+                    )
+                    if is_cursor_line_ahead:
                         continue
                     is_past_cursor = True
-                    if repeats_to_skip == self._count and line.stream != "gap":
+                    if repeats_to_skip == self._lines_at_last_time and line.stream != "gap":
                         self.lines.append(LogLine(line.at, "gap", ROTATED))
 
+                # Buffer the line, and advance the read position.
                 if self._environment is None and self.task is not None:
                     await self._read_environment(self.task)
                 if not self.lines:
-                    self._flush(False)
+                    self._request_flush(False)
                 self.lines.append(line)
                 if line.stream != "gap":
-                    self._count = self._count + 1 if line.at == self._at else 1
-                    self._at = line.at
+                    self._lines_at_last_time = self._lines_at_last_time + 1 if line.at == self._last_line_at else 1
+                    self._last_line_at = line.at
 
+                # A full buffer stops the reading until the collector has archived it.
                 self._size_bytes += len(line.text) + LINE_BYTES
                 if self._size_bytes > BLOCK_BYTES:
-                    self._flush(True)
+                    self._request_flush(True)
                     await wait_until(lambda: self._size_bytes <= BLOCK_BYTES, self._changed)
 
-    async def _find_cursor(self) -> bool:
+    async def _is_cursor_line_in_log(self) -> bool:
         """Return whether the log still has the last line that was read."""
-        async with aclosing(self._runtime.logs(self.container, None, False)) as lines:
+        async with aclosing(self._runtime.logs(self.container, tail=None, follow=False)) as lines:
             async for line in lines:
-                if line.at == self._at and line.stream != "gap":
+                if line.at == self._last_line_at and line.stream != "gap":
                     return True
         return False
 
     async def _read_environment(self, task: Task) -> None:
-        """Get the variables from the container, since the template's are encrypted."""
+        """Read the values of the task's variables from its container, since the task's template has them encrypted."""
         diagnostics = await self._runtime.read_diagnostics(self.container)
         variables = {}
         for assignment in diagnostics.environment:
             name, _, value = assignment.partition("=")
             variables[name] = value
+        # An empty result means that the container could not be read, unless the task has no variables.
         if variables or not task.template.environment:
             self._environment = {name: variables.get(name, "") for name in task.template.environment}

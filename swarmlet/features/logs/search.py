@@ -11,11 +11,14 @@ from swarmlet.features.logs.endpoints import LogSearchQuery
 from swarmlet.model.quantities import format_time
 
 REPLY_BYTES_MAX = 2 << 20
+"""The size limit of a reply's lines."""
 PAGE_BYTES = 128 << 10
+"""The compressed size of the blocks that are read from the archive at once."""
 GAPS_MAX = 100
-_BLOCKS = (
+_NEXT_PAGE_SQL = (
     "stack = ? AND last_at BETWEEN ? AND ? AND first_at <= ? AND (last_at, id) {} (?, ?) ORDER BY last_at {}, id {}"
 )
+"""Selects a stack's blocks that overlap a period and follow the previous page. The blanks set the direction."""
 
 
 class Match(Struct, frozen=True, array_like=True):
@@ -36,9 +39,10 @@ class Findings(Struct):
     is_truncated: bool = False
 
     def trim(self, query: LogSearchQuery) -> tuple[float, float]:
-        """Keep the matches that fit in a reply, and return the period from which lines could still enter it.
+        """Drop the matches that do not fit in a reply, and return the period that is still worth searching.
 
-        The line that exceeds the size limit is kept, so that merging truncated results leaves no holes.
+        Once the reply is full, only lines that sort before its last match can enter it, so the period shrinks. The line
+        that exceeds the size limit is kept, so that merging truncated results leaves no holes.
         """
         self.matches.sort(key=lambda match: match.at, reverse=not query.from_start)
         size_bytes = 0
@@ -53,66 +57,71 @@ class Findings(Struct):
         if not self.is_truncated:
             return since, until
         if not self.matches:
+            # The reply has room for no line at all, so the period is empty.
             return (since, -inf) if query.from_start else (inf, until)
-        edge = self.matches[-1].at
-        return (since, edge) if query.from_start else (edge, until)
+        last_match_at = self.matches[-1].at
+        return (since, last_match_at) if query.from_start else (last_match_at, until)
 
 
 def is_selected(source: Source, query: LogSearchQuery) -> bool:
-    """Return whether a query covers a task."""
-    names = None, source.service, source.service.partition(".")[2], f"{source.service}.{source.slot}"
-    return query.service in names and query.task in (None, source.task)
+    """Return whether a query selects a task. The service may be named `web`, `shop.web` or `shop.web.2`."""
+    accepted_names = None, source.service, source.service.partition(".")[2], f"{source.service}.{source.slot}"
+    return query.service in accepted_names and query.task in (None, source.task)
 
 
 def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadline: float) -> Findings:
-    """Search a stack's blocks until a monotonic time. Raises `ValueError` for an invalid pattern."""
+    """Search a stack's blocks until `deadline`, on the monotonic clock. Raises `ValueError` for a bad pattern."""
     findings = Findings()
-    gaps: list[Block] = []
+    gap_blocks: list[Block] = []
     finder = LineFinder(query.grep) if query.grep else None
-    condition = _BLOCKS.format(">", "ASC", "ASC") if query.from_start else _BLOCKS.format("<", "DESC", "DESC")
+    condition = (
+        _NEXT_PAGE_SQL.format(">", "ASC", "ASC") if query.from_start else _NEXT_PAGE_SQL.format("<", "DESC", "DESC")
+    )
 
-    # Blocks are read in pages, each after the last block of the page before. Trimming narrows the period.
+    # Blocks are read in pages, each continuing after the last block of the previous page. As the reply fills up, `trim`
+    # narrows the period, so that fewer blocks are read.
     since, until = findings.trim(query)
-    page_at = -inf if query.from_start else inf
-    page_id = 0
+    page_end_at = -inf if query.from_start else inf
+    page_end_id = 0
     try:
         while True:
-            times = (max(since, page_at), inf) if query.from_start else (since, page_at)
-            blocks = archive.select(condition, (stack, *times, until, page_at, page_id), PAGE_BYTES)
+            last_at_range = (max(since, page_end_at), inf) if query.from_start else (since, page_end_at)
+            blocks = archive.select(condition, (stack, *last_at_range, until, page_end_at, page_end_id), PAGE_BYTES)
             if not blocks:
                 break
-            page_at = blocks[-1].last_at
-            page_id = blocks[-1].id
+            page_end_at = blocks[-1].last_at
+            page_end_id = blocks[-1].id
 
-            trimmed_count = len(findings.matches)
+            count_after_trim = len(findings.matches)
             for block in blocks:
                 source = block.source
                 if time.monotonic() > deadline:
                     raise ArchiveFailed("the search took too long and is incomplete: choose a shorter period")
+                # A block without a service is a gap of the whole stack, which concerns every query.
                 if source.service and not (is_selected(source, query) and query.revision in (None, source.revision)):
                     continue
                 lines = block.decompress()
                 if lines is None:
-                    gaps.append(block)
+                    gap_blocks.append(block)
                     continue
 
-                numbered = list(finder.find(lines.text) if finder else enumerate(lines.text.split(b"\n")))
+                numbered_lines = list(finder.find(lines.text) if finder else enumerate(lines.text.split(b"\n")))
                 findings.matches += [
-                    Match(lines.times[number], source, lines.streams[number], text.decode())
-                    for number, text in (numbered if query.from_start else reversed(numbered))
-                    if since <= lines.times[number] <= until
+                    Match(lines.times[line_number], source, lines.streams[line_number], text.decode())
+                    for line_number, text in (numbered_lines if query.from_start else reversed(numbered_lines))
+                    if since <= lines.times[line_number] <= until
                 ]
-                # A block may be highly compressed, so a large one is trimmed at once.
-                if len(lines.text) > PAGE_BYTES and len(findings.matches) > trimmed_count:
+                # A small compressed block can hold many lines, so trim after each large block to bound memory.
+                if len(lines.text) > PAGE_BYTES and len(findings.matches) > count_after_trim:
                     since, until = findings.trim(query)
-                    trimmed_count = len(findings.matches)
-            if len(findings.matches) > trimmed_count:
+                    count_after_trim = len(findings.matches)
+            if len(findings.matches) > count_after_trim:
                 since, until = findings.trim(query)
     except ArchiveFailed as error:
         findings.gaps.append(str(error))
 
     since, until = findings.trim(query)
-    findings.gaps += _summarize_gaps(gaps, since, until)
+    findings.gaps += _summarize_gaps(gap_blocks, since, until)
     return findings
 
 
@@ -129,5 +138,6 @@ def _summarize_gaps(gaps: list[Block], since: float, until: float) -> list[str]:
 
 
 def _describe(gap: Block) -> str:
+    """Return the sentence that tells the user whose lines a gap concerns, when, and why they are missing."""
     subject = f"task {gap.source.task} of {gap.source.service}" if gap.source.service else gap.source.stack
     return f"{subject}, {format_time(gap.last_at)}: {gap.describe_gap()}"

@@ -32,6 +32,6 @@ async def test_no_line_is_lost_or_repeated_when_the_clock_is_set_back(
 
     reader = LogReader(processes.runtime, container, cursor, lambda _is_urgent: None, ChangeSignal())
     reader.end()
-    await reader.following
+    await reader.follow_task
 
     assert [line.text for line in reader.lines] == unread

@@ -32,28 +32,36 @@ from swarmlet.features.images.building.core.references import ImageReplacer, Pla
 from swarmlet.model.redaction import Redactor
 
 IGNORE_FILES = (".containerignore", ".dockerignore")
-_LEFT_OUT = (PACKED_DOCKERFILE, f"{PACKED_DOCKERFILE}.dockerignore", *IGNORE_FILES)
-_HIDDEN = (*_LEFT_OUT, PACKED_SECRET.format("*"), "*/**/podman-build-secret*")
-"""Podman's remote client adds a second copy of each secret to the context, under the path of its temporary file."""
+_UNPACKED_FILES = (PACKED_DOCKERFILE, f"{PACKED_DOCKERFILE}.dockerignore", *IGNORE_FILES)
+"""The user's files that are never packed, because swarmlet applies or replaces them."""
+_ENGINE_IGNORE_PATTERNS = (*_UNPACKED_FILES, PACKED_SECRET.format("*"), "*/**/podman-build-secret*")
+"""The patterns of the generated `.dockerignore`, which keep `COPY` from seeing the Dockerfile and the secrets.
+
+Podman's remote client adds a second copy of each secret to the context, under the path of its temporary file.
+"""
 
 
-class _Entry(NamedTuple):
+class _ContextEntry(NamedTuple):
+    """A file, a directory or a symbolic link in the build context."""
+
     status: os.stat_result
     content: str
-    """A file's hash, or a link's target."""
+    """A file's hash, a link's target, or "" for a directory."""
 
 
 class BuildContext:
     """The inputs of one build. Its methods and its constructor raise `ActionFailed` and `OSError`."""
 
-    def __init__(self, spec: BuildSpec, folder: Path, variables: Mapping[str, str], private: Iterable[Path]) -> None:
+    def __init__(
+        self, spec: BuildSpec, folder: Path, variables: Mapping[str, str], secret_files: Iterable[Path]
+    ) -> None:
         """Read the Dockerfile and hash the context.
 
         Args:
             spec: The service's `build` section.
             folder: The directory of the Compose file.
             variables: The client's variables.
-            private: The files that hold build secrets, of any service.
+            secret_files: The files that hold build secrets, of any service.
         """
         self.spec = spec
         self._folder = folder
@@ -73,12 +81,16 @@ class BuildContext:
         ignore_file = self._find_file([f"{dockerfile}.dockerignore", *IGNORE_FILES])
         self._rules = IgnoreRules(ignore_file.read_text("utf-8-sig", "replace") if ignore_file else "")
 
-        # By inode, so that no other name for the file gets through.
-        private_statuses = [path.stat() for path in private if strict_paths.exists(path)]
-        self._private = {(status.st_dev, status.st_ino) for status in private_statuses}
+        # Secret files are identified by inode, so that a hard link to one is also left out of the context.
+        secret_statuses = [path.stat() for path in secret_files if strict_paths.exists(path)]
+        self._secret_inodes = {(status.st_dev, status.st_ino) for status in secret_statuses}
         self._entries = dict(self._walk(""))
+        """Everything that the ignore rules let through, by path relative to the context."""
         self.bases: dict[str, str] = {}
-        """By name in the Dockerfile: the digest of a service's image, a directory's fingerprint or an image's name."""
+        """The identity of each base image, by its name in the Dockerfile. It is part of the fingerprint.
+
+        The value is the digest of another service's image, a directory's fingerprint, or an image's name.
+        """
         self.is_unchanged = True
         """False if a file changed between hashing and packing, so that the fingerprint does not describe the image."""
 
@@ -110,13 +122,15 @@ class BuildContext:
         return create_build_redactor(self.args, self.read_secrets().values())
 
     def render_dockerfile(self, platforms: Platforms, replace: Replace, *, is_podman: bool = False) -> str:
-        """Return the Dockerfile for an engine, with its images replaced."""
+        """Return the Dockerfile for an engine, with each image name replaced by the result of `replace`."""
         spec = self.spec
         target, native = platforms
         replacer = ImageReplacer(platforms, replace, spec.contexts, pins_platforms=is_podman and target != native)
         dockerfile = replacer.rewrite(self.dockerfile, self.args, spec.target)
         if not is_podman:
             return dockerfile
+
+        # For Podman, a step that mounts files gets the hash of those files, or else of all the build's inputs.
         stack = posixpath.dirname(spec.repository)
         return adapt_to_podman(
             dockerfile, stack, target, lambda source: self._hash_files(source) if source else self.fingerprint()
@@ -124,9 +138,10 @@ class BuildContext:
 
     def pack(self, output: IO[bytes], dockerfile: str, secrets: Iterable[bytes] = ()) -> None:
         """Write the context as a tar archive, with the Dockerfile and the secrets under names that `COPY` ignores."""
-        # The directories of those copies have random names, which would defeat the cache.
+        # Podman's remote client copies the secrets into the context, below its temporary directory. Those random paths
+        # would defeat the build cache, so the temporary directories are ignored unless the context has its own.
         temporary_directories = {"tmp", "var", *Path(tempfile.gettempdir()).parts[1:2]} - self._entries.keys()
-        ignore_text = "\n".join((*_HIDDEN, *sorted(temporary_directories)))
+        ignore_text = "\n".join((*_ENGINE_IGNORE_PATTERNS, *sorted(temporary_directories)))
         added_files = {PACKED_DOCKERFILE: dockerfile.encode(), ".dockerignore": ignore_text.encode()}
         added_files |= {PACKED_SECRET.format(index): secret for index, secret in enumerate(secrets)}
         with tarfile.open(fileobj=output, mode="w") as archive:
@@ -136,7 +151,7 @@ class BuildContext:
                 member.mode = 0o600
                 archive.addfile(member, io.BytesIO(content))
 
-            for name, (status, text) in self._entries.items():
+            for name, (status, link_target) in self._entries.items():
                 member = tarfile.TarInfo(name)
                 member.mode = stat.S_IMODE(status.st_mode)
                 member.mtime = int(status.st_mtime)
@@ -145,43 +160,50 @@ class BuildContext:
                         member.size = os.fstat(file.fileno()).st_size
                         archive.addfile(member, file)
                         packed_status = os.fstat(file.fileno())
+                    # A file that was modified after it was hashed makes the fingerprint invalid.
                     is_same_size = packed_status.st_size == status.st_size
                     self.is_unchanged &= is_same_size and packed_status.st_ctime_ns == status.st_ctime_ns
                 else:
-                    member.type = tarfile.SYMTYPE if text else tarfile.DIRTYPE
-                    member.linkname = text
+                    member.type = tarfile.SYMTYPE if link_target else tarfile.DIRTYPE
+                    member.linkname = link_target
                     archive.addfile(member)
         output.seek(0)
 
     def _find_file(self, names: Iterable[str]) -> Path | None:
+        """Return the first of some paths, relative to the context, that is a file."""
         return next(filter(strict_paths.is_file, (self._root / name for name in names)), None)
 
     def _hash_files(self, source: str) -> str:
-        """Hash the entries at and below a path of the context. A path through a link stands for all entries."""
+        """Hash the entries at and below a path of the context.
+
+        If the path is a link or is not an entry, it could lead to any file, so all entries are hashed.
+        """
         path = posixpath.normpath(source.lstrip("/") or ".")
-        is_plain = path in self._entries and not stat.S_ISLNK(self._entries[path].status.st_mode)
+        is_known_path = path in self._entries and not stat.S_ISLNK(self._entries[path].status.st_mode)
         entries = [
             (name, entry.status.st_mode, entry.content)
             for name, entry in self._entries.items()
-            if not is_plain or f"{name}/".startswith(f"{path}/")
+            if not is_known_path or f"{name}/".startswith(f"{path}/")
         ]
         return hashlib.sha256(json.dumps(entries).encode()).hexdigest()
 
-    def _walk(self, prefix: str) -> Iterator[tuple[str, _Entry]]:
+    def _walk(self, prefix: str) -> Iterator[tuple[str, _ContextEntry]]:
+        """Yield the entries below a directory that belong in the context. `prefix` is "" or ends with a slash."""
         for path in sorted((self._root / prefix).iterdir()):
             name = prefix + path.name
             status = path.lstat()
             is_excluded = self._rules.excludes(name)
             if stat.S_ISDIR(status.st_mode):
+                # An exception (`!pattern`) can include a file inside an excluded directory, which is then packed too.
                 may_have_included_files = not is_excluded or self._rules.may_include_below(name)
                 children = list(self._walk(f"{name}/")) if may_have_included_files else []
                 if children or not is_excluded:
-                    yield from ((name, _Entry(status, "")), *children)
-            elif is_excluded or name in _LEFT_OUT or (status.st_dev, status.st_ino) in self._private:
+                    yield from ((name, _ContextEntry(status, "")), *children)
+            elif is_excluded or name in _UNPACKED_FILES or (status.st_dev, status.st_ino) in self._secret_inodes:
                 continue
             elif stat.S_ISLNK(status.st_mode):
-                yield name, _Entry(status, str(path.readlink()))
+                yield name, _ContextEntry(status, str(path.readlink()))
             elif stat.S_ISREG(status.st_mode):
                 with open_regular_file(path) as file:
                     digest = hashlib.file_digest(file, "sha256").hexdigest()
-                yield name, _Entry(status, digest)
+                yield name, _ContextEntry(status, digest)

@@ -24,8 +24,9 @@ _PROBES = {
     "docker": ("version", "--format", "{{.Server.Os}}/{{.Server.Arch}}"),
     "podman": ("info", "--format", "{{.Version.OsArch}}"),
 }
-"""Each prints the engine's platform, and fails if its daemon or virtual machine is not running."""
+"""The arguments that make each engine print its platform, or fail if its daemon or VM is not running."""
 Show = Callable[[str], None]
+"""Receives one line of an engine's output."""
 
 
 class LocalEngine:
@@ -38,17 +39,19 @@ class LocalEngine:
         self._temporary_tags: list[str] = []
 
     def prepare_base(self, image: str, platform: str, show: Show, *, checks_for_newer: bool) -> str:
-        """Return the name under which the engine finds an image as Docker would.
+        """Check a base image's platform, pull it if asked to, and return its name for this engine.
 
-        The engines' own `--pull` would also look for the images of other services in a registry.
+        A short name is resolved as Docker would resolve it. Newer versions are pulled here because the engines' own
+        `--pull` would also search a registry for the locally built images of other services.
         """
         if self.is_podman and is_short_name(image):
             image = LOCAL + image if self._read_architecture(LOCAL + image) else qualify_as_docker(image)
         if checks_for_newer and not image.startswith(LOCAL):
             self._run(["pull", "--quiet", f"--platform={platform}", "--", image], show)
 
-        # Engines label a result with the requested platform even if its base has another. And Podman keeps one platform
-        # per name, which it replaces only if told the platform.
+        # Engines label a result with the requested platform even if its base image has another. Podman also keeps only
+        # one platform per image name, and replaces it only if a platform is requested. So a probe build of just `FROM
+        # --platform` fetches the base image and reveals its real architecture.
         accepted_architectures = ("", split_platform(platform)[1])
         needs_probe = platform != self.platform
         if not needs_probe and self.is_podman:
@@ -65,27 +68,28 @@ class LocalEngine:
         return image
 
     def build(self, context: BuildContext, dockerfile: str, platform: str, show: Show) -> str:
-        """Build an image, and return a name for it that other builds cannot change and that lasts until `close`."""
+        """Build an image, and return a unique tag or an id for it, which is valid until `close`."""
         spec = context.spec
-        # Secrets from variables need files, which should not be on a disk.
+        # The engine reads secrets from files. They go into shared memory if possible, so that they reach no disk.
         # Lenient check: any directory that cannot be written is unsuitable.
-        memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # nosec B108 # a private directory is made there
+        tmpfs = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # nosec B108 # a private directory is made there
         with (
-            tempfile.TemporaryDirectory(prefix="swarmlet-build-") as folder,
-            tempfile.TemporaryDirectory(prefix="swarmlet-build-", dir=memory) as private,
+            tempfile.TemporaryDirectory(prefix="swarmlet-build-") as context_folder,
+            tempfile.TemporaryDirectory(prefix="swarmlet-build-", dir=tmpfs) as secrets_folder,
         ):
             # This tag protects the image, and with it the cache, from the engine's own pruning.
             options = [f"--tag={spec.repository}:{platform.replace('/', '-')}", "--force-rm"]
             options += [f"--build-arg={name}={value}" for name, value in context.args.items()]
             options += [f"--label={name}={value}" for name, value in spec.labels.items()]
             for index, (id_, secret) in enumerate(context.read_secrets().items()):
-                Path(private, str(index)).write_bytes(secret)
-                options.append(f"--secret=id={id_},src={private}/{index}")
+                Path(secrets_folder, str(index)).write_bytes(secret)
+                options.append(f"--secret=id={id_},src={secrets_folder}/{index}")
 
-            # Docker's containerd store does not know the id that buildx reports (docker/buildx#3952).
-            id_file = Path(private, "id")
+            # Podman writes the image's id to a file. Docker gets a unique tag instead, because its containerd store
+            # does not know the id that buildx reports (docker/buildx#3952).
+            id_file = Path(secrets_folder, "id")
             tag = "" if self.is_podman else self._make_tag(spec.repository)
-            switches = {
+            conditional_options = {
                 f"--target={spec.target}": spec.target,
                 f"--platform={platform}": platform != self.platform,
                 "--no-cache": spec.no_cache,
@@ -94,15 +98,15 @@ class LocalEngine:
                 f"--iidfile={id_file}": self.is_podman,
                 f"--tag={tag}": tag,
             }
-            options += [option for option, is_set in switches.items() if is_set]
+            options += [option for option, is_set in conditional_options.items() if is_set]
 
-            _unpack(context, dockerfile, folder)
-            self._run(["build", *options, f"--file={folder}/{PACKED_DOCKERFILE}", folder], show)
+            _unpack(context, dockerfile, context_folder)
+            self._run(["build", *options, f"--file={context_folder}/{PACKED_DOCKERFILE}", context_folder], show)
             return tag or id_file.read_text().strip().removeprefix("sha256:")
 
     @contextmanager
     def save(self, image: str, show: Show) -> Iterator[Path]:
-        """Yield an image's archive."""
+        """Export an image to a temporary tar file, and yield the file's path."""
         with tempfile.TemporaryDirectory(prefix="swarmlet-build-") as folder:
             archive = Path(folder, "image.tar")
             self._run(["save", *(["--quiet"] if self.is_podman else []), f"--output={archive}", image], show)
@@ -114,10 +118,12 @@ class LocalEngine:
             self._query("rmi", *self._temporary_tags)
 
     def _make_tag(self, repository: str) -> str:
+        """Return a new random tag, which `close` removes."""
         self._temporary_tags.append(f"{repository}:{os.urandom(8).hex()}")
         return self._temporary_tags[-1]
 
     def _read_architecture(self, image: str) -> str:
+        """Return an image's architecture, or "" if the engine does not have the image."""
         return self._query("image", "inspect", "--format={{.Architecture}}", "--", image)
 
     def _query(self, *arguments: str) -> str:
@@ -125,6 +131,7 @@ class LocalEngine:
         return subprocess.run([self.name, *arguments], capture_output=True, text=True, check=False).stdout.strip()  # nosec B603
 
     def _run(self, arguments: list[str], show: Show) -> None:
+        """Run an engine command, and pass each line of its output to `show`. Raises `ActionFailed`."""
         # With an attestation, Docker's result is an index whose id differs with every build.
         environment = {**os.environ, "BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
         pipe = subprocess.PIPE
@@ -146,13 +153,14 @@ class LocalEngine:
 def _unpack(context: BuildContext, dockerfile: str, folder: str) -> None:
     """Copy a context to a directory, since BuildKit applies no ignore file to an archive.
 
-    The directory needs a new name each time, or BuildKit would take files of equal size and time for unchanged.
+    The directory needs a new name each time. Otherwise BuildKit assumes that a file is unchanged if its size and
+    modification time are.
     """
     with tempfile.TemporaryFile() as packed:
         context.pack(packed, dockerfile)
         with tarfile.open(fileobj=packed) as archive:
             archive.extraction_filter = lambda member, _: member  # modes and links must stay as they are
-            archive.extractall(folder)  # nosec B202 # packed just now, with nothing below a link
+            archive.extractall(folder)  # nosec B202 # our own archive, in which no path leads through a link
 
 
 def find_local_engine() -> LocalEngine | None:

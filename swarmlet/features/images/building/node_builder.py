@@ -45,7 +45,7 @@ CACHE_AGE_MAX = "168h"
 CPU_PERIOD_US = 100_000
 READ_BYTES = 1024 * 1024
 COMPRESSION_LEVEL = 3
-_HASH = "[0-9a-f]{64}"
+_SHA256_HEX = "[0-9a-f]{64}"
 Show = Callable[[str], Awaitable[None]]
 
 
@@ -57,9 +57,10 @@ class ImageBuilder:
         self._distributor = distributor
         self._inputs = inputs
         self._lock = asyncio.Lock()
-        self._builds = 0
-        self._compressed: dict[str, str] = {}
-        """The blobs of recently built layers, by the digest of their uncompressed content."""
+        self._build_count = 0
+        """The number of running and waiting builds."""
+        self._blob_by_diff_id: dict[str, str] = {}
+        """The digests of recently stored gzip layers, by the digest of their uncompressed content, oldest first."""
 
     async def build(
         self, repository: str, request: BuildRequest, context: AsyncIterator[bytes], show: Show
@@ -68,59 +69,60 @@ class ImageBuilder:
         from swarmlet.node.runtime.podman.client import socket_path_of
         from swarmlet.node.runtime.podman.streams import EngineStreams
 
-        if self._builds > BUILDS_WAITING_MAX:
+        if self._build_count > BUILDS_WAITING_MAX:
             raise self._failure(f"{BUILDS_WAITING_MAX} other builds are waiting: try again later")
         engine = EngineStreams(socket_path_of(self._config.runtime.podman_socket))
-        self._builds += 1
+        self._build_count += 1
         try:
             if self._lock.locked():
                 await show(f"waiting for another build on {self._config.name}\n")
             async with self._lock, asyncio.timeout(BUILD_TIMEOUT_S) as deadline:
                 await _prune_cache(engine)
                 try:
-                    image = await self._run(engine, request, context, show)
+                    image_id = await self._run(engine, request, context, show)
                 except BaseException:
                     await asyncio.to_thread(_kill_steps, self._distributor.calls.node_id)
                     raise
                 if not request.is_stored:
-                    return BuiltImage(id=image)
-                async with engine.export_image(image) as archive:
-                    return await self._store_image(repository, image, archive)
+                    return BuiltImage(id=image_id)
+                async with engine.export_image(image_id) as archive:
+                    return await self._store_image(repository, image_id, archive)
         except TimeoutError:
             problem = f"it took more than {BUILD_TIMEOUT_S:g} s" if deadline.expired() else "a transfer stalled"
             raise self._failure(f"{problem}: try again, or build on your machine") from None
         except (asyncio.IncompleteReadError, tarfile.TarError):
             raise self._failure("Podman's export of the image is incomplete: check the node's free space") from None
         finally:
-            self._builds -= 1
+            self._build_count -= 1
             await engine.close()
 
     async def _run(
         self, engine: "EngineStreams", request: BuildRequest, context: AsyncIterator[bytes], show: Show
     ) -> str:
         """Run the build and return the image's id, which is the last line of its output."""
-        image = ""
-        bases = {}
+        image_id = ""
+        base_images = {}
         for name in request.images:
             await show(f"getting {name}\n")
-            bases[name] = await self._inputs.ensure_base(name, checks_for_newer=request.pull)
+            base_images[name] = await self._inputs.ensure_base(name, checks_for_newer=request.pull)
 
         network = await self._inputs.ensure_network()
-        async with engine.build(self._query(request, bases, network), context) as output:
+        async with engine.build(self._encode_build_parameters(request, base_images, network), context) as output:
             while line := await output.readline():
                 message = json.loads(line)
                 if error := message.get("error"):
                     await show(error)  # it may quote an argument, which only the client can mask
                     raise self._failure("see its output above")
                 text = message.get("stream", "")
-                if id_match := re.search(rf"(?m)^({_HASH})\n\Z", text):
-                    image = id_match[1]
+                if id_match := re.search(rf"(?m)^({_SHA256_HEX})\n\Z", text):
+                    image_id = id_match[1]
                 await show(text)
-        if not image:
+        if not image_id:
             raise self._failure("Podman ended without an image: see its log on the node")
-        return image
+        return image_id
 
-    def _query(self, request: BuildRequest, bases: dict[str, str], network: str) -> dict[str, str]:
+    def _encode_build_parameters(self, request: BuildRequest, bases: dict[str, str], network: str) -> dict[str, str]:
+        """Return the query parameters for Podman's build API. Options with empty values are left out."""
         settings = self._config.images
         is_native = request.platform == f"linux/{normalize_architecture(platform.machine())}"
         secrets = [f"id={id_},src={PACKED_SECRET.format(index)}" for index, id_ in enumerate(request.secrets)]
@@ -131,7 +133,7 @@ class ImageBuilder:
             **dict.fromkeys(("memory", "memswap"), settings.build_memory),
             "cpuperiod": CPU_PERIOD_US,
             "cpuquota": round(settings.build_cpus * CPU_PERIOD_US),
-            # Through the API, Podman's default is the host's network.
+            # A build through Podman's API would use the host's network by default, so it is given another.
             "networkmode": 2,
             "nsoptions": json.dumps([{"Name": "network", "Host": False, "Path": network}]),
             "platform": not is_native and request.platform,
@@ -145,7 +147,7 @@ class ImageBuilder:
         }
         return {name: str(value) for name, value in query.items() if value}
 
-    async def _store_image(self, repository: str, image: str, archive: aiohttp.StreamReader) -> BuiltImage:
+    async def _store_image(self, repository: str, image_id: str, archive: aiohttp.StreamReader) -> BuiltImage:
         """Store the layers of a Docker archive, in which Podman names each file after its digest."""
         config = b""
         layers = {}
@@ -155,30 +157,32 @@ class ImageBuilder:
                 break
             member = tarfile.TarInfo.frombuf(header, "utf-8", "replace")
             content = _read_member(archive, member.size)
-            if re.fullmatch(rf"{_HASH}\.tar", member.name):
+            if re.fullmatch(rf"{_SHA256_HEX}\.tar", member.name):
                 diff_id = f"sha256:{member.name.removesuffix('.tar')}"
                 layers[diff_id] = await self._store_layer(repository, diff_id, content)
-            elif member.name == f"{image}.json" and member.size <= MANIFEST_BYTES_MAX:
+            elif member.name == f"{image_id}.json" and member.size <= MANIFEST_BYTES_MAX:
                 config = b"".join([chunk async for chunk in content])
             async for _ in content:  # skip what is left of the member, to reach the next header
                 pass
 
+        # The export is incomplete if the configuration, or a layer that it lists, is missing.
         if not config:
             raise tarfile.ReadError
         diff_ids = json.loads(config)["rootfs"].get("diff_ids") or ()
         if not layers.keys() >= set(diff_ids):
             raise tarfile.ReadError
-        return BuiltImage(id=image, config=config.decode(), layers=layers)
+        return BuiltImage(id=image_id, config=config.decode(), layers=layers)
 
     async def _store_layer(self, repository: str, diff_id: str, content: AsyncIterator[bytes]) -> ImageDescriptor:
+        """Compress a layer and store it in the registry, unless a recent build has already stored it."""
         blob = None
         distributor = self._distributor
-        if digest := self._compressed.pop(diff_id, ""):
-            with suppress(SwarmletError):  # it was collected since
+        if digest := self._blob_by_diff_id.pop(diff_id, ""):
+            with suppress(SwarmletError):  # garbage collection may have deleted the blob since
                 blob = await distributor.commit(repository, digest)
         if blob is None:
             upload = distributor.start_upload(repository)
-            compressor = zlib.compressobj(COMPRESSION_LEVEL, wbits=31)
+            compressor = zlib.compressobj(COMPRESSION_LEVEL, wbits=31)  # 31 selects the gzip format
             try:
                 async for chunk in content:
                     await upload.write(await asyncio.to_thread(compressor.compress, chunk))
@@ -186,9 +190,11 @@ class ImageBuilder:
                 blob = await distributor.finish_upload(upload)
             finally:
                 await upload.discard()
-        self._compressed[diff_id] = blob.digest
-        if len(self._compressed) > LAYERS_REMEMBERED_MAX:
-            del self._compressed[next(iter(self._compressed))]
+
+        # Remember the blob for later builds, and evict the least recently used entry.
+        self._blob_by_diff_id[diff_id] = blob.digest
+        if len(self._blob_by_diff_id) > LAYERS_REMEMBERED_MAX:
+            del self._blob_by_diff_id[next(iter(self._blob_by_diff_id))]
         return ImageDescriptor(digest=blob.digest, size_bytes=blob.size_bytes)
 
     def _failure(self, problem: str) -> ActionFailed:
@@ -196,7 +202,10 @@ class ImageBuilder:
 
 
 def _kill_steps(node: str) -> None:
-    """End the running step of this node's build. Podman lets it run on when its client disconnects."""
+    """Kill the running step of this node's build, which Podman leaves running when its client disconnects.
+
+    The step's processes are recognized by a build argument in their environment.
+    """
     marker = f"{NODE_ARG}={node}".encode()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
@@ -205,12 +214,14 @@ def _kill_steps(node: str) -> None:
 
 
 async def _prune_cache(engine: "EngineStreams") -> None:
+    """Delete the old images that earlier builds have left in Podman as their cache."""
     with suppress(SwarmletError, TimeoutError):  # the next build tries again
         async with asyncio.timeout(PRUNE_TIMEOUT_S), engine.prune_images(CACHE_LABEL, CACHE_AGE_MAX) as report:
             await report.read()
 
 
 async def _read_member(archive: aiohttp.StreamReader, size_bytes: int) -> AsyncIterator[bytes]:
+    """Yield the content of a tar member, and then skip its padding up to the next block."""
     for start in range(0, size_bytes, READ_BYTES):
         yield await archive.readexactly(min(READ_BYTES, size_bytes - start))
     await archive.readexactly(-size_bytes % tarfile.BLOCKSIZE)

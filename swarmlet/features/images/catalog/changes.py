@@ -37,18 +37,19 @@ from swarmlet.model.transaction import Delete, RevisionPrecondition, Transaction
 def build_manifest_record(state: ClusterState, manifest: ImageManifest, tags: Iterable[str] = ()) -> Transaction:
     """Record a manifest and bind tags to it.
 
-    In a pushed repository, its own content must have been uploaded like a blob. Raises `CatalogError`.
+    In a pushed repository (one that is not a cache of an upstream registry), the manifest's parts and its own JSON
+    must already have been uploaded as blobs. Raises `CatalogError`.
     """
     preconditions = check_manifest_parts(state, manifest) if is_pushed(manifest.repository) else []
     if is_pushed(manifest.repository):
         preconditions.append(_require_blob(state, manifest.repository, manifest.digest, manifest.size_bytes))
-    if before := state.image_manifests.get(manifest.repository, {}).get(manifest.digest):
+    if previous := state.image_manifests.get(manifest.repository, {}).get(manifest.digest):
         # Recording a manifest again must not forget its accepted signatures, or that it was loaded.
-        signatures = manifest.signatures or before.value.signatures
-        was_loaded = manifest.was_loaded or before.value.was_loaded
+        signatures = manifest.signatures or previous.value.signatures
+        was_loaded = manifest.was_loaded or previous.value.was_loaded
         manifest = manifest.model_copy(update={"signatures": signatures, "was_loaded": was_loaded})
 
-    bindings = [_bind(manifest, tag, manifest.created_at) for tag in tags]
+    bindings = [_make_tag_record(manifest, tag, manifest.created_at) for tag in tags]
     writes = tuple(put(record.key, record) for record in (manifest, *bindings))
     first_tag = f":{bindings[0].tag}" if bindings else ""
     name = f"{manifest.repository}{first_tag}@{manifest.digest}"
@@ -56,7 +57,7 @@ def build_manifest_record(state: ClusterState, manifest: ImageManifest, tags: It
 
 
 def check_manifest_parts(state: ClusterState, manifest: ImageManifest) -> list[RevisionPrecondition]:
-    """Check that a repository has all blobs and children of a manifest, and return preconditions that it still does.
+    """Check that a repository has all blobs and children of a manifest, and return preconditions that they remain.
 
     Raises `CatalogError`, which does not reveal whether another repository has the missing part.
     """
@@ -73,6 +74,7 @@ def check_manifest_parts(state: ClusterState, manifest: ImageManifest) -> list[R
 def build_use(state: ClusterState, manifest: ImageManifest) -> Transaction:
     """Return the part of a deploy that requires a recorded image to exist, and protects it from collection."""
     require_manifest(state, manifest.repository, manifest.digest)
+    # `roots_changed` makes any garbage collection that was planned before this transaction fail.
     return roots_changed().with_preconditions(RevisionPrecondition(manifest.key, state.revision_of(manifest.key)))
 
 
@@ -89,11 +91,13 @@ def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag
     The caller must have checked that the user may read the image. Raises `CatalogError` if some of its files are not
     stored in the cluster, as is usual for the other platforms of an upstream index.
     """
-    copies: list[ImageManifest | ImageBlob] = []
+    copied_records: list[ImageManifest | ImageBlob] = []
     preconditions = []
     if repository != manifest.repository:
+        # Only the manifests' records are copied. Blobs are shared, but a cached one now needs as many copies as a
+        # pushed one, because no upstream registry can restore it for the new repository.
         for part in walk_manifests(state, [manifest], with_referrers=True):
-            copies.append(part.model_copy(update={"repository": repository, "created_at": now}))
+            copied_records.append(part.model_copy(update={"repository": repository, "created_at": now}))
             for child in part.children:
                 require_manifest(state, part.repository, child.digest)
             for digest in digests_of(part):
@@ -102,10 +106,10 @@ def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag
                 blob = state.image_blobs[digest]
                 preconditions.append(blob.unchanged_precondition)
                 if blob.value.copies < PUSHED_COPIES:
-                    copies.append(blob.value.model_copy(update={"copies": PUSHED_COPIES}))
+                    copied_records.append(blob.value.model_copy(update={"copies": PUSHED_COPIES}))
 
-    binding = _bind(manifest.model_copy(update={"repository": repository}), tag, now)
-    writes = tuple(put(record.key, record) for record in (*copies, binding))
+    binding = _make_tag_record(manifest.model_copy(update={"repository": repository}), tag, now)
+    writes = tuple(put(record.key, record) for record in (*copied_records, binding))
     reason = f"image {repository}:{tag} tagged"
     return Transaction(tuple(preconditions), writes, reason=reason).merge(build_use(state, manifest))
 
@@ -121,6 +125,8 @@ def build_manifest_removal(state: ClusterState, repository: str, digest: str) ->
     manifest = require_manifest(state, repository, digest)
     name = f"{repository}@{manifest.digest}"
     manifests = state.image_manifests[repository]
+
+    # The manifest must not be in use, either directly or as a child of an index that is in use.
     used_manifests = []
     for used_repository, used_digest in images_in_use(state):
         if used_repository == repository:
@@ -129,7 +135,7 @@ def build_manifest_removal(state: ClusterState, repository: str, digest: str) ->
         message = f"a service or a retained revision uses {name}: see 'swarmlet image inspect', or remove only its tag"
         raise CatalogError(ErrorCode.DENIED, message, 409)
 
-    # A pushed index must have all its children. An upstream one may lack some.
+    # A pushed index must keep all its children. A cached upstream index may lack some.
     if is_pushed(repository):
         for index in manifests.values():
             if any(child.digest == manifest.digest for child in index.value.children):
@@ -152,7 +158,7 @@ def build_blob_removal(state: ClusterState, repository: str, digest: str) -> Tra
 
 
 def roots_unchanged(state: ClusterState) -> RevisionPrecondition:
-    """Return the precondition that no content has become reachable since this state."""
+    """Return the precondition that no push or deploy has made content reachable since this state."""
     key = ImageRoots().key
     return RevisionPrecondition(key, state.revision_of(key))
 
@@ -170,11 +176,12 @@ def check_tag(tag: str) -> str:
     return tag
 
 
-def _bind(manifest: ImageManifest, tag: str, now: float) -> ImageTag:
+def _make_tag_record(manifest: ImageManifest, tag: str, now: float) -> ImageTag:
     return ImageTag(repository=manifest.repository, tag=check_tag(tag), digest=manifest.digest, updated_at=now)
 
 
 def _require_blob(state: ClusterState, repository: str, digest: str, size_bytes: int) -> RevisionPrecondition:
+    """Check that a repository has a blob of the declared size, and return the precondition that it is unchanged."""
     blob = state.image_blobs.get(digest)
     if blob is None or not is_linked(state, repository, digest):
         raise _part_unknown(repository, digest)

@@ -1,4 +1,4 @@
-"""Mark-and-sweep garbage collection of the registry's records. Nodes delete a file once its record is gone.
+"""Mark-and-sweep garbage collection of the image registry's records. Nodes delete a file once its record is gone.
 
 The roots are the tags of pushed repositories, the images in use, and everything recent. Marking follows indexes and
 referrers. Pushes and deploys continue meanwhile: see the invariants in `model.images`.
@@ -35,10 +35,11 @@ from swarmlet.model.transaction import Delete, Operation, RevisionPrecondition, 
 
 HOUR_S = 3600.0
 BATCH_OPERATIONS_MAX = 500
-_MARKED_KINDS = (
+_KINDS_READ_BY_MARKING = (
     *(IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS),
     *(HISTORY, STACK_REVISIONS, SECRET_VALUES, objects.SERVICES, objects.TASKS, objects.TEMPLATES),
 )
+"""The key prefixes of the records that can keep an image alive."""
 
 
 _SweepStep = tuple[Operation, tuple[RevisionPrecondition, ...]]
@@ -46,7 +47,7 @@ _SweepStep = tuple[Operation, tuple[RevisionPrecondition, ...]]
 
 
 class Retention(Struct, frozen=True):
-    """How long content that nothing refers to is kept."""
+    """How long unreferenced content is kept."""
 
     upload_s: float = 24 * HOUR_S
     """For uploaded blobs and untagged manifests, which a push or deploy in progress may be about to use."""
@@ -65,7 +66,7 @@ class Garbage(Struct, frozen=True):
     manifests: tuple[ImageManifest, ...] = ()
     blobs: tuple[ImageBlob, ...] = ()
     transactions: tuple[Transaction, ...] = ()
-    """To be submitted in order, stopping at the first that fails. Every prefix leaves the catalog consistent."""
+    """To be submitted in order, until one fails. The catalog is consistent after each of them."""
 
     @property
     def size_bytes(self) -> int:
@@ -74,8 +75,8 @@ class Garbage(Struct, frozen=True):
 
 
 def find_garbage(state: ClusterState, now: float, retention: Retention) -> Garbage:
-    """Return what a collection would delete: nothing if a record that may be a root is unreadable."""
-    if any(key.startswith(_MARKED_KINDS) for key in state.unreadable):
+    """Return the records that a collection would delete, or none if a record that may be a root is unreadable."""
+    if any(key.startswith(_KINDS_READ_BY_MARKING) for key in state.unreadable):
         return Garbage()
 
     # Mark everything that the roots reach.
@@ -85,7 +86,7 @@ def find_garbage(state: ClusterState, now: float, retention: Retention) -> Garba
         live_manifests.add((manifest.repository, manifest.digest))
         live_digests.update(digests_of(manifest))
 
-    # Sweep tags, then manifests, then blobs, so that no record outlives one that it names.
+    # Sweep tags, then manifests, then blobs, so that no remaining record refers to a deleted one.
     all_tags = (stored.value for stored in state.tables[IMAGE_TAGS].objects.values())
     tags = tuple(tag for tag in all_tags if (tag.repository, tag.digest) not in live_manifests)
     manifests = _sort_unmarked(state, live_manifests)
@@ -93,13 +94,16 @@ def find_garbage(state: ClusterState, now: float, retention: Retention) -> Garba
     blobs = []
     for digest, stored in state.image_blobs.items():
         blob = stored.value
-        uploads = {name: at for name, at in blob.uploads.items() if now - at < _upload_retention_s(name, retention)}
-        if not uploads and digest not in live_digests:
+        # A recent upload keeps a blob alive. Expired uploads are removed from a surviving blob's record.
+        recent_uploads = {
+            name: at for name, at in blob.uploads.items() if now - at < _upload_retention_s(name, retention)
+        }
+        if not recent_uploads and digest not in live_digests:
             blobs.append(blob)
             steps.append((Delete(blob.key), (stored.unchanged_precondition,)))
-        elif uploads != blob.uploads:
+        elif recent_uploads != blob.uploads:
             steps.append(
-                (put(blob.key, blob.model_copy(update={"uploads": uploads})), (stored.unchanged_precondition,))
+                (put(blob.key, blob.model_copy(update={"uploads": recent_uploads})), (stored.unchanged_precondition,))
             )
     return Garbage(tags, manifests, tuple(blobs), _build_batches(state, steps))
 
@@ -118,32 +122,36 @@ def _build_batches(state: ClusterState, steps: list[_SweepStep]) -> tuple[Transa
 
 
 def _upload_retention_s(repository: str, retention: Retention) -> float:
+    """Return how long an upload to a repository keeps its blob alive."""
     return retention.upload_s if is_pushed(repository) else min(retention.upload_s, retention.cache_s)
 
 
 def _find_roots(state: ClusterState, now: float, retention: Retention) -> Iterator[ImageManifest]:
+    """Yield the manifests that marking starts from: those that are in use, tagged or recent."""
     for repository, digest in images_in_use(state):
         yield state.image_manifests[repository][digest].value
     for repository, manifests in state.image_manifests.items():
-        pushed = is_pushed(repository)
+        is_pushed_repository = is_pushed(repository)
+        # The tags of pushed and loaded images never expire. The tags of cached upstream images do.
         for name, tag in state.image_tags.get(repository, {}).items():
             if name.endswith(".sig") and name.removesuffix(".sig").replace("-", ":") in manifests:
-                continue  # a signature lives as long as its image
-            if pushed or tag.value.is_loaded or now - tag.value.updated_at < retention.cache_s:
+                continue  # cosign's signature tag is no root: it lives as long as the signed image
+            if is_pushed_repository or tag.value.is_loaded or now - tag.value.updated_at < retention.cache_s:
                 yield from filter(None, [find_manifest(state, repository, name)])
 
         for digest, stored in manifests.items():
-            # A client that finds a manifest present does not push it again, but renews the upload of its content.
+            # A manifest is also recent if its blob was uploaded recently. A client that finds a manifest in the
+            # registry does not push it again, but its check renews the blob's upload time.
             content = state.image_blobs.get(digest)
             uploaded_at = content.value.uploads.get(repository, 0.0) if content else 0.0
             touched_at = max(stored.value.created_at, uploaded_at)
-            retention_s = retention.upload_s if pushed else retention.cache_s
+            retention_s = retention.upload_s if is_pushed_repository else retention.cache_s
             if now - touched_at < retention_s:
                 yield stored.value
 
 
 def _sort_unmarked(state: ClusterState, live: set[ManifestKey]) -> tuple[ImageManifest, ...]:
-    """Return the unmarked manifests, each index before its children and other manifests before referrers."""
+    """Return the unmarked manifests in deletion order: each index before its children, and referrers last."""
     records = (stored.value for stored in state.tables[IMAGE_MANIFESTS].objects.values())
     dead: dict[ManifestKey, ImageManifest] = {}
     for manifest in sorted(records, key=lambda manifest: bool(manifest.subject)):

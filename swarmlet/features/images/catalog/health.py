@@ -1,4 +1,4 @@
-"""The copies of the images that no upstream registry can restore: pushed and loaded ones."""
+"""Count the copies of the images that no upstream registry can restore: pushed ones, and those loaded from archives."""
 
 from collections.abc import Iterator
 from itertools import islice
@@ -18,12 +18,13 @@ class ImageCopies(NamedTuple):
     available: int
     """The copies on nodes that are not down."""
     desired: int
+    """The copies that it should have, limited by the number of nodes that can hold one."""
     holders: tuple[NodeId, ...]
     """The cluster's nodes that hold that file, including those that are down."""
 
     @property
     def problem(self) -> str:
-        """What is wrong with an image that only the cluster has, or an empty string."""
+        """The problem to report if no upstream registry has the image, or "" if it has enough copies."""
         if self.available:
             return "it has only one copy" if self.available < self.desired else ""
         return "the nodes that store it are down" if self.holders else "it is lost: push, load or deploy it again"
@@ -57,7 +58,7 @@ def count_file_copies(state: ClusterState, digest: str) -> ImageCopies:
 
 
 def is_bundle_lost(state: ClusterState, bundle: StoredBundle) -> bool:
-    """Return whether some part of a bundle is on no node of the cluster, not even on one that is down."""
+    """Return whether a deploy's mounted project files (a bundle) have a part that no node holds, up or down."""
     manifest = find_manifest(state, bundle.repository, bundle.manifest)
     return manifest is None or not all(count_file_copies(state, digest).holders for digest in digests_of(manifest))
 
@@ -70,7 +71,7 @@ def find_irreplaceable_images(state: ClusterState) -> Iterator[tuple[str, ImageM
             if is_pushed(repository) or state.image_manifests[repository][digest].value.was_loaded:
                 names[repository, digest] = f"{repository}@{digest}"
 
-    # An image that has a tag is named by it.
+    # A name with a tag replaces the name with a digest, because users recognize it.
     for repository, tags in state.image_tags.items():
         for name, tag in sorted(tags.items()):
             if is_pushed(repository) or tag.value.is_loaded:

@@ -30,13 +30,17 @@ ANNOTATION_CHARS_MAX = 16 * 1024
 """The limit on the annotations of a manifest with a subject, which are recorded in the cluster state."""
 
 _Token = Annotated[str, Meta(pattern=r"\A[!-~]*\Z", max_length=255)]
+"""Printable ASCII without spaces."""
 _PLATFORM_KEYS = ("platform", "os", "architecture", "variant")
 _CHECKED_KEYS = {
     key.casefold(): key for key in ("mediaType", "config", "layers", "manifests", "digest", "urls", *_PLATFORM_KEYS)
 }
+"""The correct spelling of each security-relevant key, by its case-folded form."""
 
 
 class _Platform(Struct):
+    """The platform of an index's entry or of an image's configuration."""
+
     os: _Token = ""
     architecture: _Token = ""
     variant: _Token | None = ""
@@ -47,6 +51,8 @@ class _Platform(Struct):
 
 
 class _Descriptor(Struct, rename="camel"):
+    """An OCI descriptor: a reference to a blob or to another manifest."""
+
     digest: Annotated[str, Meta(pattern=rf"\A{DIGEST_PATTERN}\Z")]
     size: Annotated[int, Meta(ge=0, le=2**62)]
     media_type: _Token = ""
@@ -57,6 +63,8 @@ class _Descriptor(Struct, rename="camel"):
 
 
 class _Document(Struct, rename="camel"):
+    """The JSON of an image manifest (`config` and `layers`) or of an index (`manifests`)."""
+
     schema_version: Annotated[int, Meta(ge=2, le=2)]
     media_type: _Token = ""
     artifact_type: _Token = ""
@@ -85,6 +93,7 @@ def parse_manifest(repository: str, content: bytes, content_type: str, now: floa
         raise manifest_too_large()
     document = _decode(content)
 
+    # The document's own `mediaType` is optional. Without it, the header or else the document's shape decides.
     sent_as = content_type if content_type in MANIFEST_TYPES else ""
     media_type = document.media_type or sent_as or (OCI_MANIFEST if document.config else OCI_INDEX)
     if media_type not in MANIFEST_TYPES:
@@ -98,14 +107,16 @@ def parse_manifest(repository: str, content: bytes, content_type: str, now: floa
     elif document.config is None or document.manifests:
         raise _invalid("an image manifest must have 'config', and no 'manifests'")
 
-    # Only a referrer's annotations are recorded, for the referrers API.
+    # Annotations are recorded only for a manifest with a subject (a referrer), since the referrers API lists them.
     annotations = (document.annotations or {}) if document.subject else {}
     if sum(len(key) + len(value) for key, value in annotations.items()) > ANNOTATION_CHARS_MAX:
         raise _invalid(f"a manifest with a subject may have {ANNOTATION_CHARS_MAX} characters of annotations")
 
+    # An artifact, such as a signature or an SBOM, has a subject or a configuration of another type.
     config = document.config
-    # Docker 1.10 gave its configurations no specific type.
-    config_types = (*IMAGE_CONFIG_TYPES, *(["application/octet-stream"] if media_type == DOCKER_MANIFEST else []))
+    # Docker 1.10 labeled image configurations `application/octet-stream`.
+    legacy_config_types = ["application/octet-stream"] if media_type == DOCKER_MANIFEST else []
+    config_types = (*IMAGE_CONFIG_TYPES, *legacy_config_types)
     is_artifact = config is not None and (document.subject is not None or config.media_type not in config_types)
     return ImageManifest(
         repository=repository,
@@ -122,7 +133,7 @@ def parse_manifest(repository: str, content: bytes, content_type: str, now: floa
 
 
 def config_of(manifest: ImageManifest) -> ImageDescriptor | None:
-    """Return the configuration that holds an image's platform. None for an index, an artifact or a huge one."""
+    """Return the descriptor of an image's configuration, or None for an index, an artifact or an oversized one."""
     is_image = manifest.artifact_type in ("", *IMAGE_CONFIG_TYPES)
     if not manifest.blobs or not is_image or manifest.blobs[0].size_bytes > CONFIG_BYTES_MAX:
         return None
@@ -143,21 +154,30 @@ def manifest_too_large() -> CatalogError:
 
 
 def _decode(content: bytes) -> _Document:
+    """Parse a manifest's JSON, and reject anything that a container engine might read differently."""
     try:
-        plain = json.loads(content.decode(), object_pairs_hook=_reject_duplicates)
-        document = msgspec.convert(plain, _Document)
+        raw_document = json.loads(content.decode(), object_pairs_hook=_reject_duplicates)
+        document = msgspec.convert(raw_document, _Document)
         msgspec.json.encode(document.annotations)  # fails for lone surrogates, which the store cannot encode
     except (ValueError, msgspec.ValidationError, RecursionError) as error:
         raise _invalid(str(error)[:200]) from None
 
     # An engine would fetch `urls` from any address that its host can reach.
-    parts = (plain.get("config") or {}, *(plain.get("layers") or ()), *(plain.get("manifests") or ()))
-    if any(part.get("urls") for part in parts):
+    descriptors = (
+        raw_document.get("config") or {},
+        *(raw_document.get("layers") or ()),
+        *(raw_document.get("manifests") or ()),
+    )
+    if any(json_object.get("urls") for json_object in descriptors):
         raise _invalid("foreign layers, which have 'urls', are not supported")
 
     # Go's JSON decoder ignores case, so an engine would read a key that the checks here have overlooked.
-    for part in (plain, *parts, *(part.get("platform") or {} for part in parts)):
-        for key in part:
+    for json_object in (
+        raw_document,
+        *descriptors,
+        *(json_object.get("platform") or {} for json_object in descriptors),
+    ):
+        for key in json_object:
             if (expected := _CHECKED_KEYS.get(key.casefold(), key)) != key:
                 raise _invalid(f"the key {key!r} must be written {expected!r}")
     return document

@@ -23,6 +23,7 @@ def parse_repository(name: str) -> str:
     """Return the full name of the pushed repository `STACK/NAME`. Raises `CatalogError` if it is invalid."""
     repository = f"{CLUSTER_REGISTRY}/{name}"
     parsed = ImageReference.parse(repository) if len(repository) <= REPOSITORY_CHARS_MAX else None
+    # The name must have no tag or digest, and must start with a stack. Stack names contain no dot.
     if parsed is None or parsed.repository != repository or "/" not in name or "." in (owning_stack(repository) or ""):
         message = f"{quote_for_message(name)} is not a repository name: use STACK/NAME in lower case, such as shop/web"
         raise CatalogError(ErrorCode.NAME_INVALID, message)
@@ -86,7 +87,8 @@ def walk_manifests(
 ) -> Iterator[ImageManifest]:
     """Yield manifests and, once each, their recorded descendants. An upstream index may have unrecorded children.
 
-    `with_referrers` adds referrers, and signatures that are attached by cosign's tag `sha256-….sig`.
+    `with_referrers` adds attached artifacts: manifests whose `subject` is a yielded manifest, and those at cosign's
+    tags `sha256-…` and `sha256-….sig`.
     """
     pending = list(roots)
     seen = set[ManifestKey]()
@@ -139,8 +141,8 @@ def closure_of(state: ClusterState, manifest: ImageManifest, *, with_referrers: 
 def linked_size(state: ClusterState, repository: str, digest: str) -> int | None:
     """Return the size of a file if the repository may read it, otherwise None.
 
-    A repository may read what was uploaded to it and what its manifests name. For an upstream repository, that
-    includes files that have not been fetched yet.
+    A repository may read ("links") the blobs that were uploaded to it and the blobs that its manifests name. For the
+    cache of an upstream repository, that includes blobs that have not been fetched yet.
     """
     blob = state.image_blobs.get(digest)
     if blob is not None and repository in blob.value.uploads:
@@ -157,15 +159,15 @@ def find_linking_manifest(state: ClusterState, repository: str, digest: str) -> 
 
 
 def is_linked(state: ClusterState, repository: str, digest: str) -> bool:
-    """Return whether a repository may read a digest: see `linked_size`."""
+    """Return whether a blob was uploaded to a repository or is named by one of its manifests."""
     return linked_size(state, repository, digest) is not None
 
 
 def has_content(state: ClusterState, repository: str, digest: str) -> bool:
-    """Return whether the cluster stores a file, and a repository is entitled to that copy.
+    """Return whether the cluster stores a blob, and a repository may use the stored copy.
 
-    An upstream's manifest can name any digest, also one of another stack's layers. So an upstream repository is
-    entitled only to files that some upstream has delivered.
+    An untrusted upstream manifest can name any digest, including that of another stack's private layer. So the cache of
+    an upstream repository may use only blobs that some upstream registry has really delivered.
     """
     blob = state.image_blobs.get(digest)
     if blob is None or not is_linked(state, repository, digest):
@@ -190,7 +192,7 @@ def is_loaded(state: ClusterState, manifest: ImageManifest) -> bool:
 
 
 def list_files(manifests: Iterable[ImageManifest]) -> dict[str, str]:
-    """Return a repository that links each of some manifests, configurations and layers, by digest."""
+    """Map the digests of some manifests, and of their configurations and layers, to a repository that has each."""
     files: dict[str, str] = {}
     for part in manifests:
         files |= dict.fromkeys((*(blob.digest for blob in part.blobs), part.digest), part.repository)
@@ -198,9 +200,10 @@ def list_files(manifests: Iterable[ImageManifest]) -> dict[str, str]:
 
 
 def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
-    """Return the recorded images that services, retained revisions, tasks and one-off runs name, with the services.
+    """Return the recorded images that are in use, each with the services that use it.
 
-    The stored bundles of relative paths are included, without services.
+    An image is in use if a service, a retained revision, a task or a one-off run names it. The stored bundles (project
+    files that services mount) are included too, with no services.
     """
     # Each entry is an image's name, the digest that was pulled for it (if known), and the service.
     references = {(service.value.spec.template.image, "", service.value.id) for service in state.services.values()}
@@ -215,6 +218,7 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
         for name, spec in revision.services.items():
             references.add((spec.template.image, "", service_id(revision.stack, name)))
 
+    # Look up each reference in the catalog. A digest in the name wins over the pulled digest, and that over the tag.
     users: dict[ManifestKey, set[ServiceId]] = {}
     for name, pulled_digest, service in references:
         if (parsed := ImageReference.parse(name)) is not None:
@@ -222,7 +226,8 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
             if (manifest := find_manifest(state, parsed.repository, tag_or_digest)) is not None:
                 users.setdefault((manifest.repository, manifest.digest), set()).add(service)
 
-    for value in state.tables[SECRET_VALUES].objects.values():
-        if (bundle := value.value.bundle) and find_manifest(state, bundle.repository, bundle.manifest):
+    # A bundle's index is stored like a secret's value.
+    for stored_secret in state.tables[SECRET_VALUES].objects.values():
+        if (bundle := stored_secret.value.bundle) and find_manifest(state, bundle.repository, bundle.manifest):
             users.setdefault((bundle.repository, bundle.manifest), set())
     return users

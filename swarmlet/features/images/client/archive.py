@@ -22,6 +22,7 @@ from swarmlet.model.images import MANIFEST_BYTES_MAX
 
 GZIP_MAGIC = b"\x1f\x8b"
 DECOMPRESSORS: dict[bytes, Callable[[Path], Any]] = {GZIP_MAGIC: gzip.open, b"BZ": bz2.open, b"\xfd7": lzma.open}
+"""By the first two bytes of a gzip, bzip2 or xz file."""
 DOCKER_LISTING = "manifest.json"
 OCI_LISTING = "index.json"
 
@@ -81,17 +82,17 @@ class ImageArchive:
 
 @contextmanager
 def open_archive(path: Path) -> Iterator[ImageArchive]:
-    """Open an archive, which may be compressed. Malformed content that the block meets raises `BadArchive`."""
+    """Open an archive, which may be compressed. Parsing errors inside the `with` block become `BadArchive`."""
     try:
         with ExitStack() as cleanup:
             if not strict_paths.is_dir(path):
                 with path.open("rb") as file:
                     decompress = DECOMPRESSORS.get(file.read(2))
-                if decompress:  # layers are read in any order, and again after a failure
-                    plain = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="swarmlet-image-"))
-                    shutil.copyfileobj(cleanup.enter_context(decompress(path)), plain)
-                    plain.flush()
-                    path = Path(plain.name)
+                if decompress:  # to a temporary file, because layers are read in any order and again after a failure
+                    uncompressed = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="swarmlet-image-"))
+                    shutil.copyfileobj(cleanup.enter_context(decompress(path)), uncompressed)
+                    uncompressed.flush()
+                    path = Path(uncompressed.name)
             yield ImageArchive(path)
     except KeyError as error:
         raise BadArchive(f"missing: {error.args[0]}") from error

@@ -24,6 +24,8 @@ from swarmlet.node.exec.frames import SessionFailed
 
 
 class _RedactedArchive(ImageArchive):
+    """An image archive whose configuration is read without the values of the build arguments."""
+
     def __init__(self, path: Path, config_name: str, args: Mapping[str, str]) -> None:
         super().__init__(path)
         self._config_name = config_name
@@ -85,7 +87,10 @@ def push_node_image(repository: Repository, image: BuiltImage, context: BuildCon
 
 
 def combine_platforms(repository: Repository, manifests: Mapping[str, Descriptor]) -> tuple[Descriptor, bytes]:
-    """Return the only manifest, or an index of several, with its content. `manifests` is by platform."""
+    """Return the descriptor and content of the manifest to tag: the only manifest, or else a new index of all.
+
+    `manifests` has the pushed manifest of each platform.
+    """
     if len(manifests) == 1:
         (manifest,) = manifests.values()
         return manifest, repository.read_manifest(manifest.digest)
@@ -99,7 +104,10 @@ def combine_platforms(repository: Repository, manifests: Mapping[str, Descriptor
 
 
 def _check_platform(config: bytes, platform: str) -> None:
-    """Reject an image for another architecture. Engines only warn if the base image has none for the platform."""
+    """Reject an image that was built for another architecture.
+
+    If the base image is not available for the requested platform, engines use another and only print a warning.
+    """
     actual = json.loads(config).get("architecture")
     if "/" in platform and actual != platform.split("/")[1]:
         remedy = f"use a base image for {platform}, or set 'platform' on the service"

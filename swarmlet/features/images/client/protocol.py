@@ -20,10 +20,11 @@ from swarmlet.model.images import CLUSTER_REGISTRY
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 DOCKER_INDEX = "application/vnd.docker.distribution.manifest.list.v2+json"
 CHUNK_BYTES = 8 * 1024 * 1024
-# Together they outlast an election or an agent's restart.
+# The attempts and their delays together outlast a leader election or an agent's restart.
 ATTEMPTS_MAX = 7
 BACKOFF = Backoff(0.25, 5.0)
 SILENCE_S = 60.0
+"""How long a node may send nothing before a request fails."""
 TRANSFER_BYTES_PER_S_MIN = 1024 * 1024
 T = TypeVar("T")
 Progress = Callable[[str, str, int, int], None]
@@ -53,6 +54,8 @@ class Descriptor(NamedTuple):
 
 
 class _Response(NamedTuple):
+    """A complete response, with the address of the node that sent it."""
+
     address: str
     status: int
     headers: Message
@@ -74,7 +77,7 @@ class Repository:
         except ApiError as error:
             if error.problem.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
                 raise
-            return False  # a response to HEAD has no message, so the upload is left to report a refusal
+            return False  # a refused HEAD has no message, so the upload that follows reports the refusal
         return True
 
     def mount_blob(self, digest: str, source: str) -> bool:
@@ -84,7 +87,8 @@ class Repository:
         return response.status == HTTPStatus.CREATED
 
     def upload_blob(self, blob: Descriptor, file: IO[bytes], progress: Callable[[int], None]) -> None:
-        """Upload a seekable file. After a failure it resumes on the same node, or else starts again on any node."""
+        """Upload a seekable file. After a failure, resume on the same node if possible, or else start again."""
+        # The latest response about the upload. Its `Location` header is the URL for the next request.
         upload: _Response | None = None
 
         def attempt() -> None:
@@ -102,11 +106,14 @@ class Repository:
                     "Content-Type": "application/octet-stream",
                     "Content-Range": f"{offset}-{offset + len(chunk) - 1}",
                 }
-                upload = _send(node, _follow("PATCH", upload)._replace(content=chunk, headers=headers))
+                upload = _send(node, _build_upload_request("PATCH", upload)._replace(content=chunk, headers=headers))
                 offset += len(chunk)
                 progress(offset)
-            # The node responds once another node has a copy.
-            _send(node, _follow("PUT", upload, digest=blob.digest)._replace(silence_s=_patience_s(blob)))
+            # The node responds to the final request only after it has copied the blob to another node.
+            _send(
+                node,
+                _build_upload_request("PUT", upload, digest=blob.digest)._replace(silence_s=_transfer_timeout_s(blob)),
+            )
 
         retry(attempt)
 
@@ -131,7 +138,7 @@ class Repository:
         for attempt in itertools.count(1):
             headers = {"Range": f"bytes={offset}-"} if offset else {}
             path = f"{self._path}/blobs/{blob.digest}"
-            request = ApiRequest("GET", path, headers=headers, silence_s=_patience_s(blob))
+            request = ApiRequest("GET", path, headers=headers, silence_s=_transfer_timeout_s(blob))
             try:
                 with self.client.open(request) as (address, response):
                     for chunk in read_chunks(request, address, response):
@@ -149,8 +156,12 @@ def parse_pushed_name(name: str) -> ImageReference:
     """Parse `[swarmlet.internal/]STACK/NAME[:TAG]`. Raises `ActionFailed`."""
     full_name = f"{CLUSTER_REGISTRY}/{name.removeprefix(f'{CLUSTER_REGISTRY}/')}"
     reference = ImageReference.parse(full_name)
-    given = ImageReference.parse(name)
-    if not (reference and given) or "/" not in reference.path or given.registry not in ("", CLUSTER_REGISTRY):
+    unqualified_reference = ImageReference.parse(name)
+    if (
+        not (reference and unqualified_reference)
+        or "/" not in reference.path
+        or unqualified_reference.registry not in ("", CLUSTER_REGISTRY)
+    ):
         raise ActionFailed("BadImageName", f"{name} is not a name in the cluster's registry: use STACK/NAME:TAG")
     return reference
 
@@ -160,7 +171,7 @@ def ignore_progress(_layer: str, _step: str, _done_bytes: int, _total_bytes: int
 
 
 def retry(action: Callable[[], T]) -> T:
-    """Call a function that is safe to repeat until it succeeds, or fails for a lasting reason."""
+    """Call an idempotent function until it succeeds, fails with a permanent error, or runs out of attempts."""
     attempt = 1
     while True:
         try:
@@ -171,20 +182,23 @@ def retry(action: Callable[[], T]) -> T:
 
 
 def _pause_or_raise(error: SwarmletError, attempt: int) -> None:
-    statuses = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE)
-    is_retried = is_transient_error(error) or (isinstance(error, ApiError) and error.problem.status in statuses)
+    """Sleep before the next attempt, or raise the error if it is permanent or this was the last attempt."""
+    retried_statuses = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE)
+    is_retried = is_transient_error(error) or (isinstance(error, ApiError) and error.problem.status in retried_statuses)
     if not is_retried or attempt >= ATTEMPTS_MAX:
         raise error
     time.sleep(BACKOFF.delay_s(attempt))
 
 
 def _send(client: ApiClient, request: ApiRequest) -> _Response:
+    """Send one request, and read its whole response."""
     request = request._replace(silence_s=max(request.silence_s or 0, SILENCE_S))
     with client.open(request) as (address, response):
         return _Response(address, response.status, response.headers, b"".join(read_chunks(request, address, response)))
 
 
-def _follow(method: str, upload: _Response, **query: QueryValue) -> ApiRequest:
+def _build_upload_request(method: str, upload: _Response, **query: QueryValue) -> ApiRequest:
+    """Build a request to the URL in the `Location` header of an upload's latest response."""
     location = urlsplit(upload.headers.get("Location", ""))
     return ApiRequest(method, location.path, {**dict(parse_qsl(location.query)), **query})
 
@@ -192,13 +206,14 @@ def _follow(method: str, upload: _Response, **query: QueryValue) -> ApiRequest:
 def _find_upload_offset(client: ApiClient, upload: _Response) -> int | None:
     """Return how many bytes of an interrupted upload its node has, or None if it cannot be resumed."""
     try:
-        status = _send(client.at(upload.address), _follow("GET", upload))
+        status = _send(client.at(upload.address), _build_upload_request("GET", upload))
     except SwarmletError:
         return None
-    last = int(status.headers.get("Range", "0-0").rpartition("-")[2])
-    return last + 1 if last else None  # "0-0" means no byte or one
+    # The header is `0-LAST`, with the inclusive offset of the last byte. `0-0` can mean no byte or one byte.
+    last_offset = int(status.headers.get("Range", "0-0").rpartition("-")[2])
+    return last_offset + 1 if last_offset else None
 
 
-def _patience_s(blob: Descriptor) -> float:
-    """Return how long a node may be silent while it copies a whole blob from or to another."""
+def _transfer_timeout_s(blob: Descriptor) -> float:
+    """Return how long a node may send nothing while it copies a whole blob from or to another node."""
     return SILENCE_S + blob.size_bytes / TRANSFER_BYTES_PER_S_MIN

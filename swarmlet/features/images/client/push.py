@@ -1,8 +1,9 @@
 """Pushing an image archive, sending only the layers that the registry lacks.
 
-An OCI layout is pushed unchanged, so its digests stay. `docker save` and `podman save` write no registry manifest and
-usually uncompressed layers. Their layers are compressed deterministically, unless a recent image of the stack has a
-layer with the same content (diff id). They get a Docker manifest, because Podman ignores HEALTHCHECK in OCI images.
+An OCI layout is pushed unchanged, which preserves its digests. `docker save` and `podman save` write no registry
+manifest and usually uncompressed layers. Those layers are compressed deterministically, unless a recent image of the
+stack has a layer with the same "diff id", the digest of the uncompressed content. Such images get a Docker manifest,
+because Podman ignores HEALTHCHECK in OCI images.
 """
 
 import gzip
@@ -54,6 +55,8 @@ R = TypeVar("R")
 
 
 class _KnownLayer(NamedTuple):
+    """A compressed layer that the registry already has, and a repository from which it can be mounted."""
+
     repository: str
     blob: Descriptor
 
@@ -67,6 +70,7 @@ def push_archive(client: ApiClient, path: Path, name: str, progress: Progress = 
         pusher = ArchivePusher(Repository(client, reference.repository), archive, progress)
         is_docker = needs_docker_listing(archive)
         images = archive.read_json(DOCKER_LISTING) if is_docker else archive.read_json(OCI_LISTING)["manifests"]
+        # An archive lists an image once for each of its names, so distinct images are counted.
         if len({image["Config" if is_docker else "digest"] for image in images}) != 1:
             raise ActionFailed("NotOneImage", f"the archive has {len(images)} images: use 'swarmlet image load'")
         if is_docker:
@@ -84,9 +88,10 @@ class ArchivePusher:
         self._archive = archive
         self._progress = progress
         self._sent: list[Descriptor] = []
+        """The blobs that were uploaded since the last call of `describe`."""
 
     def describe(self, image: str, manifest: Descriptor) -> PushResult:
-        """Return the outcome of the pushes since the last call."""
+        """Return the result of the pushes since the last call, and reset the count of sent bytes."""
         sent, self._sent = self._sent, []
         return PushResult(
             image=image,
@@ -102,7 +107,8 @@ class ArchivePusher:
         if Descriptor.of(manifest.media_type, content) != manifest or depth > INDEX_DEPTH_MAX:
             raise BadArchive(f"the manifest {manifest.digest} is damaged, or nested too deeply")
         fields = json.loads(content)
-        # Docker's containerd store saves an index with only the platforms that it has pulled.
+        # Docker's containerd store saves the whole index, but only the platforms that it has pulled. A pushed index
+        # must be complete, so the missing platforms are removed from it.
         if self._archive.has(DOCKER_LISTING):
             saved_children = _list_saved(self._archive, fields)
             if saved_children != fields.get("manifests", []):
@@ -129,16 +135,19 @@ class ArchivePusher:
         """Push an image, given its entry in the `manifest.json` of a Docker archive."""
         content = self._archive.read(image["Config"])
         diff_ids = json.loads(content)["rootfs"].get("diff_ids") or []
-        files = dict(zip(diff_ids, image["Layers"] or (), strict=True))
-        known = self._find_known_layers(tag)
-        pushed = _map_in_threads(lambda diff_id: self._push_layer(diff_id, files[diff_id], known.get(diff_id)), files)
-        return self.push_docker_manifest(content, dict(zip(files, pushed, strict=True)), tag)
+        file_by_diff_id = dict(zip(diff_ids, image["Layers"] or (), strict=True))
+        known_layers = self._find_known_layers(tag)
+        pushed_layers = _map_in_threads(
+            lambda diff_id: self._push_layer(diff_id, file_by_diff_id[diff_id], known_layers.get(diff_id)),
+            file_by_diff_id,
+        )
+        return self.push_docker_manifest(content, dict(zip(file_by_diff_id, pushed_layers, strict=True)), tag)
 
     def push_docker_manifest(self, content: bytes, layers: dict[str, Descriptor], tag: str) -> Descriptor:
         """Push an image's configuration and manifest, given the pushed layers by diff id."""
         config = Descriptor.of(DOCKER_CONFIG, content)
         diff_ids = json.loads(content)["rootfs"].get("diff_ids") or []
-        self._upload(config, io.BytesIO(content), "")
+        self._upload(config, io.BytesIO(content), label="")
         fields = {
             "schemaVersion": 2,
             "mediaType": DOCKER_MANIFEST,
@@ -153,11 +162,13 @@ class ArchivePusher:
     def _find_known_layers(self, tag: str) -> dict[str, _KnownLayer]:
         """Return the compressed layers of the stack's recent images, by diff id.
 
-        The image that the tag names now takes precedence, so that pushing it again gives the same digest.
+        The layers of the image that currently has the tag are preferred, so that pushing the same image again gives
+        the same digest.
         """
         client = self._repository.client
         name = self._repository.name
         images = retry(lambda: client.call(LIST_IMAGES, query=StackQuery(stack=owning_stack(name) or name)))
+        # Prefer this repository, then this tag, then the newest image.
         ranked_images = sorted(
             images, key=lambda image: (image.repository != name, image.tag != tag, -image.updated_at)
         )
@@ -175,19 +186,24 @@ class ArchivePusher:
             known_layers |= layers
         return known_layers
 
-    def _push_layer(self, diff_id: str, name: str, known: _KnownLayer | None) -> Descriptor:
+    def _push_layer(self, diff_id: str, file_name: str, known_layer: _KnownLayer | None) -> Descriptor:
+        """Push one layer file of a Docker archive, compressing it unless the registry has a known equivalent."""
         repository = self._repository
-        if known and (
-            repository.has_blob(known.blob.digest)
-            or (known.repository != repository.name and repository.mount_blob(known.blob.digest, known.repository))
+        if known_layer and (
+            repository.has_blob(known_layer.blob.digest)
+            or (
+                known_layer.repository != repository.name
+                and repository.mount_blob(known_layer.blob.digest, known_layer.repository)
+            )
         ):
-            self._progress(diff_id, "exists", known.blob.size_bytes, known.blob.size_bytes)
-            return known.blob
+            self._progress(diff_id, "exists", known_layer.blob.size_bytes, known_layer.blob.size_bytes)
+            return known_layer.blob
 
-        with self._archive.open(name) as source, tempfile.TemporaryFile(prefix="swarmlet-layer-") as compressed:
+        with self._archive.open(file_name) as source, tempfile.TemporaryFile(prefix="swarmlet-layer-") as compressed:
             is_compressed = source.read(len(GZIP_MAGIC)) == GZIP_MAGIC
+            # `_compress` returns the digest of the uncompressed content, which must be the diff id.
             if not is_compressed and _compress(source, compressed, partial(self._progress, diff_id)) != diff_id:
-                raise BadArchive(f"the layer {name} is damaged, or compressed with something other than gzip")
+                raise BadArchive(f"the layer {file_name} is damaged, or compressed with something other than gzip")
 
             file = source if is_compressed else compressed
             hasher = hashlib.sha256()
@@ -198,6 +214,7 @@ class ArchivePusher:
         return blob
 
     def _upload(self, blob: Descriptor, file: IO[bytes], label: str) -> None:
+        """Upload a blob unless the repository has it. Progress is reported under `label`, unless that is empty."""
         report = partial(self._progress if label else ignore_progress, label)
         if self._repository.has_blob(blob.digest):
             report("exists", blob.size_bytes, blob.size_bytes)
@@ -208,17 +225,24 @@ class ArchivePusher:
 
 
 def needs_docker_listing(archive: ImageArchive) -> bool:
-    """Return whether to read an archive by Docker's listing, which has only one platform of each image."""
+    """Return whether to read an archive through Docker's `manifest.json` rather than OCI's `index.json`.
+
+    If the archive has both, Docker's listing is used unless an image has several platforms, because that listing has
+    only one platform of each image.
+    """
     if not (archive.has(DOCKER_LISTING) and archive.has(OCI_LISTING)):
         return archive.has(DOCKER_LISTING)
     for entry in _list_saved(archive, archive.read_json(OCI_LISTING)):
         children = _list_saved(archive, archive.read_json(blob_path(entry["digest"])))
-        if sum(child.get("platform", {}).get("os") != "unknown" for child in children) > 1:  # else an attestation
+        # BuildKit's attestations have the OS "unknown", and are not platforms.
+        platform_count = sum(child.get("platform", {}).get("os") != "unknown" for child in children)
+        if platform_count > 1:
             return False
     return True
 
 
 def _list_saved(archive: ImageArchive, index: dict[str, Any]) -> list[Any]:
+    """Return the entries of an index whose manifests are in the archive."""
     return [child for child in index.get("manifests") or () if archive.has(blob_path(child["digest"]))]
 
 
@@ -242,7 +266,7 @@ def _read_layers(repository: Repository, digest: str) -> dict[str, _KnownLayer]:
 
 
 def _compress(source: IO[bytes], target: IO[bytes], progress: Callable[[str, int, int], None]) -> str:
-    """Compress a file, with no name or time in the result, and return the digest of its content."""
+    """Gzip a file reproducibly, without a name or a time, and return the digest of the uncompressed content."""
     hasher = hashlib.sha256()
     total_bytes = source.seek(0, io.SEEK_END)
     with gzip.GzipFile("", "wb", COMPRESSION_LEVEL, target, mtime=0) as compressor:
@@ -259,6 +283,7 @@ def _read_from_start(file: IO[bytes]) -> Iterator[bytes]:
 
 
 def _map_in_threads(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    """Apply a function to items in parallel, keeping their order. An error cancels the calls that have not begun."""
     pool = ThreadPoolExecutor(THREADS)
     try:
         return list(pool.map(function, items))

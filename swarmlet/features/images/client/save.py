@@ -1,4 +1,4 @@
-"""Saving images to an OCI archive, and loading an archive, with unchanged digests and attached artifacts.
+"""Save the cluster's images to an OCI archive and load an archive, preserving digests and attached signatures.
 
 The archive's index has an entry for each image and each attached artifact, with its full name in an annotation. An
 upstream index is saved with only the platforms that the cluster has fetched.
@@ -21,43 +21,56 @@ from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
 from swarmlet.model.images import LOAD_REPOSITORY, is_pushed
 
 NAME_ANNOTATIONS = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
+"""The annotations that hold an image's name in the archive's index: containerd's, and the OCI standard's."""
 
 
 def save_archive(
     client: ApiClient, images: Sequence[ImageDetails], output: IO[bytes], progress: Progress = ignore_progress
 ) -> None:
-    """Write images, as `client.images.get` returns them, as a tar stream. Raises `SwarmletError`."""
-    entries: dict[str, Descriptor] = {}
+    """Write images, as the image details endpoint describes them, as a tar stream. Raises `SwarmletError`."""
+    # An OCI layout begins with a version marker and an index that names each image.
+    manifests_by_name: dict[str, Descriptor] = {}
     for image in images:
-        entries.update(_list_entries(image))
-    listed = [part.as_json() | {"annotations": dict.fromkeys(NAME_ANNOTATIONS, name)} for name, part in entries.items()]
-    index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": listed}
-    for name, fields in (("oci-layout", {"imageLayoutVersion": "1.0.0"}), (OCI_LISTING, index)):
-        content = json.dumps(fields).encode()
-        _write_member(output, name, len(content), [content])
+        manifests_by_name.update(_list_index_entries(image))
+    index_entries = [
+        manifest.as_json() | {"annotations": dict.fromkeys(NAME_ANNOTATIONS, name)}
+        for name, manifest in manifests_by_name.items()
+    ]
+    index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": index_entries}
+    for file_name, document in (("oci-layout", {"imageLayoutVersion": "1.0.0"}), (OCI_LISTING, index)):
+        content = json.dumps(document).encode()
+        _write_member(output, file_name, len(content), [content])
 
-    # Images may share files, each of which is written once. Only layers show their progress.
-    files = {}
-    layers: set[str] = set()
+    # Collect the configurations, layers and manifests by digest, so that a blob that images share is written once.
+    downloads: dict[str, tuple[Repository, Descriptor]] = {}
+    layer_digests: set[str] = set()
     for image in images:
-        sizes = {}
-        for part in image.manifests:
-            sizes.update({blob.digest: blob.size_bytes for blob in part.blobs})
-            layers.update(layer.digest for layer in part.blobs[1:])
-        for part in image.manifests:
-            sizes[part.digest] = part.size_bytes
-        for digest, size_bytes in sizes.items():
-            files[digest] = Repository(client, image.repository), Descriptor("", digest, size_bytes)
+        size_by_digest = {}
+        for manifest in image.manifests:
+            size_by_digest.update({blob.digest: blob.size_bytes for blob in manifest.blobs})
+            layer_digests.update(layer.digest for layer in manifest.blobs[1:])  # the first blob is the configuration
+        for manifest in image.manifests:
+            size_by_digest[manifest.digest] = manifest.size_bytes
+        for digest, size_bytes in size_by_digest.items():
+            descriptor = Descriptor(media_type="", digest=digest, size_bytes=size_bytes)
+            downloads[digest] = Repository(client, image.repository), descriptor
 
-    for digest, (repository, blob) in files.items():
-        chunks = _read_with_progress(repository, blob, progress if digest in layers else ignore_progress)
+    # Stream each blob from the registry into the archive. Progress is shown only for layers.
+    for digest, (repository, blob) in downloads.items():
+        chunks = _read_with_progress(repository, blob, progress if digest in layer_digests else ignore_progress)
         _write_member(output, blob_path(digest), blob.size_bytes, chunks)
     output.write(bytes(2 * tarfile.BLOCKSIZE))  # the end-of-archive marker
 
 
 def load_archive(client: ApiClient, path: Path, progress: Progress = ignore_progress) -> list[PushResult]:
-    """Store every image of an archive under the name that it has there. Raises `SwarmletError`."""
+    """Store every image of an archive under the name that it has in the archive. Raises `SwarmletError`.
+
+    An image of the cluster's own registry is pushed as usual. Clients cannot push under an upstream name, such as
+    `docker.io/library/nginx`. The blobs of such an image go to a staging repository, and an API call then records the
+    image under its name.
+    """
     with open_archive(path) as archive:
+        # List each image name with its entry in the archive's listing.
         entries: list[tuple[str, Any]] = []
         is_docker = needs_docker_listing(archive)
         if is_docker:
@@ -75,30 +88,39 @@ def load_archive(client: ApiClient, path: Path, progress: Progress = ignore_prog
             is_cluster_image = is_pushed(reference.repository)
             repository = Repository(client, reference.repository if is_cluster_image else LOAD_REPOSITORY)
             pusher = ArchivePusher(repository, archive, progress)
+            # `manifests` begins with the image's top-level manifest or index.
             if is_docker:
                 manifests = [pusher.push_docker_image(entry, tag if is_cluster_image else "")]
             elif is_cluster_image:
                 manifests = [pusher.push_manifest(Descriptor.parse(entry), tag)]
             else:
-                # As plain blobs, because a pushed index must have all its platforms.
-                manifests, blobs = _list_parts(archive, Descriptor.parse(entry))
+                # An upstream index may lack some platforms, which the registry refuses in a pushed index. So the
+                # manifests are uploaded as plain blobs.
+                manifests, blobs = _list_manifests_and_blobs(archive, Descriptor.parse(entry))
                 pusher.push_blobs([*blobs, *manifests])
             if not is_cluster_image:
                 _record_loaded(client, reference, manifests)
-            results.append(pusher.describe(reference.pinned_to(manifests[0].digest), manifests[0]))
+            top_manifest = manifests[0]
+            results.append(pusher.describe(reference.pinned_to(top_manifest.digest), top_manifest))
     return results
 
 
-def _list_entries(image: ImageDetails) -> Iterator[tuple[str, Descriptor]]:
-    children: set[str] = set()
-    for part in image.manifests:
-        children.update(part.children)
+def _list_index_entries(image: ImageDetails) -> Iterator[tuple[str, Descriptor]]:
+    """Yield the name and descriptor of an image and of each attached artifact, for the archive's index."""
+    # The children of an index need no entry, because they are reached through that index.
+    child_digests: set[str] = set()
+    for manifest in image.manifests:
+        child_digests.update(manifest.children)
 
-    for part in image.manifests:
-        names = [image.name] if part.digest == image.digest else [f"{image.repository}:{tag}" for tag in part.tags]
-        if part.digest not in children:
-            for name in names or [f"{image.repository}@{part.digest}"]:
-                yield name, Descriptor(part.media_type, part.digest, part.size_bytes)
+    for manifest in image.manifests:
+        if manifest.digest in child_digests:
+            continue
+        if manifest.digest == image.digest:
+            names = [image.name]
+        else:  # an attached artifact is named by its tags, or else by its digest
+            names = [f"{image.repository}:{tag}" for tag in manifest.tags] or [f"{image.repository}@{manifest.digest}"]
+        for name in names:
+            yield name, Descriptor(manifest.media_type, manifest.digest, manifest.size_bytes)
 
 
 def _read_with_progress(repository: Repository, blob: Descriptor, progress: Progress) -> Iterator[bytes]:
@@ -111,6 +133,7 @@ def _read_with_progress(repository: Repository, blob: Descriptor, progress: Prog
 
 
 def _write_member(output: IO[bytes], name: str, size_bytes: int, chunks: Iterable[bytes]) -> None:
+    """Write one file of a tar stream: its header, its content, and the padding up to a whole block."""
     member = tarfile.TarInfo(name)
     member.size = size_bytes
     output.write(member.tobuf())
@@ -119,7 +142,7 @@ def _write_member(output: IO[bytes], name: str, size_bytes: int, chunks: Iterabl
 
 
 def _name_of(entry: dict[str, Any]) -> str:
-    """Return the image name of an index entry. Some tools record only a tag, which is no name."""
+    """Return the image name of an index entry, or "". Some tools record only a tag there, which has no slash."""
     annotations = entry.get("annotations") or {}
     for key in NAME_ANNOTATIONS:
         name: str = annotations.get(key, "")
@@ -129,6 +152,7 @@ def _name_of(entry: dict[str, Any]) -> str:
 
 
 def _parse_archived_name(name: str) -> ImageReference:
+    """Parse an image's name in an archive. Raises `ActionFailed` unless it names an image in a registry."""
     reference = ImageReference.parse(name)
     if reference and not reference.registry:  # Docker omits its default registry
         reference = ImageReference.parse(f"{DOCKER_HUB}/{name}")
@@ -138,8 +162,8 @@ def _parse_archived_name(name: str) -> ImageReference:
     return reference
 
 
-def _list_parts(archive: ImageArchive, root: Descriptor) -> tuple[list[Descriptor], list[Descriptor]]:
-    """Return the manifests of an image that an OCI layout has, beginning with its own, and their blobs."""
+def _list_manifests_and_blobs(archive: ImageArchive, root: Descriptor) -> tuple[list[Descriptor], list[Descriptor]]:
+    """Return `root` and its descendant manifests that are in the archive, and their configurations and layers."""
     manifests = [root]
     blobs = []
     # The list grows during the loop, which makes this a breadth-first walk.
@@ -152,6 +176,7 @@ def _list_parts(archive: ImageArchive, root: Descriptor) -> tuple[list[Descripto
 
 
 def _record_loaded(client: ApiClient, reference: ImageReference, manifests: Sequence[Descriptor]) -> None:
+    """Ask the cluster to record uploaded manifests under an upstream image name, and to tag the first of them."""
     request = ImageLoadRequest(
         repository=reference.repository,
         manifests={manifest.digest: manifest.media_type for manifest in manifests},

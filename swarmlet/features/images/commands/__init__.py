@@ -83,7 +83,7 @@ def pull(
     progress = ProgressPrinter()
     request = build_validated_request(ImagePullRequest, name=image, nodes=nodes or [])
     for reply in poll_until_timeout(lambda: client.call(PULL_IMAGE, body=request), None, progress):
-        request.name = reply.image  # the tag may move meanwhile
+        request.name = reply.image  # pinned to a digest, in case the tag moves between the requests
         for warning in reply.warnings:
             print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
         if not reply.pending_bytes:

@@ -25,12 +25,13 @@ def with_built_images(
     client: ApiClient, stack: str, given: ComposeInputs, *, is_dry_run: bool, is_remote: bool = False
 ) -> ComposeInputs:
     """Build the images whose sources have changed, and return the inputs with the digests of all built images."""
-    texts = [source.text for source in given.sources]
-    texts += given.files.values()
-    if not any("build" in text for text in texts):
-        return given  # saves a parse
+    # A stack without the word "build" in any file has nothing to build, and need not be parsed.
+    file_contents = [source.text for source in given.sources]
+    file_contents += given.files.values()
+    if not any("build" in text for text in file_contents):
+        return given
     parsed = check_stack(stack, given)
-    if parsed.errors or not parsed.builds:  # the agent reports the errors
+    if parsed.errors or not parsed.builds:  # the agent reports the errors when it receives the stack
         return replace(given, built=dict.fromkeys(parsed.builds, UNBUILT_DIGEST))
     parse_stack(stack, given)  # reports missing secrets and files now, not after minutes of building
     from swarmlet.features.images.commands.building import StackBuilder

@@ -44,6 +44,7 @@ from swarmlet.model.service.placement import split_platform
 
 SOURCE_TAG_PREFIX = "source-"
 SOURCE_TAG_DIGITS = 24
+"""The length of the source fingerprint in a tag."""
 # Older Podman services kill a step if the thread that started it ends (containers/podman#17918).
 KILLED_BY_PODMAN = "while running runtime: signal: killed"
 KILLED_RETRIES_MAX = 2
@@ -68,232 +69,284 @@ class StackBuilder:
         self._is_remote = is_remote
         self._is_dry_run = is_dry_run
         self._folder = Path(given.folder)
-        self._builds = parsed.all_builds
+        self._specs = parsed.all_builds
+        """The Compose `build` section of each service."""
         self._variables = load_variables(self._folder, {**fetch_stored_variables(client, parsed.name), **os.environ})
-        self._forced: set[str] = set()
+        self._forced_services: set[str] = set()
+        """The services that are built even if their sources are unchanged."""
         self._digests: dict[str, str] = {}
-        """By service. It is empty while the service's base images are being updated."""
+        """The image digest of each service. "" marks a service that is in progress, which reveals a cycle of bases."""
         self._contexts: dict[str, BuildContext] = {}
-        """By `service:NAME` or directory."""
-        self._local_names: dict[tuple[BuildContext, str], str] = {}
+        """The build contexts that have been read, by source: `service:NAME` or a directory."""
+        self._local_images: dict[tuple[BuildContext, str], str] = {}
+        """The local engine's name for each image that it has built, by build context and platform."""
         self.cleanup = ExitStack()
-        """To be closed after the last build."""
+        """The caller closes this after the last build, which removes the local engine's temporary tags."""
 
     def force(self, service: str, spec: BuildSpec) -> None:
-        """Make `update` build a service's image in this way, even if its sources are unchanged."""
-        self._builds[service] = spec
-        self._forced.add(service)
+        """Make `update` build a service's image from `spec`, even if its sources are unchanged."""
+        self._specs[service] = spec
+        self._forced_services.add(service)
 
     def update(self, service: str) -> str:
-        """Return the digest of a service's image, and build it, after its base images, if its sources have changed.
+        """Return the digest of a service's image. If its sources have changed, first build its bases and the image.
 
         A dry run returns `UNBUILT_DIGEST` instead of building.
         """
         if service not in self._digests:
             self._digests[service] = ""
             with _name_service_in_errors(service):
-                self._digests[service] = self._update(service)
+                self._digests[service] = self._reuse_or_build(service)
         if not self._digests[service]:
             raise ActionFailed("BuildFailed", f"its base images lead back to {service}: remove one of the references")
         return self._digests[service]
 
-    def _update(self, service: str) -> str:
-        spec = self._builds[service]
+    def _reuse_or_build(self, service: str) -> str:
+        """Return the digest of the cluster's image for a service's current sources, building what is missing."""
+        spec = self._specs[service]
         context = self._read_context(spec, SERVICE_CONTEXT + service)
-        platforms = spec.platforms or self._status.platforms
-        # Rendering visits each base image, which updates it and adds it to the fingerprint.
+        platforms = spec.platforms or self._cluster_status.platforms
+        # The fingerprint of the sources includes the base images. Rendering the Dockerfile calls the callback for each
+        # base image, which builds it if necessary. The rendered text is not needed here.
         for platform in platforms:
-            context.render_dockerfile(Platforms(platform, platform), partial(self._update_base, context))
+            context.render_dockerfile(Platforms(platform, platform), partial(self._add_base_to_fingerprint, context))
 
-        is_forced = service in self._forced or spec.no_cache or spec.pull
-        existing = None if is_forced else self._list_tags(spec).get(_source_tag(context))
-        built_platforms = {split_platform(platform) for platform in existing.platforms} if existing else set()
-        # Explicit platforms are part of the fingerprint. The cluster's can grow, or were left out last time.
+        # An earlier build of the same sources has a tag that contains their fingerprint.
+        is_forced = service in self._forced_services or spec.no_cache or spec.pull
+        earlier_build = None if is_forced else self._list_tags(spec).get(_source_tag(context))
+        built_platforms = {split_platform(platform) for platform in earlier_build.platforms} if earlier_build else set()
+        # That build may lack platforms: the cluster may have gained a node of another architecture, or a platform could
+        # not be built last time.
         missing_platforms = [platform for platform in platforms if split_platform(platform) not in built_platforms]
-        if existing and not missing_platforms:
-            self._show(service, f"the sources are unchanged, using {shorten_digest(existing.digest)}", is_done=True)
-            return existing.digest
+        if earlier_build and not missing_platforms:
+            self._show_status(
+                service, f"the sources are unchanged, using {shorten_digest(earlier_build.digest)}", is_done=True
+            )
+            return earlier_build.digest
         if self._is_dry_run:
             return UNBUILT_DIGEST
         if not platforms:
             raise ActionFailed("BuildFailed", "no node has reported its platform yet: try again")
 
-        parts = self._client.call(GET_IMAGE, query=ImageQuery(name=existing.name)).manifests if existing else []
-        existing_manifests = {
-            part.platform: Descriptor(part.media_type, part.digest, part.size_bytes) for part in parts if part.platform
-        }
-        return self._build(
-            service, context, missing_platforms, existing_manifests, is_usable=len(missing_platforms) < len(platforms)
+        # Build only the missing platforms, and keep the earlier build's manifests for the others.
+        earlier_manifests = {}
+        if earlier_build:
+            for manifest in self._client.call(GET_IMAGE, query=ImageQuery(name=earlier_build.name)).manifests:
+                if manifest.platform:
+                    descriptor = Descriptor(manifest.media_type, manifest.digest, manifest.size_bytes)
+                    earlier_manifests[manifest.platform] = descriptor
+        has_usable_platform = len(missing_platforms) < len(platforms)
+        return self._build_and_tag(
+            service, context, missing_platforms, earlier_manifests, has_usable_platform=has_usable_platform
         )
 
-    def _update_base(self, context: BuildContext, name: str, _platform: str) -> str:
-        source = self._find_source(context.spec, name)
+    def _add_base_to_fingerprint(self, context: BuildContext, name: str, _platform: str) -> str:
+        """Record the identity of a base image in a build context, and return the image's name unchanged.
+
+        The identity of another service's image is its digest, so that service is built first.
+        """
+        source = self._resolve_image_source(context.spec, name)
         if source.startswith(SERVICE_CONTEXT):
             context.bases[name] = self.update(source.removeprefix(SERVICE_CONTEXT))
         elif source.startswith(IMAGE_CONTEXT):
             context.bases[name] = source
-        else:
+        else:  # a directory
             context.bases[name] = self._read_context(context.spec, source).fingerprint()
         return name
 
-    def _find_source(self, spec: BuildSpec, name: str) -> str:
-        """Return what a name in a Dockerfile stands for, in the syntax of an additional context."""
-        contexts = {qualify_as_docker(key): source for key, source in spec.contexts.items()}
-        source = contexts.get(qualify_as_docker(name), IMAGE_CONTEXT + name)
-        if source.startswith(SERVICE_CONTEXT) and source.removeprefix(SERVICE_CONTEXT) not in self._builds:
-            raise ActionFailed("BuildFailed", f"{source} has no 'build': choose from {', '.join(self._builds)}")
+    def _resolve_image_source(self, spec: BuildSpec, name: str) -> str:
+        """Return the source of an image that a Dockerfile names in `FROM` or `--from`.
+
+        The result has the syntax of Compose's `additional_contexts`: `service:NAME` for the image of another service,
+        `docker-image://NAME` for an image in a registry, or else the path of a directory.
+        """
+        # An additional context of the same name overrides the image.
+        additional_contexts = {qualify_as_docker(key): source for key, source in spec.contexts.items()}
+        source = additional_contexts.get(qualify_as_docker(name), IMAGE_CONTEXT + name)
+        if source.startswith(SERVICE_CONTEXT) and source.removeprefix(SERVICE_CONTEXT) not in self._specs:
+            raise ActionFailed("BuildFailed", f"{source} has no 'build': choose from {', '.join(self._specs)}")
+
+        # An image that a service of this stack builds means that service. The exception is the building service's own
+        # image name: with `image: nginx` and `FROM nginx`, the base is the registry's nginx.
         image = qualify_as_docker(source.removeprefix(IMAGE_CONTEXT))
-        # A service that extends the image whose name it takes means the original.
         if source.startswith(IMAGE_CONTEXT) and image != spec.image:
-            for service, other in self._builds.items():
-                if image in (other.image, f"{other.repository}:{BUILT_TAG}"):
+            for service, service_spec in self._specs.items():
+                if image in (service_spec.image, f"{service_spec.repository}:{BUILT_TAG}"):
                     return SERVICE_CONTEXT + service
         return source
 
-    def _read_context(self, user: BuildSpec, source: str) -> BuildContext:
-        """Return the inputs of a service's build, or of an image that holds a directory for the build `user`."""
-        if source not in self._contexts:
-            spec = BuildSpec(f"{user.repository}-context", source, dockerfile_inline="FROM scratch\nCOPY . /")
-            if source.startswith(SERVICE_CONTEXT):
-                spec = self._builds[source.removeprefix(SERVICE_CONTEXT)]
+    def _read_context(self, parent_spec: BuildSpec, source: str) -> BuildContext:
+        """Return the cached build context for a source, which is `service:NAME` or a directory.
 
-            # The files of all services' build secrets stay out of every context.
-            secrets = list(chain.from_iterable(build.secrets.values() for build in self._builds.values()))
-            private_files = [self._folder / Path(secret.file).expanduser() for secret in secrets if secret.file]
+        A directory is an additional context of the build `parent_spec`. It is built as an image that has only the
+        directory's files, so that the parent can use it like any base image.
+        """
+        if source not in self._contexts:
+            if source.startswith(SERVICE_CONTEXT):
+                spec = self._specs[source.removeprefix(SERVICE_CONTEXT)]
+            else:
+                repository = f"{parent_spec.repository}-context"
+                spec = BuildSpec(repository, context=source, dockerfile_inline="FROM scratch\nCOPY . /")
+
+            # No context may contain a build secret of any service. That includes `.env` if it defines one.
+            secrets = list(chain.from_iterable(build.secrets.values() for build in self._specs.values()))
+            secret_files = [self._folder / Path(secret.file).expanduser() for secret in secrets if secret.file]
             if any(secret.variable in load_variables(self._folder, {}) for secret in secrets):
-                private_files.append(self._folder / ".env")
-            self._contexts[source] = BuildContext(spec, self._folder, self._variables, private_files)
+                secret_files.append(self._folder / ".env")
+            self._contexts[source] = BuildContext(spec, self._folder, self._variables, secret_files)
         return self._contexts[source]
 
-    def _build(
+    def _build_and_tag(
         self,
         service: str,
         context: BuildContext,
         platforms: list[str],
         manifests: dict[str, Descriptor],
         *,
-        is_usable: bool,
+        has_usable_platform: bool,
     ) -> str:
-        """Add platforms to `manifests` and tag the result. `is_usable` means that a node can run it already."""
-        started = time.monotonic()
+        """Build and push a service's image for some platforms, tag the result, and return its digest.
+
+        `manifests` has the platforms of an earlier build, and receives the new ones. `has_usable_platform` tells
+        whether the earlier build already runs on some node.
+        """
+        started_at = time.monotonic()
         repository = Repository(self._client, context.spec.repository)
         self._warn_of_dot_env(service, context)
 
-        # A platform that cannot be built is left out, unless the service names its platforms.
-        left_out = {}
+        # An unavailable platform is only a warning, unless the service lists its platforms explicitly or the image
+        # would run on no node at all.
+        failed_platforms = {}
         for platform in platforms:
             try:
                 manifests[platform] = self._build_platform(service, context, platform, repository)
-                is_usable = True
+                has_usable_platform = True
             except ActionFailed as error:
                 if error.kind != PLATFORM_UNAVAILABLE or context.spec.platforms:
                     raise
-                left_out[platform] = error
-        for platform, cause in left_out.items():
-            if not is_usable:
+                failed_platforms[platform] = error
+        for platform, cause in failed_platforms.items():
+            if not has_usable_platform:
                 raise cause
-            _report(f"warning: {service} cannot run on the nodes with {platform}, because {cause}")
+            _print_line(f"warning: {service} cannot run on the nodes with {platform}, because {cause}")
 
         manifest, content = combine_platforms(repository, manifests)
+        # If a file changed during the build, the fingerprint does not describe the image and must not become its tag.
         tags = [BUILT_TAG, _source_tag(context)] if context.is_unchanged else [BUILT_TAG]
         for tag in tags:
             repository.put_manifest(manifest, content, tag)
 
-        # Older builds then last only as long as a revision uses them.
+        # Remove the fingerprint tags of older builds, so that their images are collected once no revision uses them.
         for tag in self._list_tags(context.spec):
             if tag.startswith(SOURCE_TAG_PREFIX) and tag not in tags:
                 with suppress(ApiError):  # the next build tries again
                     repository.delete_tag(tag)
 
-        outcome = "still using" if len(left_out) == len(platforms) else "built and pushed"
-        took_s = time.monotonic() - started
-        self._show(service, f"{outcome} {shorten_digest(manifest.digest)} in {took_s:.1f} s", is_done=True)
+        outcome = "still using" if len(failed_platforms) == len(platforms) else "built and pushed"
+        took_s = time.monotonic() - started_at
+        self._show_status(service, f"{outcome} {shorten_digest(manifest.digest)} in {took_s:.1f} s", is_done=True)
         return manifest.digest
 
     def _build_platform(self, service: str, context: BuildContext, platform: str, repository: Repository) -> Descriptor:
-        engine = self._engine
-        causes = list[ActionFailed]()
-        native, node = (engine.platform, "") if engine else self._choose_node(platform)
-        platforms = Platforms(platform, native)
+        """Build and push a service's image for one platform, with the local engine or else on a node."""
+        engine = self._local_engine
+        # Engines explain some failures only in their output. The last recognized cause replaces the generic error.
+        recognized_causes = list[ActionFailed]()
+        native_platform, node = (engine.platform, "") if engine else self._choose_node(platform)
+        platforms = Platforms(platform, native_platform)
 
         def show(line: str) -> None:
-            _report(f"{service} | {line.expandtabs()}")
+            _print_line(f"{service} | {line.expandtabs()}")
             if cause := explain_output(line, platforms):
-                causes.append(cause)
+                recognized_causes.append(cause)
 
-        self._show(service, f"building for {platform} " + (f"with {engine.name}" if engine else f"on {node}"))
+        self._show_status(service, f"building for {platform} " + (f"with {engine.name}" if engine else f"on {node}"))
         try:
             if engine is None:
-                return push_node_image(
-                    repository, self._build_on_node(context, platforms, node, show), context, platform
-                )
+                node_image = self._build_on_node(context, platforms, node, show)
+                return push_node_image(repository, node_image, context, platform)
             image = self._build_locally(engine, context, platform, show)
         except ActionFailed as error:
-            raise (causes[-1] if causes else error) from None
-        with engine.save(image, show) as archive, self._show_push(service) as progress:
+            raise (recognized_causes[-1] if recognized_causes else error) from None
+        with engine.save(image, show) as archive, self._show_push_progress(service) as progress:
             return push_built_image(repository, archive, context, platform, progress)
 
     def _build_locally(self, engine: LocalEngine, context: BuildContext, platform: str, show: Show) -> str:
-        """Return an image's name in the engine. It gets other services' images by building them, or from its cache."""
+        """Build an image and its base images with the local engine, and return the image's name in that engine."""
 
-        def replace(name: str, base_platform: str) -> str:
-            source = self._find_source(context.spec, name)
+        def prepare_base(name: str, base_platform: str) -> str:
+            """Make a base image available in the engine, and return the name that the Dockerfile must use for it."""
+            source = self._resolve_image_source(context.spec, name)
             if source.startswith(IMAGE_CONTEXT):
                 image = source.removeprefix(IMAGE_CONTEXT)
                 return engine.prepare_base(image, base_platform, show, checks_for_newer=context.spec.pull)
+            # Another service's image, or a directory, is built first. The engine's cache makes a repetition cheap.
             base = self._read_context(context.spec, source)
             image = self._build_locally(engine, base, base_platform, show)
             context.is_unchanged &= base.is_unchanged
             return image
 
-        if (context, platform) not in self._local_names:
+        if (context, platform) not in self._local_images:
             platforms = Platforms(platform, engine.platform)
-            mask = context.redactor().redact
-            dockerfile = context.render_dockerfile(platforms, replace, is_podman=engine.is_podman)
-            image = engine.build(context, dockerfile, platform, lambda line: show(mask(line)))
-            self._local_names[context, platform] = image
-        return self._local_names[context, platform]
+            redact = context.redactor().redact
+            dockerfile = context.render_dockerfile(platforms, prepare_base, is_podman=engine.is_podman)
+            image = engine.build(context, dockerfile, platform, lambda line: show(redact(line)))
+            self._local_images[context, platform] = image
+        return self._local_images[context, platform]
 
     def _build_on_node(
         self, context: BuildContext, platforms: Platforms, node: str, show: Show, *, is_stored: bool = True
     ) -> BuiltImage:
-        images = list[str]()
-        mask = context.redactor().redact
+        """Build an image with a node's Podman. With `is_stored`, the node also stores the layers in the registry."""
+        images_to_pull = list[str]()
+        redact = context.redactor().redact
 
-        def replace(name: str, platform: str) -> str:
-            source = self._find_source(context.spec, name)
+        def prepare_base(name: str, platform: str) -> str:
+            """Return the name under which the node finds a base image, and note the images that it must pull."""
+            source = self._resolve_image_source(context.spec, name)
             if not source.startswith((IMAGE_CONTEXT, SERVICE_CONTEXT)):
+                # A directory is built as a helper image, which stays in the node's Podman.
                 directory = self._read_context(context.spec, source)
                 built = self._build_on_node(directory, platforms, node, show, is_stored=False)
                 context.is_unchanged &= directory.is_unchanged
                 return built.id
+
+            # Any other base image is pulled by the node, which can pull only for its own platform.
             if split_platform(platform) != split_platform(platforms.native):
                 problem = f"{node} cannot pull {name} for {platform}, and no voter has that architecture"
                 raise ActionFailed(PLATFORM_UNAVAILABLE, f"{problem}: add one, or build on your machine")
             image = source.removeprefix(IMAGE_CONTEXT)
             if source.startswith(SERVICE_CONTEXT):
                 service = source.removeprefix(SERVICE_CONTEXT)
-                image = f"{self._builds[service].repository}@{self.update(service)}"
-            images.append(image if ":" in image else f"{image}:latest")  # so that it is never a stage's name
-            return images[-1]
+                image = f"{self._specs[service].repository}@{self.update(service)}"
+            # With a tag or a digest, the name cannot be mistaken for a stage of the Dockerfile.
+            images_to_pull.append(image if ":" in image else f"{image}:latest")
+            return images_to_pull[-1]
 
-        dockerfile = context.render_dockerfile(platforms, replace, is_podman=True)
-        options = {"node": node, "platform": platforms.target, "images": sorted(set(images)), "is_stored": is_stored}
+        dockerfile = context.render_dockerfile(platforms, prepare_base, is_podman=True)
+        options = {
+            "node": node,
+            "platform": platforms.target,
+            "images": sorted(set(images_to_pull)),
+            "is_stored": is_stored,
+        }
         return _retry_if_killed(
-            lambda watch: build_on_node(self._client, context, dockerfile, watch, **options),
-            lambda line: show(mask(line)),
+            lambda show_line: build_on_node(self._client, context, dockerfile, show_line, **options),
+            lambda line: show(redact(line)),
         )
 
     def _choose_node(self, platform: str) -> tuple[str, str]:
         """Return the platform and the name of the node that builds for a platform, natively if possible."""
-        if not (builders := sorted(self._status.builders.items())):
+        if not (builders := sorted(self._cluster_status.builders.items())):
             raise ActionFailed("BuildFailed", "no voter has Podman: use Docker or Podman on your machine")
+        # Each builder is a platform and a node name. `min` returns the first native one, or else the first of all.
         return min(builders, key=lambda builder: split_platform(builder[0]) != split_platform(platform))
 
     @contextmanager
-    def _show_push(self, service: str) -> Iterator[Progress]:
-        self._show(service, "pushing")
-        layers: dict[str, tuple[int, int]] = {}
+    def _show_push_progress(self, service: str) -> Iterator[Progress]:
+        """Yield the progress callback for a push: it updates the service's live row, or else reports each layer."""
+        self._show_status(service, "pushing")
+        layers: dict[str, tuple[int, int]] = {}  # the sent and the total bytes of each layer
 
         def update(layer: str, _step: str, done_bytes: int, total_bytes: int) -> None:
             layers[layer] = done_bytes, total_bytes
@@ -303,38 +356,44 @@ class StackBuilder:
         with nullcontext(update) if self._progress.is_live else show_layer_progress() as progress:
             yield progress
 
-    def _show(self, service: str, status: str, *, is_done: bool = False) -> None:
+    def _show_status(self, service: str, status: str, *, is_done: bool = False) -> None:
+        """Show a service's status in its row of the live display, or else as a line on standard error."""
         HEARTBEAT.status = f"{service}: {status}"
         if self._progress.is_live:
             self._progress.update_row(service, status, is_done=is_done)
         else:
-            _report(f"{service}: {status}")
+            _print_line(f"{service}: {status}")
 
     def _warn_of_dot_env(self, service: str, context: BuildContext) -> None:
+        """Warn if `.env` is in the build context and has the value of a build argument, which may be a secret."""
         values = {value for value in context.args.values() if len(value) >= MASKED_CHARS_MIN}
         if context.contains(self._folder / ".env") and values & set(load_variables(self._folder, {}).values()):
-            _report(f"warning: {service}: .env holds a build argument and may be copied: add it to .dockerignore")
+            _print_line(f"warning: {service}: .env holds a build argument and may be copied: add it to .dockerignore")
 
     @cached_property
-    def _engine(self) -> LocalEngine | None:
+    def _local_engine(self) -> LocalEngine | None:
+        """The Docker or Podman on this machine, or None if images are built on a node."""
         engine = None if self._is_remote else find_local_engine()
         return engine and self.cleanup.enter_context(closing(engine))
 
     @cached_property
-    def _status(self) -> StatusView:
+    def _cluster_status(self) -> StatusView:
         return self._client.call(GET_STATUS)
 
     def _list_tags(self, spec: BuildSpec) -> Mapping[str, ImageView]:
+        """Return the cluster's images in a build's repository, by tag."""
         images = self._client.latest.call(LIST_IMAGES, query=StackQuery(stack=self._stack))
         return {image.tag: image for image in images if image.repository == spec.repository}
 
 
 def _source_tag(context: BuildContext) -> str:
+    """Return the tag that identifies an image by the fingerprint of its sources."""
     return SOURCE_TAG_PREFIX + context.fingerprint()[:SOURCE_TAG_DIGITS]
 
 
 @contextmanager
 def _name_service_in_errors(service: str) -> Iterator[None]:
+    """Prefix the errors of a block with the service's name, and convert file errors to `ActionFailed`."""
     try:
         with heartbeat(f"{service}: reading the sources"):
             yield
@@ -346,9 +405,10 @@ def _name_service_in_errors(service: str) -> Iterator[None]:
 
 
 def _retry_if_killed(build: Callable[[Show], BuiltImage], show: Show) -> BuiltImage:
+    """Run a build, and repeat it if its output shows that Podman has killed a step by mistake."""
     was_killed = False
 
-    def watch(line: str) -> None:
+    def show_and_detect_kill(line: str) -> None:
         nonlocal was_killed
         was_killed |= KILLED_BY_PODMAN in line
         show(line)
@@ -356,7 +416,7 @@ def _retry_if_killed(build: Callable[[Show], BuiltImage], show: Show) -> BuiltIm
     for _ in range(KILLED_RETRIES_MAX):
         was_killed = False
         try:
-            return build(watch)
+            return build(show_and_detect_kill)
         except ActionFailed:
             if not was_killed:
                 raise
@@ -364,6 +424,6 @@ def _retry_if_killed(build: Callable[[Show], BuiltImage], show: Show) -> BuiltIm
     return build(show)
 
 
-def _report(line: str) -> None:
+def _print_line(line: str) -> None:
     print(escape_unprintable(line), file=sys.stderr, flush=True)
     HEARTBEAT.record_output()

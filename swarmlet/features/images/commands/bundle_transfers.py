@@ -1,4 +1,4 @@
-"""Transfers of the bundles of relative paths to and from the cluster's registry."""
+"""Upload and download bundles: the project files that a deploy sends because services mount them by relative path."""
 
 import io
 import json
@@ -24,9 +24,9 @@ CHUNK_TYPE = "application/vnd.swarmlet.bundle.chunk.v1"
 
 
 def upload_bundle(client: ApiClient, stack: str, folder: Path, key: str, salt: str, progress: Progress) -> Bundle:
-    """Read and upload the path of a `BundleRequest.key`, except for the chunks that the cluster has.
+    """Upload the project path that `key` (a `BundleRequest.key`) names, except for chunks that the cluster has.
 
-    Returns its description with the index.
+    Returns the bundle's description, with the index of its encrypted chunks.
     """
     request = BundleRequest.from_key(key)
     repository = Repository(client, bundle_repository(stack))
@@ -38,6 +38,7 @@ def upload_bundle(client: ApiClient, stack: str, folder: Path, key: str, salt: s
     sent = list[Descriptor]()
 
     def upload(content: bytes) -> Chunk:
+        """Encrypt one chunk, and upload it unless the repository has it."""
         blob, chunk_key = encrypt_chunk(salt, content)
         descriptor = Descriptor.of(CHUNK_TYPE, blob)
         blobs.append(descriptor)
@@ -46,6 +47,7 @@ def upload_bundle(client: ApiClient, stack: str, folder: Path, key: str, salt: s
             sent.append(descriptor)
         return Chunk(digest=descriptor.digest, key=chunk_key)
 
+    # The list of files is uploaded first, then the concatenated contents of the files.
     encoded = msgspec.msgpack.encode(listing)
     listing_chunks = [
         upload(encoded[start : start + CHUNK_BYTES_MAX]) for start in range(0, len(encoded), CHUNK_BYTES_MAX)
@@ -57,7 +59,8 @@ def upload_bundle(client: ApiClient, stack: str, folder: Path, key: str, salt: s
         content_chunks.append(upload(content))
         done_bytes += len(content)
 
-    # Garbage collection keeps the blobs that a manifest names. The first stands in for its configuration.
+    # A manifest must name the chunks, or garbage collection would delete them. The format requires a configuration, so
+    # the first chunk takes that place.
     config, *layers = (blob.as_json() for blob in blobs)
     document = json.dumps({"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": config, "layers": layers}).encode()
     manifest = Descriptor.of(OCI_MANIFEST, document)

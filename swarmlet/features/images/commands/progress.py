@@ -34,7 +34,7 @@ def show_layer_progress() -> Iterator[Progress]:
             description = f"{shorten_digest(layer)} {step:11}"
             bars.update(rows[layer], description=description, completed=done_bytes, total=total_bytes)
 
-        waiting = bars.add_task("transferring", total=None)  # keeps moving while no layer does
+        waiting = bars.add_task("transferring", total=None)  # an animated row, for times when no layer progresses
         yield update
         bars.remove_task(waiting)
 
@@ -45,6 +45,7 @@ def shorten_digest(digest: str) -> str:
 
 
 def _print_finished_layer(layer: str, step: str, done_bytes: int, total_bytes: int) -> None:
+    """Report progress without a terminal: update the periodic status line, and print each finished layer."""
     HEARTBEAT.status = f"{shorten_digest(layer)} {step} {format_size(done_bytes)} of {format_size(total_bytes)}"
     if step in ("sent", "saved"):
         sys.stderr.write(f"{shorten_digest(layer)} {step} {format_size(total_bytes)}\n")

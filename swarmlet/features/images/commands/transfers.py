@@ -34,7 +34,7 @@ def push(
     from swarmlet.features.images.client.push import push_archive
     from swarmlet.features.images.commands.progress import show_layer_progress
 
-    parse_pushed_name(target)
+    parse_pushed_name(target)  # rejects a bad name before the slow export
     client = connect()
     with _fetch_source(source) as path, show_layer_progress() as progress:
         result = push_archive(client, path, target, progress)
@@ -81,6 +81,7 @@ def _fetch_source(source: str) -> Iterator[Path]:
     engine, _, image = source.partition(":")
     is_engine = engine in ENGINES and image != ""
     path = Path(source)
+    # A regular file or a directory is read in place.
     if not is_engine and source != "-":
         if not strict_paths.exists(path):
             hint = f"for an image of a local engine, use docker:{source} or podman:{source}"
@@ -88,6 +89,8 @@ def _fetch_source(source: str) -> Iterator[Path]:
         if strict_paths.is_file(path) or strict_paths.is_dir(path):
             yield path
             return
+
+    # Standard input, a named pipe or an engine's export is first copied to a file, because it must be seekable.
     with tempfile.NamedTemporaryFile(prefix="swarmlet-image-") as file:
         if not is_engine:
             with sys.stdin.buffer if source == "-" else path.open("rb") as pipe:
@@ -98,18 +101,11 @@ def _fetch_source(source: str) -> Iterator[Path]:
         else:
             command = [engine, "save", "--", image]
             probe = [engine, "manifest", "exists", "--", image]
-            # `podman save` would take only this machine's platform from a list.
+            # `podman save` would export only this machine's platform of a manifest list, so a list is pushed to an OCI
+            # archive instead.
             if engine == "podman" and subprocess.run(probe, capture_output=True, check=False).returncode == 0:  # nosec B603
-                command = [
-                    engine,
-                    "manifest",
-                    "push",
-                    "--quiet",
-                    "--all",
-                    "--",
-                    image,
-                    f"oci-archive:{file.name}:{image}",
-                ]
+                destination = f"oci-archive:{file.name}:{image}"
+                command = [engine, "manifest", "push", "--quiet", "--all", "--", image, destination]
             with heartbeat(f"{engine} is exporting {image}"):
                 status = subprocess.run(command, stdout=file, check=False).returncode  # nosec B603
             if status:

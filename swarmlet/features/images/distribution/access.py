@@ -10,7 +10,11 @@ from swarmlet.model.state import ClusterState
 
 
 def may_read_blob(state: ClusterState, node: NodeId, repository: str, digest: str) -> bool:
-    """Return whether a node may read a blob through a repository or, if that is empty, as its holder."""
+    """Return whether a node may read a blob from a peer.
+
+    A voter may read every blob. A worker may read the blobs of the images that its tasks use, and releases and bundles.
+    With an empty `repository`, a worker may read only blobs of which it is a recorded holder.
+    """
     if state.role_of(node) is NodeRole.VOTER:
         return True
     if not repository:
@@ -20,7 +24,7 @@ def may_read_blob(state: ClusterState, node: NodeId, repository: str, digest: st
 
     tasks = state.tasks_on(node)
     names = {pin_image_digest(task.template.image, task.image_digest) for task in tasks}
-    # A node pulls a service's new image before its old task is replaced.
+    # Also allow each service's current image, because a node pulls the new image before it replaces the old task.
     for task in tasks:
         if service := state.services.get(task.service):
             names.add(service.value.spec.template.image)

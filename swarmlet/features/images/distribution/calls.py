@@ -13,7 +13,9 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.state import ClusterState
 
 STALL_S = 10.0
+"""How long a peer may send nothing before a call fails."""
 HEARTBEAT_S = 1.0
+"""How often a waiting handler sends an empty message, so that its caller does not time out."""
 
 
 class BlobRequest(FrozenModel):
@@ -21,18 +23,18 @@ class BlobRequest(FrozenModel):
 
     digest: Digest
     revision: int
-    """The caller's store revision. The handler tries to catch up to it."""
+    """The revision of the caller's replica of the cluster state. The handler tries to catch up to it."""
     repository: str = ""
-    """The repository through which the caller reads. Empty for a copy between holders."""
+    """The repository through which the caller reads. Empty when the caller is replicating the blob."""
     offset: int = Field(default=0, ge=0, lt=1 << 60)
     may_fetch: bool = False
     """Whether the node should fetch the blob from the upstream registry if it has no copy."""
 
 
 READ = StreamRpc("image.read", BlobRequest, bytes, TrustLevel.MEMBER, STALL_S)
-"""Streams a blob that the caller holds or its tasks use. An empty item means a wait for the upstream registry."""
+"""Streams a blob. An empty item is a heartbeat, sent while the node waits for the upstream registry."""
 COPY = StreamRpc("image.copy", BlobRequest, EMPTY, TrustLevel.VOTER, STALL_S)
-"""Makes the node fetch and sync a blob. It streams heartbeats until it has."""
+"""Makes the node fetch a blob and sync it to disk. The node streams heartbeats until that is done."""
 RELEASE = Rpc("image.release", BlobRequest, EMPTY, TrustLevel.MEMBER, STALL_S)
 """Tells a voter that the caller has lost its own copy of a blob."""
 

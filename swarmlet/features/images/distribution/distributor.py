@@ -26,6 +26,7 @@ from swarmlet.model.transaction import build_write
 READ_ATTEMPTS_MAX = 3
 WRITE_ATTEMPTS_MAX = 20
 CANDIDATES_MAX = 8
+"""How many nodes are asked to take a copy of a blob."""
 COUNTERS = ("bytes_from_peers", "bytes_from_upstream", "sources_failed", "digest_mismatches", "downloads_failed")
 
 
@@ -40,8 +41,9 @@ class Distributor:
         self.counters = dict.fromkeys((*COUNTERS, "repaired", "repairs_failed"), 0)
         self._scope = TaskScope("images")
         self.downloads = Downloads(store, self.calls, self._scope, self.counters)
-        self.server = BlobServer(store, self.calls, self.downloads, self._adopt, self._release)
-        self._adopting: set[str] = set()
+        self.server = BlobServer(store, self.calls, self.downloads, self._register_as_holder, self._remove_holder)
+        self._registering_digests: set[str] = set()
+        """The digests of the upstream blobs for which this node is recording itself as a holder."""
 
     def set_upstream(self, source: UpstreamSource) -> None:
         """Set the function that streams blobs from upstream registries."""
@@ -61,7 +63,7 @@ class Distributor:
             StorageFailed: If this node cannot store it.
         """
         size_bytes = await self.downloads.ensure(repository, digest)
-        self._adopt(repository, digest, size_bytes)
+        self._register_as_holder(repository, digest, size_bytes)
         return size_bytes
 
     async def read(
@@ -89,17 +91,18 @@ class Distributor:
 
         The last chunk is held back until the digest is verified, so a reader never gets all of a wrong blob.
         """
-        held_chunk = b""
+        withheld_chunk = b""
         offset = 0
         with suppress(BlobMissing):  # the local copy is corrupt, and `read` replaces it
             async with aclosing(self.downloads.follow(repository, digest)) as chunks:
                 async for chunk in chunks:
-                    if chunk and held_chunk:
-                        yield held_chunk
-                    held_chunk = chunk or held_chunk
+                    # An empty chunk is only a heartbeat.
+                    if chunk and withheld_chunk:
+                        yield withheld_chunk
+                    withheld_chunk = chunk or withheld_chunk
                     offset = offset + len(chunk)
         # The rest, beginning with the chunk that was held back, comes from the verified copy.
-        async with aclosing(self.read(repository, digest, offset - len(held_chunk))) as chunks:
+        async with aclosing(self.read(repository, digest, offset - len(withheld_chunk))) as chunks:
             async for chunk in chunks:
                 yield chunk
 
@@ -124,10 +127,11 @@ class Distributor:
         return await self.commit(repository, await self.store.put(content))
 
     async def commit(self, repository: str, digest: str, *, is_loaded: bool = False) -> ImageBlob:
-        """Make a blob durable and record it as an upload to a repository, which protects it from garbage collection.
+        """Replicate a blob and record it as an upload to a repository, which protects it from garbage collection.
 
-        The blob must be in this node's store or, for a mount, have a record. For an upstream repository, the caller
-        vouches that the content is not private, and one copy is enough unless it `is_loaded` from an archive.
+        The blob must be in this node's store or, for a cross-repository mount, have a record. For the cache of an
+        upstream repository, the caller guarantees that the content is not private. One copy is then enough, unless
+        `is_loaded` says that the blob came from an archive and may not be available upstream.
 
         Raises:
             NotReplicated: If the cluster has other nodes, but too few of them can take a copy.
@@ -138,96 +142,113 @@ class Distributor:
         if is_upstream(repository):
             self.downloads.mark_from_upstream(digest)
 
+        # Copy the blob to enough nodes, preferring this one, before anything is recorded.
         required_copies = placement.count_required_copies(self.calls.state, copies)
         nodes = placement.rank_holders(self.calls.state, digest, self.calls.reachable_nodes(), [self.calls.node_id])
-        confirmed, reasons = await self.replicate(digest, required_copies, nodes)
-        if len(confirmed) < required_copies:
+        confirmed_nodes, failure_reasons = await self.replicate(digest, required_copies, nodes)
+        if len(confirmed_nodes) < required_copies:
             raise NotReplicated(
-                f"blob {digest[:19]} must be stored on {required_copies} nodes, but {len(confirmed)} took it "
-                f"({'; '.join(reasons) or 'no other node is reachable'}): see 'swarmlet node ls'"
+                f"blob {digest[:19]} must be stored on {required_copies} nodes, but {len(confirmed_nodes)} took it "
+                f"({'; '.join(failure_reasons) or 'no other node is reachable'}): see 'swarmlet node ls'"
             )
 
-        def link(blob: ImageBlob) -> dict[str, object]:
+        def add_upload(blob: ImageBlob) -> dict[str, object]:
             return {
                 "uploads": blob.uploads | {repository: self.calls.clocks.now()},
                 "copies": max(copies, blob.copies),
                 "is_upstream": blob.is_upstream or is_upstream(repository),
             }
 
-        new = ImageBlob(digest=digest, size_bytes=size_bytes, copies=copies)
-        blob = await self.record(digest, confirmed, link, new)
+        initial_record = ImageBlob(digest=digest, size_bytes=size_bytes, copies=copies)
+        blob = await self.record(digest, confirmed_nodes, add_upload, initial_record)
         assert blob is not None
         return blob
 
     async def copy_to(self, node: NodeId, repository: str, digest: str) -> None:
         """Make a node fetch and sync a blob, even if it is a worker whose tasks do not use it."""
+        # This node needs its own copy first if the blob may still be upstream, or if the receiver is a worker, since
+        # only this node grants the worker access.
         if repository or self.calls.state.role_of(node) is not NodeRole.VOTER:
-            await self.ensure(repository, digest)  # only this node knows that the worker may have it
+            await self.ensure(repository, digest)
         with self.server.grant(node, digest):
             async with aclosing(self.calls.network.stream(node, COPY, self.calls.build_request(digest))) as heartbeats:
                 async for _ in heartbeats:
                     pass
 
     async def replicate(self, digest: str, count: int, nodes: Sequence[NodeId]) -> tuple[list[NodeId], list[str]]:
-        """Ask nodes in order until `count` have a synced copy. Return these, and why the others failed."""
-        confirmed = []
-        reasons = []
+        """Ask nodes in order until `count` have a synced copy. Return those nodes, and why the others failed."""
+        confirmed_nodes = []
+        failure_reasons = []
         for node in nodes[:CANDIDATES_MAX]:
             try:
                 await self.copy_to(node, "", digest)
-                confirmed.append(node)
+                confirmed_nodes.append(node)
             except SwarmletError as error:
-                reasons.append(f"{self.calls.name_of(node)}: {error}")
-            if len(confirmed) == count:
+                failure_reasons.append(f"{self.calls.name_of(node)}: {error}")
+            if len(confirmed_nodes) == count:
                 break
-        return confirmed, reasons
+        return confirmed_nodes, failure_reasons
 
     async def record(
         self,
         digest: str,
-        confirmed: Collection[NodeId],
+        confirmed_nodes: Collection[NodeId],
         change: Callable[[ImageBlob], dict[str, object]] = lambda _: {},
-        new: ImageBlob | None = None,
+        initial_record: ImageBlob | None = None,
     ) -> ImageBlob | None:
-        """Add holders to a blob's record and change other fields. Without a record, start from `new`, if given."""
+        """Add holders to a blob's record, apply the field updates that `change` returns, and return the new record.
+
+        A blob without a record starts from `initial_record`. If that is None too, nothing is written and the result is
+        None. The write is retried if another write gets in between.
+        """
         for _ in range(WRITE_ATTEMPTS_MAX):
             state = self.calls.state
             stored = state.image_blobs.get(digest)
-            if (before := stored.value if stored else new) is None:
+            if (previous := stored.value if stored else initial_record) is None:
                 return None
-            blob = before.model_copy(update=change(before))
+            blob = previous.model_copy(update=change(previous))
 
-            stable = placement.find_stable_nodes(state, self.calls.clocks.now())
-            blob = blob.model_copy(update={"holders": placement.merge_holders(state, blob, confirmed, stable)})
-            if stored and blob == before:
+            stable_nodes = placement.find_stable_nodes(state, self.calls.clocks.now())
+            blob = blob.model_copy(
+                update={"holders": placement.merge_holders(state, blob, confirmed_nodes, stable_nodes)}
+            )
+            if stored and blob == previous:
                 return blob
             transaction = build_write(blob, stored)
-            if blob.uploads != before.uploads:
+            if blob.uploads != previous.uploads:
+                # A new upload makes the blob reachable, so a garbage collection that is in progress must fail.
                 transaction = transaction.merge(roots_changed())
             if (await self.calls.consensus.submit(transaction)).succeeded:
                 return blob
         raise NotReplicated(f"the record of blob {digest[:19]} keeps changing: try again")
 
-    def _adopt(self, repository: str, digest: str, size_bytes: int) -> None:
-        """Become the holder of an upstream blob that has none. Pulls do not wait for this, so they need no quorum."""
+    def _register_as_holder(self, repository: str, digest: str, size_bytes: int) -> None:
+        """Record this voter as a holder of a cached upstream blob that has no reachable holder.
+
+        The write runs in the background, so that a pull needs no Raft quorum.
+        """
         state = self.calls.state
         node = self.calls.node_id
-        if not is_upstream(repository) or state.role_of(node) is not NodeRole.VOTER or digest in self._adopting:
+        if (
+            not is_upstream(repository)
+            or state.role_of(node) is not NodeRole.VOTER
+            or digest in self._registering_digests
+        ):
             return
         stored = state.image_blobs.get(digest)
         if stored and stored.value.is_upstream and self.calls.reachable_nodes().intersection(stored.value.holders):
             return
 
-        async def adopt() -> None:
+        async def register() -> None:
             try:
                 with suppress(SwarmletError):  # the next read tries again
-                    new = ImageBlob(digest=digest, size_bytes=size_bytes, copies=1)
-                    await self.record(digest, [node], lambda _: {"is_upstream": True}, new)
+                    initial_record = ImageBlob(digest=digest, size_bytes=size_bytes, copies=1)
+                    await self.record(digest, [node], lambda _: {"is_upstream": True}, initial_record)
             finally:
-                self._adopting.remove(digest)
+                self._registering_digests.remove(digest)
 
-        self._adopting.add(digest)
-        self._scope.spawn(adopt())
+        self._registering_digests.add(digest)
+        self._scope.spawn(register())
 
-    async def _release(self, node: NodeId, digest: str) -> None:
+    async def _remove_holder(self, node: NodeId, digest: str) -> None:
         await self.record(digest, (), lambda blob: {"holders": tuple(id_ for id_ in blob.holders if id_ != node)})

@@ -1,10 +1,11 @@
-"""Brings blobs to this node: one download per blob, which resumes from the next source when one fails.
+"""Download image blobs to this node: one download per blob, which resumes from the next source when one fails.
 
-A blob of an upstream repository is fetched by one voter, on which all nodes agree. The others follow its download.
+A blob of an upstream repository is fetched from its registry by one voter, the "fetcher", on which all nodes agree.
+The other nodes "follow" that download: they receive its bytes while it is still running.
 
 Any registry can serve a manifest that names the digest of a private layer. So an upstream repository may use a stored
-blob only if some upstream registry has delivered those bytes. Nor does it share a running download with another
-repository, since it could make a popular layer slow or fail for all.
+blob only if some upstream registry has delivered those bytes. An upstream repository also shares no running download
+with another repository, since a hostile registry could then make a popular layer slow or fail for everyone.
 """
 
 import asyncio
@@ -50,14 +51,17 @@ TRANSFERS_MAX = 4
 With a shared limit, nodes that follow each other could deadlock, and one large or slow image would delay all pulls.
 """
 RESUMES_MAX = 16
+"""How often one download may return to a source that has failed."""
 OTHER_NODES_MAX = 16
 """How many nodes besides the holders are asked for a cached copy."""
 UPSTREAM_STALL_S = 120.0
-"""A pull-through cache may send nothing until it has a whole layer."""
+"""How long an upstream registry may send nothing. A pull-through cache may first fetch a whole layer."""
 ABANDONED_S = 360.0
-"""A download ends this long after the last caller has stopped waiting for it. It exceeds a task's back-off."""
+"""A download ends this long after its last caller has stopped waiting. This exceeds a task's retry backoff."""
 HEARTBEAT = b""
+"""An empty chunk, which tells a follower that the download is alive."""
 UNRECORDED_MAX = 4096
+"""How many digests of recent upstream downloads are remembered in memory."""
 REASONS_SHOWN_MAX = 4
 
 log = structlog.get_logger()
@@ -67,8 +71,11 @@ class SourceKind(Enum):
     """How a source gets the bytes."""
 
     COPY = auto()
+    """A peer sends the copy that it has stored."""
     FETCHER = auto()
+    """A voter downloads the blob from the upstream registry, and relays it."""
     UPSTREAM = auto()
+    """This node downloads the blob from the upstream registry."""
 
 
 class Source(Struct, frozen=True):
@@ -84,13 +91,15 @@ class Download(Struct):
     repository: str
     digest: str
     upload: Upload
+    """The file in the local store that receives the bytes. It is replaced if the download starts over."""
     changed: ChangeSignal = field(default_factory=ChangeSignal)
     kind: SourceKind = SourceKind.COPY
     """The kind of its current source."""
     upstream_error: str = ""
-    """Why this node has given up on the upstream registry. Followers then move on, which prevents deadlocks."""
+    """Why the upstream registry has failed for this node. Peers then stop following, which prevents deadlocks."""
     waiter_count: int = 0
     awaited_at: float = field(default_factory=time.monotonic)
+    """When a caller last stopped waiting for the download, on the monotonic clock."""
 
     @contextmanager
     def awaited(self) -> Iterator[None]:
@@ -103,7 +112,7 @@ class Download(Struct):
             self.awaited_at = time.monotonic()
 
     async def until_abandoned(self, chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
-        """Pass on a source's chunks. Raises `DownloadAbandoned`, so that a slow source is not read forever."""
+        """Yield a source's chunks, or raise `DownloadAbandoned` once no caller has waited for a long time."""
         async for chunk in chunks:
             if not self.waiter_count and time.monotonic() - self.awaited_at > ABANDONED_S:
                 raise DownloadAbandoned("nothing has waited for the download for too long")
@@ -120,6 +129,7 @@ def is_upstream(repository: str) -> bool:
 
 
 def _download_key(repository: str, digest: str) -> tuple[str, str]:
+    """Return the key under which callers share a download. Each upstream repository has its own downloads."""
     return digest, repository if is_upstream(repository) else ""
 
 
@@ -133,18 +143,28 @@ class Downloads:
         self._counters = counters
         self.open_upstream: UpstreamSource | None = None
         self._running: dict[tuple[str, str], tuple[Download, asyncio.Task[int | SwarmletError]]] = {}
-        self._slots: WeakValueDictionary[tuple[SourceKind, str], asyncio.Semaphore] = WeakValueDictionary()
-        self._from_upstream: deque[str] = deque(maxlen=UNRECORDED_MAX)
-        """Recent downloads for upstream repositories, whose records may be late, or impossible without a quorum."""
+        """Each download with its task, which returns the blob's size or an error. By `_download_key`."""
+        self._transfer_limits: WeakValueDictionary[tuple[SourceKind, str], asyncio.Semaphore] = WeakValueDictionary()
+        """The limits on concurrent transfers, by kind of source and repository."""
+        self._recent_upstream_digests: deque[str] = deque(maxlen=UNRECORDED_MAX)
+        """Blobs that an upstream registry has delivered. Their records may be late, or unwritable without a quorum."""
 
     def may_use_stored(self, repository: str, digest: str) -> bool:
-        """Return whether a repository may be served from copies that are already in the cluster."""
+        """Return whether a repository may be served from copies that are already in the cluster.
+
+        An upstream repository may use only blobs that an upstream registry has delivered. Otherwise a hostile manifest
+        could obtain another stack's private layer by naming its digest.
+        """
         stored = self._calls.state.image_blobs.get(digest)
-        return not is_upstream(repository) or bool(stored and stored.value.is_upstream) or digest in self._from_upstream
+        return (
+            not is_upstream(repository)
+            or bool(stored and stored.value.is_upstream)
+            or digest in self._recent_upstream_digests
+        )
 
     def mark_from_upstream(self, digest: str) -> None:
         """Note that an upstream registry has delivered a blob."""
-        self._from_upstream.append(digest)
+        self._recent_upstream_digests.append(digest)
 
     async def find_local(self, repository: str, digest: str) -> int | None:
         """Return the size of this node's copy, or None if it has none that the repository may use."""
@@ -155,15 +175,16 @@ class Downloads:
         running = self._running.get(_download_key(repository, digest))
         return running[0].upload.size_bytes if running else 0
 
-    async def ensure(self, repository: str, digest: str, first: NodeId | None = None) -> int:
-        """Download a blob unless it is here, trying `first` before the holders, and return its size."""
+    async def ensure(self, repository: str, digest: str, preferred_node: NodeId | None = None) -> int:
+        """Download a blob unless this node has it, and return its size. `preferred_node` is asked first."""
         while (size_bytes := await self.find_local(repository, digest)) is None:
-            download, task = self.start(repository, digest, first)
+            download, task = self.start(repository, digest, preferred_node)
             with download.awaited():
                 result = await asyncio.shield(task)
             if isinstance(result, int):
                 return result
-            if download.repository == repository:  # another repository's failure says nothing about this one
+            # If the failed download was started for another repository, try again for this one.
+            if download.repository == repository:
                 raise result
         return size_bytes
 
@@ -176,62 +197,77 @@ class Downloads:
         registry is silent.
 
         Args:
-            is_fetcher: Read the upstream registry on behalf of a peer, which has other sources if that fails.
+            is_fetcher: This node reads the upstream registry on behalf of a peer. If the registry fails, the error is
+                raised at once, because the peer has other sources.
         """
-        followed: Upload | None = None
+        followed_upload: Upload | None = None
         if await self.find_local(repository, digest) is None:
             download, task = self.start(repository, digest, is_fetcher=is_fetcher)
+            # Yield the bytes of the partial file as they arrive.
             with download.awaited(), subscribe_to_signals(download.changed) as changed:
                 while not task.done():
                     upload = download.upload
-                    if followed not in (None, upload):
+                    if followed_upload not in (None, upload):
                         break  # the download has started again, so the offset no longer applies
                     changed.clear()
                     if is_fetcher and download.upstream_error:
                         raise BlobUnavailable(download.upstream_error)
                     if chunk := await upload.read_unverified(offset):
-                        followed = upload
+                        followed_upload = upload
                         offset = offset + len(chunk)
                         yield chunk
                     elif not await wait_for_event(changed, HEARTBEAT_S) and download.kind is SourceKind.UPSTREAM:
                         yield HEARTBEAT
                 result = await asyncio.shield(task)
 
+            # The download has ended. Fail if it failed, or if the bytes yielded so far came from a rejected attempt.
             if isinstance(result, SwarmletError) and download.repository == repository:
                 raise BlobUnavailable(download.upstream_error) if is_fetcher and download.upstream_error else result
-            if followed and followed.digest != digest:
+            if followed_upload and followed_upload.digest != digest:
                 raise TransferFailed(f"a source has sent wrong content for blob {digest[:19]}")
             await self.ensure(repository, digest)
+
+        # Yield whatever remains from the verified blob.
         async with aclosing(self._store.read(digest, offset)) as chunks:
             async for chunk in chunks:
                 yield chunk
 
     def start(
-        self, repository: str, digest: str, first: NodeId | None = None, *, is_fetcher: bool = False
+        self, repository: str, digest: str, preferred_node: NodeId | None = None, *, is_fetcher: bool = False
     ) -> tuple[Download, asyncio.Task[int | SwarmletError]]:
         """Return a blob's running download, or start one. Its task returns the size or the error."""
         key = _download_key(repository, digest)
-        if key not in self._running or self._running[key][1].done():
-            download = Download(repository, digest, self._store.start_upload())
-            sources = self._list_sources(repository, digest, first, is_fetcher=is_fetcher)
-            self._running[key] = download, self._scope.spawn(self._run(download, sources))
+        running = self._running.get(key)
+        if running is not None:
+            _, task = running
+            if not task.done():
+                return running
+        download = Download(repository, digest, self._store.start_upload())
+        sources = self._list_sources(repository, digest, preferred_node, is_fetcher=is_fetcher)
+        self._running[key] = download, self._scope.spawn(self._run(download, sources))
         return self._running[key]
 
-    def _list_sources(self, repository: str, digest: str, first: NodeId | None, *, is_fetcher: bool) -> deque[Source]:
+    def _list_sources(
+        self, repository: str, digest: str, preferred_node: NodeId | None, *, is_fetcher: bool
+    ) -> deque[Source]:
+        """Return the sources of a blob, in the order in which they are tried."""
         state = self._calls.state
         this_node = self._calls.node_id
         reachable = self._calls.reachable_nodes()
         stored = state.image_blobs.get(digest)
         sources = []
 
-        # After `first` come the holders: the nearest first, and equally near ones in random order.
+        # First the preferred node, then the recorded holders: the nearest first, and equally near ones at random.
         if self.may_use_stored(repository, digest):
             holders = [node for node in (stored.value.holders if stored else ()) if node in reachable]
             SystemRandom().shuffle(holders)
             holders.sort(key=partial(self._calls.membership.observed().distance_ms, this_node))
-            sources += [Source(SourceKind.COPY, node) for node in (first, *holders) if node and node != this_node]
+            sources += [
+                Source(SourceKind.COPY, node) for node in (preferred_node, *holders) if node and node != this_node
+            ]
         if is_upstream(repository):
-            # Then the voters that fetch it for the cluster, and finally the registry itself.
+            # Then the voters that fetch the blob for the cluster. At its own rank, or else last, this node reads the
+            # registry itself.
             fetchers = () if is_fetcher else rank_fetchers(state, digest, reachable)
             for node in (*fetchers, this_node):
                 kind = SourceKind.UPSTREAM if node == this_node else SourceKind.FETCHER
@@ -243,6 +279,7 @@ class Downloads:
         return deque(dict.fromkeys(sources))
 
     async def _run(self, download: Download, sources: deque[Source]) -> int | SwarmletError:
+        """Run a download to its end, and return the blob's size or the error."""
         try:
             # Another download may have finished while the caller was looking for the file.
             size_bytes = await self.find_local(download.repository, download.digest)
@@ -256,11 +293,13 @@ class Downloads:
             download.changed.notify()
 
     async def _try_sources(self, download: Download, sources: deque[Source]) -> int:
-        reasons: dict[str, str] = {}
+        """Try sources until one completes the blob, and return its size. Raises `BlobUnavailable` if none does."""
+        failure_by_source: dict[str, str] = {}
         resumes_left = RESUMES_MAX
         while sources:
             source = sources.popleft()
             download.kind = source.kind
+            # A digest mismatch has discarded the partial file, so the download starts over.
             if not download.upload.is_open:
                 download.upload = self._store.start_upload()
             download.upload.changed = download.changed
@@ -275,9 +314,10 @@ class Downloads:
                 is_mismatch = isinstance(error, DigestMismatch)
                 is_upstream_source = source.kind is SourceKind.UPSTREAM
                 self._counters["digest_mismatches" if is_mismatch else "sources_failed"] += 1
-                reasons.setdefault(f"upstream, from {name}" if is_upstream_source else name, str(error))
+                failure_by_source.setdefault(f"upstream, from {name}" if is_upstream_source else name, str(error))
 
-                # A source that made progress gets another turn. After a mismatch, an earlier source may be to blame.
+                # A source that delivered some bytes before it failed is tried again. So is a source whose digest
+                # mismatch may be due to the bytes that an earlier source had delivered.
                 may_retry = offset > 0 if is_mismatch else download.upload.size_bytes > offset
                 if may_retry and resumes_left > 0:
                     resumes_left -= 1
@@ -289,11 +329,12 @@ class Downloads:
                     download.upstream_error = str(error)
                     download.changed.notify()
 
-        shown = "; ".join(f"{name}: {reason}" for name, reason in list(reasons.items())[:REASONS_SHOWN_MAX])
+        summary = "; ".join(f"{name}: {reason}" for name, reason in list(failure_by_source.items())[:REASONS_SHOWN_MAX])
         advice = "" if is_upstream(download.repository) else ": start the nodes that hold it, or push the image again"
-        raise BlobUnavailable(f"cannot get blob {download.digest[:19]} ({shown or 'no other node has it'}){advice}")
+        raise BlobUnavailable(f"cannot get blob {download.digest[:19]} ({summary or 'no other node has it'}){advice}")
 
     async def _transfer(self, download: Download, source: Source) -> int:
+        """Append the rest of a blob from one source, verify its digest, and return its size."""
         repository = download.repository
         digest = download.digest
         upload = download.upload
@@ -312,9 +353,10 @@ class Downloads:
         stored = self._calls.state.image_blobs.get(digest)
         offset = upload.size_bytes
         size_bytes = stored.value.size_bytes if stored else linked_size(self._calls.state, repository, digest)
-        slots = self._slots.setdefault((source.kind, repository), asyncio.Semaphore(TRANSFERS_MAX))
+        transfer_limit = self._transfer_limits.setdefault((source.kind, repository), asyncio.Semaphore(TRANSFERS_MAX))
         try:
-            async with slots, aclosing(chunks):
+            async with transfer_limit, aclosing(chunks):
+                # An earlier source may have failed after its last byte. Only the verification then remains.
                 if offset != size_bytes or not offset:
                     await upload.append(download.until_abandoned(chunks), size_bytes, UPSTREAM_STALL_S)
         finally:

@@ -1,7 +1,7 @@
-"""Keeps files and records in agreement. Without images, this only watches for changes.
+"""Keep this node's blob files in agreement with the blob records in the cluster state.
 
-Every node gives up the copies that it has lost, checks its files for corruption, and deletes those that it does not
-need. The leader restores lost copies (`repair`).
+Every node reports the copies that it has lost, checks its files for corruption, and deletes the files that it does not
+need. The leader restores lost copies (`repair`). In a cluster without images, this only watches for changes.
 """
 
 import asyncio
@@ -21,13 +21,20 @@ from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.model.images import IMAGE_BLOBS
 
 PAUSE_S = 0.5
+"""The shortest time between two sweeps."""
 INTERVAL_S = 30.0
 UNRECORDED_GRACE_S = 24 * 3600.0
-"""How long a file without a record is kept, unless this node saw the record deleted. The state may be restored."""
+"""How long a file without a record is kept, in case the cluster state is restored from a backup.
+
+The file is deleted at once if this node has seen its record being deleted.
+"""
 CACHE_S = 3600.0
+"""How long an unused file is kept if other nodes are responsible for it."""
 CACHE_UNDER_PRESSURE_S = 60.0
 PRESSURE_FREE_FRACTION = 0.1
+"""The disk is under pressure when less than this fraction of it is free."""
 SCRUB_BYTES_PER_S = 256 << 10
+"""The average rate at which files are read to detect corruption."""
 
 log = structlog.get_logger()
 
@@ -40,17 +47,19 @@ class BlobMaintenance:
         self._store = distributor.store
         self._calls = distributor.calls
         self.problems: list[str] = []
-        self._recorded: set[str] = set()
-        """The files whose records this process has seen."""
+        self._once_recorded: set[str] = set()
+        """The digests of the files for which this process has seen a record."""
         self._unrecorded_since: dict[str, float] = {}
+        """When each file was first seen without a record, on the monotonic clock."""
         self._unscrubbed: deque[str] = deque()
-        self._scrub_at = time.monotonic() + INTERVAL_S
+        """The digests that the current round of corruption checks has yet to read."""
+        self._next_scrub_at = time.monotonic() + INTERVAL_S
 
     async def run_sweeps(self) -> None:
         """Sweep after each change of the files, blobs or nodes, and when it is due, until cancelled."""
         consensus = self._calls.consensus
         swept_versions = None
-        due_at = 0.0
+        due_at = 0.0  # 0 while no periodic sweep is scheduled
         with (
             subscribe_to_signals(self._store.changed) as files_changed,
             subscribe_to_signals(consensus.replica.changed, self._store.changed) as woken,
@@ -70,6 +79,7 @@ class BlobMaintenance:
                     swept_versions = versions
                     due_at = 0.0 if delay_s is None else time.monotonic() + delay_s
 
+                # The pause combines a burst of changes into one sweep.
                 if due_at or blobs:
                     await asyncio.sleep(PAUSE_S)
                 if due_at:
@@ -78,7 +88,7 @@ class BlobMaintenance:
                     await woken.wait()
 
     def _read_table_versions(self) -> list[tuple[int, int]]:
-        """Return the size and the latest revision of each table that a sweep depends on. Any write changes one."""
+        """Return the size and the latest revision of each table that a sweep reads, to detect writes and deletions."""
         state = self._calls.state
         if not state.image_blobs:
             return []
@@ -92,76 +102,86 @@ class BlobMaintenance:
         """Check this node's files once, and return the seconds until the next check is due, if ever."""
         calls = self._calls
         store = self._store
-        held_digests = {
+        # The cluster state names this node as a holder of these blobs, so it must have their files.
+        assigned_digests = {
             digest for digest, blob in calls.state.image_blobs.items() if calls.node_id in blob.value.holders
         }
-        files = {}
+        last_use_by_digest = {}
         has_leftovers = False
-        cache_s = CACHE_S
+        cache_retention_s = CACHE_S
         self.problems = []
         try:
             listed_files = await store.list_blobs()
             has_leftovers = await store.delete_leftovers()
-            files = listed_files  # only now: if either call fails, every copy on this disk counts as lost
-            if (files or has_leftovers) and (free_fraction := await store.free_fraction()) < PRESSURE_FREE_FRACTION:
-                cache_s = CACHE_UNDER_PRESSURE_S
+            # Assigned only now: if either call above fails, every copy on this disk counts as lost.
+            last_use_by_digest = listed_files
+            uses_disk = last_use_by_digest or has_leftovers
+            if uses_disk and (free_fraction := await store.free_fraction()) < PRESSURE_FREE_FRACTION:
+                cache_retention_s = CACHE_UNDER_PRESSURE_S
                 if not free_fraction:
                     self.problems.append(str(DiskFull(store.directory)))
         except StorageFailed as error:
             self.problems.append(str(error))
 
         # Catch up with the leader first, since a stale replica must not decide that a file is unneeded.
-        lost_digests = held_digests - files.keys()
-        if lost_digests or any(self._find_unneeded(files, cache_s, unrecorded_grace_s)):
+        lost_digests = assigned_digests - last_use_by_digest.keys()
+        if lost_digests or any(self._find_unneeded(last_use_by_digest, cache_retention_s, unrecorded_grace_s)):
             await calls.consensus.read_barrier()
-            for digest in self._find_unneeded(files, cache_s, unrecorded_grace_s):
+            for digest in self._find_unneeded(last_use_by_digest, cache_retention_s, unrecorded_grace_s):
                 # Host clock: it is compared with a file's modification time.
                 await store.delete(digest, unused_since=time.time())
 
+        # Ask the leader to remove this node from the holders of each lost blob, so that the blob is repaired.
         for digest in lost_digests:
             log.warning("blob_copy_lost", digest=digest)
             leader = calls.consensus.leader_id or calls.node_id
             await calls.network.call(leader, RELEASE, calls.build_request(digest))
-        await self._scrub(held_digests - lost_digests)
-        return INTERVAL_S if files or has_leftovers or self.problems else None
+        await self._scrub(assigned_digests - lost_digests)
+        return INTERVAL_S if last_use_by_digest or has_leftovers or self.problems else None
 
-    def _find_unneeded(self, files: dict[str, float], cache_s: float, grace_s: float) -> Iterator[str]:
-        """Yield the files to delete, each decided from the state at that moment."""
+    def _find_unneeded(
+        self, last_use_by_digest: dict[str, float], cache_retention_s: float, grace_s: float
+    ) -> Iterator[str]:
+        """Yield the digests of the files to delete. Each decision uses the cluster state at that moment."""
         state = self._calls.state
         now = time.monotonic()
         claims = self._distributor.server.claims
-        self._recorded = {digest for digest in files if digest in self._recorded or digest in state.image_blobs}
-        unrecorded = files.keys() - state.image_blobs.keys()
+        self._once_recorded = {
+            digest for digest in last_use_by_digest if digest in self._once_recorded or digest in state.image_blobs
+        }
+        unrecorded = last_use_by_digest.keys() - state.image_blobs.keys()
         self._unrecorded_since = {digest: self._unrecorded_since.get(digest, now) for digest in unrecorded}
 
-        # A claim ends once its blob's record has been written, or when it expires.
+        # A claim protects a new copy until the blob's record has been written, or until the claim expires.
         for digest, claim in list(claims.items()):
             if state.revision_of(IMAGE_BLOBS + digest) > claim.revision or now > claim.expires_at:
                 del claims[digest]
 
-        # An unreadable record may be that of any file.
+        # Delete nothing while a blob record is unreadable, because that record could belong to any file.
         if any(key.startswith(IMAGE_BLOBS) for key in state.unreadable):
             return
-        stable = placement.find_stable_nodes(state, self._calls.clocks.now()) if files else set()
-        for digest, used_at in files.items():
+        stable_nodes = placement.find_stable_nodes(state, self._calls.clocks.now()) if last_use_by_digest else set()
+        for digest, used_at in last_use_by_digest.items():
             if digest in claims:
                 continue
             if stored := self._calls.state.image_blobs.get(digest):
+                # A cached copy can go once it is unused and the recorded holders have enough copies.
                 holders = stored.value.holders
-                has_enough_copies = len(stable.intersection(holders)) >= stored.value.copies
+                has_enough_copies = len(stable_nodes.intersection(holders)) >= stored.value.copies
                 is_spare = self._calls.node_id not in holders and has_enough_copies
                 # Host clock: it is compared with a file's modification time.
-                if is_spare and time.time() - used_at > cache_s:
+                if is_spare and time.time() - used_at > cache_retention_s:
                     yield digest
-            elif digest in self._recorded or now - self._unrecorded_since.get(digest, now) >= grace_s:
+            elif digest in self._once_recorded or now - self._unrecorded_since.get(digest, now) >= grace_s:
+                # The file's record was deleted, or the file has had none for the whole grace period.
                 yield digest
 
-    async def _scrub(self, held: set[str]) -> None:
-        """Read the held blobs in turn, so that corruption is found while the other copy is still intact."""
-        if held and time.monotonic() >= self._scrub_at:
-            self._unscrubbed = self._unscrubbed or deque(held)
+    async def _scrub(self, digests: set[str]) -> None:
+        """Read the next blob in turn, so that the store detects corruption while another copy is still intact."""
+        if digests and time.monotonic() >= self._next_scrub_at:
+            self._unscrubbed = self._unscrubbed or deque(digests)
             size_bytes = 0
             with suppress(BlobMissing):
                 async for chunk in self._store.read(self._unscrubbed.popleft()):
                     size_bytes += len(chunk)
-            self._scrub_at = time.monotonic() + max(INTERVAL_S / 2, size_bytes / SCRUB_BYTES_PER_S)
+            self._next_scrub_at = time.monotonic() + max(INTERVAL_S / 2, size_bytes / SCRUB_BYTES_PER_S)

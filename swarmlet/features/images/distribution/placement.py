@@ -1,4 +1,4 @@
-"""Decides which nodes hold a blob and which one fetches it from upstream. Pure.
+"""Decide which nodes must keep a copy of a blob (its holders), and which node fetches it from upstream. Pure.
 
 Nodes are ranked per blob by rendezvous hashing (Thaler and Ravishankar, 1998), so all nodes agree on the order without
 talking to each other, and the load spreads evenly.
@@ -19,7 +19,7 @@ RESTART_GRACE_S = 120.0
 
 
 def rank_nodes(digest: str, nodes: Iterable[NodeId]) -> list[NodeId]:
-    """Sort nodes in a blob's own order."""
+    """Sort nodes by rendezvous hashing, which gives each blob a different order on which all nodes agree."""
     return sorted(nodes, key=lambda node: hashlib.sha256(f"{digest}{node}".encode()).digest())
 
 
@@ -31,7 +31,10 @@ def rank_fetchers(state: ClusterState, digest: str, reachable: Collection[NodeId
 def rank_holders(
     state: ClusterState, digest: str, reachable: Collection[NodeId], preferred: Collection[NodeId]
 ) -> list[NodeId]:
-    """Return the nodes in the order in which they should hold a blob: current holders, then voters, draining last."""
+    """Return the nodes in the order in which they should be asked to hold a blob.
+
+    Draining nodes come last. Otherwise current holders come first, then voters, then the `preferred` nodes.
+    """
     holders = state.image_blobs[digest].value.holders if digest in state.image_blobs else ()
     return sorted(
         rank_nodes(digest, reachable),
@@ -71,14 +74,17 @@ def needs_repair(blob: ImageBlob, stable: set[NodeId]) -> bool:
 
 
 def count_leaving_blobs(state: ClusterState, node: NodeId, now: float) -> int:
-    """Return how many pushed blobs of a draining node still wait for a copy on another node."""
+    """Return how many pushed blobs of a draining node still wait for a copy on another node.
+
+    A cached upstream blob, which has `copies == 1`, is not counted, because it can be fetched again.
+    """
     stable = find_stable_nodes(state, now)
     blobs = (stored.value for stored in state.image_blobs.values())
     return sum(blob.copies > 1 and node in blob.holders and needs_repair(blob, stable) for blob in blobs)
 
 
 def count_last_copies(state: ClusterState) -> Counter[NodeId]:
-    """Return how many pushed blobs each member is the only holder of."""
+    """Count, for each member, the pushed blobs of which it is the only holder."""
     counts: Counter[NodeId] = Counter()
     for stored in state.image_blobs.values():
         blob = stored.value
@@ -92,7 +98,10 @@ def count_last_copies(state: ClusterState) -> Counter[NodeId]:
 def merge_holders(
     state: ClusterState, blob: ImageBlob, confirmed: Iterable[NodeId], stable: set[NodeId]
 ) -> tuple[NodeId, ...]:
-    """Add the nodes that have just confirmed a copy. Other holders are released only if enough stable ones remain."""
+    """Return a blob's holders after adding the nodes in `confirmed`, which have just taken a copy.
+
+    Surplus and unstable holders are dropped, but only if enough stable holders remain.
+    """
     holders = [node for node in dict.fromkeys((*confirmed, *blob.holders)) if state.role_of(node)]
     stable_holders = [node for node in holders if node in stable][: blob.copies]
     return tuple(sorted(stable_holders if len(stable_holders) == blob.copies else holders))

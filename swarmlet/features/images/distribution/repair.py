@@ -1,4 +1,4 @@
-"""The leader's duty that restores lost copies of blobs, and moves copies off draining nodes."""
+"""The leader's periodic task that restores lost copies of image blobs, and moves copies off draining nodes."""
 
 import time
 from collections import deque
@@ -17,6 +17,7 @@ from swarmlet.model.images import ImageBlob
 PAUSE_S = 0.5
 INTERVAL_S = 30.0
 REPAIRS_MAX = 4
+"""How many blobs are repaired concurrently."""
 REPAIR_RETRY_S_MAX = 600.0
 
 log = structlog.get_logger()
@@ -43,7 +44,7 @@ class _Retry(NamedTuple):
 
 
 class _Repairs:
-    """The repairs of one term."""
+    """Repairs blobs that have too few copies, during one Raft leadership term."""
 
     def __init__(self, term: Term, distributor: Distributor) -> None:
         self._term = term
@@ -51,8 +52,10 @@ class _Repairs:
         self._retries: dict[str, _Retry] = {}
         """By digest, for each blob that needs a repair."""
         self._candidates: set[NodeId] = set()
+        """The nodes that could take a copy at the last step."""
 
     async def step(self) -> StepResult:
+        """Repair the blobs whose backoff has ended, and return when the next backoff ends."""
         state = self._term.state
         stable = placement.find_stable_nodes(state, self._term.now())
         blobs = [blob.value for blob in state.image_blobs.values() if placement.needs_repair(blob.value, stable)]
@@ -73,6 +76,7 @@ class _Repairs:
         return StepResult(wake_at=self._term.now() + max(PAUSE_S, retry_at - time.monotonic()))
 
     async def _repair_queue(self, queue: deque[ImageBlob]) -> None:
+        """Take blobs from a queue that several workers share, and replicate each."""
         while queue:
             blob = queue.popleft()
             nodes = placement.rank_holders(self._term.state, blob.digest, self._candidates, preferred=())
@@ -84,6 +88,7 @@ class _Repairs:
             self._retries[blob.digest] = _Retry(time.monotonic() + delay_s, delay_s)
 
     async def _record_holders(self, digest: str, confirmed: list[NodeId]) -> None:
+        """Add the nodes that have confirmed a copy to a blob's record, unless the record was deleted meanwhile."""
         state = self._term.state
         if stored := state.image_blobs.get(digest):
             stable = placement.find_stable_nodes(state, self._term.now())

@@ -27,7 +27,7 @@ CLAIM_S = 3600.0
 
 
 class Claim(Struct, frozen=True):
-    """A promise to keep a confirmed copy until its record is written after this store revision."""
+    """A promise to keep a newly received copy until the blob's record is written after `revision`, or it expires."""
 
     revision: int
     expires_at: float
@@ -41,24 +41,31 @@ class BlobServer:
         store: BlobStore,
         calls: BlobCalls,
         downloads: Downloads,
-        adopt: Callable[[str, str, int], None],
-        release: Callable[[NodeId, str], Awaitable[None]],
+        register_as_holder: Callable[[str, str, int], None],
+        remove_holder: Callable[[NodeId, str], Awaitable[None]],
     ) -> None:
         self._store = store
         self._calls = calls
         self._downloads = downloads
-        self._adopt = adopt
-        self._release = release
+        self._register_as_holder = register_as_holder
+        """Records this node as a holder of an upstream blob, given the repository, the digest and the size."""
+        self._remove_holder = remove_holder
+        """Removes a node from the holders of a blob."""
         self.claims: dict[str, Claim] = {}
-        """By digest. Garbage collection may delete a blob's old record while the blob is being pushed again."""
+        """The copies that this node must not delete yet, by digest.
+
+        Without a claim, a copy could be lost when garbage collection deletes the blob's old record while the blob is
+        being pushed again.
+        """
         self._grants: Counter[tuple[NodeId, str]] = Counter()
+        """The temporary permissions to read a blob, counted by node and digest."""
         calls.network.serve(rpc.READ, self.serve_read)
         calls.network.serve(rpc.COPY, self._on_copy)
         calls.network.serve(rpc.RELEASE, self._on_release)
 
     @contextmanager
     def grant(self, node: NodeId, digest: str) -> Iterator[None]:
-        """Let a node read a blob from this one during the block."""
+        """Let a node read a blob from this node during the `with` block."""
         self._grants += Counter([(node, digest)])
         try:
             yield
@@ -66,6 +73,7 @@ class BlobServer:
             self._grants -= Counter([(node, digest)])
 
     async def _catch_up(self, request: BlobRequest) -> None:
+        """Try to bring this node's cluster state up to the caller's revision."""
         if self._calls.state.revision < request.revision:
             with suppress(SwarmletError, TimeoutError):  # reads must work without a quorum
                 await self._calls.consensus.read_barrier(CATCH_UP_S)
@@ -78,10 +86,12 @@ class BlobServer:
             raise TransferFailed(f"no task of node {self._calls.name_of(caller)} uses that blob")
         async with aclosing(self._read(request)) as chunks:
             async for chunk in chunks:
+                # An empty chunk is a heartbeat, and is sent too.
                 for start in range(0, len(chunk) or 1, MESSAGE_BYTES):
                     yield chunk[start : start + MESSAGE_BYTES]
 
     async def _read(self, request: BlobRequest) -> AsyncGenerator[bytes, None]:
+        """Yield a blob from this node's store or, if asked to and this node is a voter, from the upstream registry."""
         repository = request.repository
         digest = request.digest
         is_voter = self._calls.state.role_of(self._calls.node_id) is NodeRole.VOTER
@@ -92,20 +102,25 @@ class BlobServer:
             async for chunk in chunks:
                 yield chunk
         if may_fetch and (size_bytes := await self._downloads.find_local(repository, digest)) is not None:
-            self._adopt(repository, digest, size_bytes)
+            self._register_as_holder(repository, digest, size_bytes)
 
     async def _on_copy(self, caller: NodeId, request: BlobRequest) -> AsyncGenerator[None, None]:
+        """Download a blob, preferably from the caller, and yield heartbeats until it is stored."""
         await self._catch_up(request)
         revision = max(request.revision, self._calls.state.revision)
         self.claims[request.digest] = Claim(revision, time.monotonic() + CLAIM_S)
         copying = asyncio.ensure_future(self._downloads.ensure("", request.digest, caller))
         try:
-            while not (await asyncio.wait([copying], timeout=HEARTBEAT_S))[0]:
+            while True:
+                done, _ = await asyncio.wait([copying], timeout=HEARTBEAT_S)
+                if done:
+                    break
                 yield
             copying.result()
         finally:
             copying.cancel()
 
     async def _on_release(self, caller: NodeId, request: BlobRequest) -> None:
+        """Remove the caller, which has lost its copy, from a blob's holders."""
         await self._catch_up(request)
-        await self._release(caller, request.digest)
+        await self._remove_holder(caller, request.digest)

@@ -28,7 +28,7 @@ TAG = "latest"
 SHUTDOWN_TIMEOUT_S = 0.1
 
 ReadLayer = Callable[[str], AsyncGenerator[bytes, None]]
-"""Yields the content of a digest, and fails before its end if that is wrong."""
+"""Yields the content of a digest. If the content does not match the digest, it fails before the last chunk."""
 
 
 class PullEndpoint:
@@ -36,13 +36,14 @@ class PullEndpoint:
 
     def __init__(self, digest: str, image: EngineImage, read_layer: ReadLayer) -> None:
         self.name = ""
+        """The image name for Podman to pull, which includes the port. Set by `listen`."""
         self.digest = digest
         """The digest of the manifest or index in its own repository."""
         self.password = secrets.token_urlsafe(24)
         self.failure: SwarmletError | OSError | None = None
         """Why a request last failed."""
         self.sent_bytes: Counter[str] = Counter()
-        """By layer."""
+        """The bytes sent to Podman so far, by layer digest."""
         self.on_progress: Callable[[], None] = lambda: None
         self._image = image
         self._read_layer = read_layer
@@ -61,6 +62,7 @@ class PullEndpoint:
             await server.shutdown(SHUTDOWN_TIMEOUT_S)
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer Podman's request for the API version, the manifest, the configuration or a layer."""
         expected = b"Basic " + base64.b64encode(f"podman:{self.password}".encode())
         if not secrets.compare_digest(request.headers.get("Authorization", "").encode(errors="replace"), expected):
             return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="swarmlet"'})
@@ -80,12 +82,14 @@ class PullEndpoint:
         try:
             self.failure = await send_content(request, response, self._count_layer(digest)) or self.failure
         except (SwarmletError, OSError) as error:
-            if request.transport is not None and not request.transport.is_closing():  # else Podman has its own reason
+            # If Podman has closed the connection, this error is only a consequence, and Podman reports the cause.
+            if request.transport is not None and not request.transport.is_closing():
                 self.failure = error
             return web.Response(status=424)  # Podman would retry a 5xx, and the task has its own backoff
         return response
 
     async def _count_layer(self, digest: str) -> AsyncGenerator[bytes, None]:
+        """Yield a layer's content, and count the bytes for the progress report."""
         self.sent_bytes[digest] = 0
         async with aclosing(self._read_layer(digest)) as chunks:
             async for chunk in chunks:

@@ -32,8 +32,9 @@ class EngineImage(Struct, frozen=True):
 
 def convert_for_engine(manifest: ImageManifest, config: bytes) -> EngineImage:
     """Convert an image of one platform, given its configuration's content. Raises `UpstreamError`."""
-    layers = manifest.blobs[1:]
+    layers = manifest.blobs[1:]  # the first blob is the configuration
     try:
+        # Adding the manifest's digest gives the configuration, and so the image, a unique id in Podman.
         fields = {**json.loads(config, object_hook=_disarm_triggers), MANIFEST_KEY: manifest.digest}
     except (ValueError, TypeError, RecursionError):
         raise UpstreamError("its configuration is malformed") from None
@@ -50,6 +51,7 @@ def convert_for_engine(manifest: ImageManifest, config: bytes) -> EngineImage:
 
 
 def _disarm_triggers(fields: dict[str, object]) -> dict[str, object]:
+    """Replace the `ONBUILD` triggers in a JSON object that could download something with one that fails a build."""
     for key, triggers in fields.items():
         if key.casefold() == "onbuild" and isinstance(triggers, list):  # Podman ignores the case of keys
             fields[key] = [trigger if is_safe_trigger(str(trigger)) else REFUSED_TRIGGER for trigger in triggers]

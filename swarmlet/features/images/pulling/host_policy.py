@@ -17,11 +17,11 @@ ACCEPT = "insecureAcceptAnything"
 
 
 def check_host_policy(image: ImageReference) -> None:
-    """Raise `UpstreamError` if the host blocks or rejects an image, or wants to check its signatures. Blocks."""
+    """Raise `UpstreamError` if the host's policy forbids an image or requires a signature. Does blocking I/O."""
     user_policy = Path.home() / ".config/containers/policy.json"
     file = user_policy if strict_paths.exists(user_policy) else Path("/etc/containers/policy.json")
     try:
-        HostSettings().list_locations(image)
+        HostSettings().list_locations(image)  # raises if registries.conf blocks the registry
         is_accepted = accepts_anything(json.loads(file.read_bytes()), image)
     except SETTINGS_ERRORS as error:
         raise UpstreamError(f"this node can't read its policy.json or registries.conf: {error}") from error
@@ -44,6 +44,7 @@ def _scopes(image: ImageReference) -> Iterator[str]:
     for end in range(len(parts), 0, -1):
         yield "/".join(parts[:end])  # the repository, each namespace above it, and the registry
 
+    # Then the wildcard domains, such as `*.example.com`, and last the transport's default scope.
     labels = image.registry.partition(":")[0].split(".")
     for start in range(1, len(labels)):
         yield ".".join(("*", *labels[start:]))

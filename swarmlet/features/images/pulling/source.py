@@ -1,7 +1,8 @@
 """The cluster's images, as this node's container runtime uses them. It does not check who may use an image.
 
-Podman takes a layer from its cache if any image has that digest, and does not ask the registry. An upstream manifest
-could so name a private layer. A pull therefore counts only once a registry has delivered every layer of the image.
+Podman takes a layer from its cache if any image has that digest, and does not ask the registry. A hostile upstream
+manifest could therefore obtain a private layer by naming it. So a pull succeeds only once a registry has delivered
+every layer of the image.
 """
 
 import asyncio
@@ -50,6 +51,7 @@ class ImageSource:
         endpoint = PullEndpoint(root.digest, converted, partial(distributor.stream, repository))
 
         def measure() -> PullProgress:
+            """Count each layer's bytes that were sent to Podman or downloaded to this node, whichever is more."""
             fetched_bytes = partial(distributor.downloads.count_bytes, repository)
             done_bytes = sum(
                 max(endpoint.sent_bytes[digest], fetched_bytes(digest)) for digest in converted.layer_sizes
@@ -59,6 +61,7 @@ class ImageSource:
         with self._services.pulls.track(repository, measure):
             async with endpoint.listen():
                 yield endpoint
+            # Podman may have taken layers from its cache. Make the registry prove that it has those layers too.
             for digest in converted.layer_sizes:
                 if not distributor.downloads.may_use_stored(repository, digest):
                     await distributor.ensure(repository, digest)
@@ -68,6 +71,7 @@ class ImageSource:
         await self._services.resolver.verify_signature(image.pinned_to(image.digest), key_pem)
 
     async def _convert(self, image: ImageReference, manifest: ImageManifest) -> EngineImage:
+        """Select this machine's platform of an image, and convert it to the form in which Podman receives it."""
         if manifest.children:
             if (child := choose_child(manifest, platform.machine())) is None:
                 raise UpstreamError(f"it is not built for linux/{normalize_architecture(platform.machine())}")
@@ -78,7 +82,10 @@ class ImageSource:
         return await asyncio.to_thread(convert_for_engine, manifest, content)
 
     async def _find_manifest(self, image: ImageReference) -> ImageManifest:
-        """Return a recorded manifest or else, as without a quorum, one that this node has fetched itself."""
+        """Return an image's manifest from the cluster's catalog, or else fetch it from upstream on this node.
+
+        The fallback lets a node pull upstream images while the cluster has no Raft quorum.
+        """
         resolver = self._services.resolver
         repository = image.repository
         name = f"{repository}@{image.digest}" if image.digest else f"{repository}:{image.effective_tag}"

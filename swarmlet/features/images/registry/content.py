@@ -43,6 +43,7 @@ async def read_blob(request: web.Request) -> web.StreamResponse:
     agent = request.app[AGENT]
     repository = authorize_repository(request, Permission.INSPECT)
     digest = queries.check_digest(request.match_info["digest"])
+    # Another node may just have recorded the blob, so catch up before reporting it as unknown.
     if not queries.is_linked(agent.consensus.replica.state, repository, digest):
         await catch_up_with_leader(agent)
     if (size_bytes := queries.linked_size(agent.consensus.replica.state, repository, digest)) is None:
@@ -61,7 +62,8 @@ async def read_manifest(request: web.Request) -> web.Response:
     agent = request.app[AGENT]
     repository = authorize_repository(request, Permission.INSPECT)
     reference = _parse_reference(request)
-    # A tag may just have moved, and a digest that another node has just resolved must not be unknown here.
+    # Only a known digest can be served from a stale replica. A tag may just have moved, and another node may just have
+    # recorded an unknown digest.
     if reference not in agent.consensus.replica.state.image_manifests.get(repository, ()):
         await catch_up_with_leader(agent)
     manifest = queries.require_manifest(agent.consensus.replica.state, repository, reference)
@@ -82,14 +84,15 @@ async def put_manifest(request: web.Request) -> web.Response:
     reference = _parse_reference(request)
     content = await request.read()
     distributor = agent.get(ImageServices).distributor
-    tags = [] if ":" in reference else [changes.check_tag(reference)]
+    tags = [] if ":" in reference else [changes.check_tag(reference)]  # only a digest has a colon
     now = agent.clocks.now()
     manifest = await asyncio.to_thread(parse_manifest, repository, content, request.content_type, now)
     if not tags and reference != manifest.digest:
         raise DigestMismatch(reference, manifest.digest)
 
     await agent.consensus.read_barrier()
-    changes.check_manifest_parts(agent.consensus.replica.state, manifest)  # before its configuration is read
+    # The parts are checked first, so that a manifest cannot make this node read another repository's blob.
+    changes.check_manifest_parts(agent.consensus.replica.state, manifest)
     if (config := config_of(manifest)) is not None:
         manifest = with_platform(manifest, await distributor.read_bytes(repository, config.digest, config.size_bytes))
     await distributor.add(repository, content)
@@ -124,12 +127,17 @@ async def delete_blob(request: web.Request) -> web.Response:
 
 
 def _parse_reference(request: web.Request) -> str:
+    """Return the tag or the validated digest in the request's path."""
     reference = request.match_info["reference"]
     return queries.check_digest(reference) if ":" in reference else reference
 
 
 async def _confirm_for_push(request: web.Request, repository: str, digest: str) -> bool:
-    """Renew the upload of linked content if the caller may push, and return False if the content is lost."""
+    """Handle a `HEAD` from a client that may be pushing, and return False if the content is lost.
+
+    Such a client skips the upload if `HEAD` succeeds. So the blob's copies are confirmed and its upload time is
+    renewed, which protects it from garbage collection.
+    """
     agent = request.app[AGENT]
     principal = principal_of(request)
     if not is_pushed(repository) or not principal.has_permission(Permission.DEPLOY, owning_stack(repository)):
@@ -148,6 +156,7 @@ async def _confirm_for_push(request: web.Request, repository: str, digest: str) 
 async def _commit(
     request: web.Request, response: web.Response, build: Callable[[ClusterState], Transaction]
 ) -> web.Response:
+    """Commit a transaction, and return the response with the new store revision in a header."""
     revision, _ = await commit_change(request.app[AGENT], build, partial(note_for_audit, request))
     response.headers[REVISION_HEADER] = str(revision)
     return response

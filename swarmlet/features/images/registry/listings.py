@@ -96,6 +96,7 @@ def _paginate(
 
 
 def _describe(manifest: ImageManifest) -> dict[str, object]:
+    """Return the OCI descriptor of a manifest, as an entry of the referrers index."""
     descriptor = {"mediaType": manifest.media_type, "digest": manifest.digest, "size": manifest.size_bytes}
     optional = {"artifactType": manifest.artifact_type, "annotations": manifest.annotations}
     return descriptor | {key: value for key, value in optional.items() if value}

@@ -48,12 +48,13 @@ def resolve_repository(name: str) -> str:
 
 
 def authorize_repository(request: web.Request, permission: Permission) -> str:
-    """Return the repository in the request's path, if the caller has a permission for it. Raises otherwise."""
+    """Return the repository in the request's path, or raise if the caller lacks the permission for it."""
     repository = resolve_repository(request.match_info["name"])
     stack = owning_stack(repository)
     check_permission(principal_of(request), permission, stack)
     if repository == RELEASE_REPOSITORY:
         check_permission(principal_of(request), Permission.ADMINISTER)
+    # Of the repositories that belong to no stack, only the cluster's own can be written, and only by operators.
     if permission is Permission.DEPLOY and stack is None:
         if not is_pushed(repository):
             message = f"{repository} is a read-only cache of its registry: push to STACK/NAME instead"
@@ -88,6 +89,7 @@ async def registry_middleware(request: web.Request, handler: Handler) -> web.Str
         message = problem.detail
         if code is ErrorCode.UNAUTHORIZED:
             headers["WWW-Authenticate"] = 'Basic realm="swarmlet"'
+            # The API's advice, after the colon, is replaced with advice for a registry client.
             message = f"{message.partition(': ')[0]}: {LOGIN_HINT}"
         response = error_response(code, message, problem.status, headers)
     if not response.prepared:

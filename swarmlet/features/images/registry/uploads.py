@@ -43,6 +43,7 @@ UPLOAD_PATH = UPLOADS_PATH + "{upload_node:[^/_]+}{upload:[^/]*}"
 STACK_UPLOADS_MAX = 64
 CLIENT_UPLOADS_MAX = 256
 SHARE_CHECK_BYTES = 16 << 20
+"""The stack's storage limits are checked each time that an upload has grown by this much."""
 
 routes = web.RouteTableDef()
 
@@ -101,7 +102,10 @@ async def cancel_upload(request: web.Request) -> web.Response:
 
 
 async def _try_mount(request: web.Request, repository: str, digest: str) -> bool:
-    """Link a blob from another repository. A source that is forbidden looks like one that lacks the blob."""
+    """Try to link a blob from another repository, and return whether that worked.
+
+    A source that the caller may not read gives the same result as a source without the blob, which reveals nothing.
+    """
     agent = request.app[AGENT]
     with suppress(CatalogError, NotReplicated):  # the client then uploads the blob
         source = resolve_repository(request.query.get("from", ""))
@@ -114,10 +118,15 @@ async def _try_mount(request: web.Request, repository: str, digest: str) -> bool
 
 
 async def _open_upload(request: web.Request, repository: str) -> Upload:
-    """Start an upload. At a limit, it replaces the oldest one that seems abandoned, as many are after a mount."""
+    """Start an upload. If the limit on open uploads is reached, first discard the oldest abandoned one.
+
+    Abandoned uploads are common: a failed mount opens an upload that the client may never use.
+    """
     images = request.app[AGENT].get(ImageServices)
     stack = owning_stack(repository)
     now = time.monotonic()
+    # Uploads without a repository are this node's own downloads. The stack's limit applies if it is reached, and
+    # otherwise the limit for all clients.
     client_uploads = [upload for upload in images.store.uploads.values() if upload.repository]
     stack_uploads = [upload for upload in client_uploads if owning_stack(upload.repository) == stack]
     competing_uploads = stack_uploads
@@ -126,6 +135,7 @@ async def _open_upload(request: web.Request, repository: str) -> Upload:
         competing_uploads = client_uploads
         limit = CLIENT_UPLOADS_MAX
 
+    # A stack may displace its own empty uploads, but another stack's uploads only once they have stalled.
     abandoned = []
     for upload in competing_uploads:
         is_stalled = now - upload.active_at > UPLOAD_STALL_S
@@ -140,6 +150,7 @@ async def _open_upload(request: web.Request, repository: str) -> Upload:
 
 
 def _find_upload(request: web.Request) -> Upload:
+    """Return the open upload that the request's path names, after checking the caller's permission."""
     repository = authorize_repository(request, Permission.DEPLOY)
     upload = request.app[AGENT].get(ImageServices).store.uploads.get(request.match_info["upload"].removeprefix("_"))
     if upload is None or upload.repository != repository:
@@ -152,6 +163,7 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
     """Append the request's body, or return the error response if it does not continue the upload."""
     end = None
     if (text := request.headers.get("Content-Range")) is not None:
+        # The groups are the offsets of the first and the last byte. The first must be the upload's current size.
         match = re.fullmatch(r"(?:bytes[ =])?([0-9]{1,19})-(-1|[0-9]{1,19})(?:/[0-9*]+)?", text)
         if match is None or int(match[1]) != upload.size_bytes:
             message = f"the upload has {upload.size_bytes} bytes, so Content-Range must be {upload.size_bytes}-END"
@@ -159,15 +171,14 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
             return error_response(ErrorCode.BLOB_UPLOAD_INVALID, message, status, _progress_headers(request, upload))
         end = int(match[2]) + 1
     try:
-        await upload.append(_read_within_share(request, upload))
+        await upload.append(_read_within_limits(request, upload))
     except CatalogError:
         await upload.discard()
         raise
     except UploadUnavailable as error:
         code = ErrorCode.BLOB_UPLOAD_INVALID if error.is_busy else ErrorCode.BLOB_UPLOAD_UNKNOWN
-        raise CatalogError(
-            code, str(error), HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE if error.is_busy else 0
-        ) from None
+        status = HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE if error.is_busy else 0  # 0 selects the code's default
+        raise CatalogError(code, str(error), status) from None
     except (TransferFailed, web.RequestPayloadError) as error:
         raise CatalogError(ErrorCode.BLOB_UPLOAD_INVALID, f"the upload was interrupted: {error}") from None
 
@@ -177,25 +188,27 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
     return None
 
 
-async def _read_within_share(request: web.Request, upload: Upload) -> AsyncIterator[bytes]:
-    """Yield the request's body, checking the stack's limit and its share of the disk at intervals."""
+async def _read_within_limits(request: web.Request, upload: Upload) -> AsyncIterator[bytes]:
+    """Yield the request's body, and periodically check the stack's image quota and its fair share of the disk."""
     stack = owning_stack(upload.repository)
-    check_at = 0
+    next_check_bytes = 0
     async for chunk in request.content.iter_any():
-        if stack and upload.size_bytes >= check_at:
-            check_at = upload.size_bytes + SHARE_CHECK_BYTES
-            _check_limit(request.app[AGENT], stack, len(chunk))
-            await _check_share(request.app[AGENT], stack)
+        if stack and upload.size_bytes >= next_check_bytes:
+            next_check_bytes = upload.size_bytes + SHARE_CHECK_BYTES
+            _check_image_quota(request.app[AGENT], stack, len(chunk))
+            await _check_disk_share(request.app[AGENT], stack)
         yield chunk
 
 
-def _check_limit(agent: AgentContext, stack: str, added_bytes: int) -> None:
+def _check_image_quota(agent: AgentContext, stack: str, added_bytes: int) -> None:
+    """Raise `CatalogError` if more bytes would take a stack's images beyond the limit of its policy."""
     state = agent.consensus.replica.state
     limit = effective_policy(state, stack).image_bytes_max
     pending_bytes = _measure_uploads(agent, stack) + added_bytes
     assert limit is not None
+    # If even the blobs of all stacks fit in the limit, the expensive sum for this stack is unnecessary.
     if pending_bytes + sum(blob.value.size_bytes for blob in state.image_blobs.values()) <= limit:
-        return  # this sum is much cheaper than the stack's own
+        return
     if (size_bytes := pending_bytes + stored_bytes_of(state, stack)) > limit:
         use = f"would have {format_size(size_bytes)} of images (see 'swarmlet image rm')"
         message = describe_exceeded_limit(stack, use, format_size(limit), "--max-images SIZE")
@@ -203,6 +216,7 @@ def _check_limit(agent: AgentContext, stack: str, added_bytes: int) -> None:
 
 
 def _measure_uploads(agent: AgentContext, stack: str) -> int:
+    """Return the bytes in a stack's unfinished uploads on this node."""
     return sum(
         upload.size_bytes
         for upload in agent.get(ImageServices).store.uploads.values()
@@ -210,27 +224,31 @@ def _measure_uploads(agent: AgentContext, stack: str) -> int:
     )
 
 
-async def _check_share(agent: AgentContext, stack: str) -> None:
+async def _check_disk_share(agent: AgentContext, stack: str) -> None:
+    """Raise `CatalogError` if a stack's images take more than its fair share of this node's disk."""
     free_bytes, total_bytes = await agent.get(ImageServices).store.measure_disk()
-    # Adding up a stack's images takes time, and matters only on a nearly full disk. The store reports a full one.
+    # Adding up a stack's images is slow, so it is skipped if even the disk's whole usage is within one share. A
+    # completely full disk is reported by the store.
     if not free_bytes or is_within_share(total_bytes - free_bytes, free_bytes):
         return
-    held_bytes = stored_bytes_of(agent.consensus.replica.state, stack) + _measure_uploads(agent, stack)
-    if not is_within_share(held_bytes, free_bytes):
+    used_bytes = stored_bytes_of(agent.consensus.replica.state, stack) + _measure_uploads(agent, stack)
+    if not is_within_share(used_bytes, free_bytes):
         raise CatalogError(
             ErrorCode.DENIED,
-            f"the images of {stack} take {format_size(held_bytes)}, its share of a disk with "
+            f"the images of {stack} take {format_size(used_bytes)}, its share of a disk with "
             f"{format_size(free_bytes)} left: remove some with 'swarmlet image rm', or enlarge the disk",
         )
 
 
 async def _finish(request: web.Request, upload: Upload, digest: str) -> web.Response:
+    """Verify, replicate and record an upload, and return the response that confirms it."""
     await request.app[AGENT].get(ImageServices).distributor.finish_upload(upload, digest)
     return _acknowledge(request, upload.repository, digest, "uploaded")
 
 
-def _acknowledge(request: web.Request, repository: str, digest: str, how: str) -> web.Response:
-    request[COMMIT_REASON] = f"blob {digest} {how}"
+def _acknowledge(request: web.Request, repository: str, digest: str, action: str) -> web.Response:
+    """Describe the stored blob for the audit log, and return `201 Created`."""
+    request[COMMIT_REASON] = f"blob {digest} {action}"
     return created_response(repository, "blobs", digest)
 
 
@@ -240,6 +258,7 @@ def _report_progress(request: web.Request, upload: Upload, status: HTTPStatus) -
 
 
 def _progress_headers(request: web.Request, upload: Upload) -> dict[str, str]:
+    """Return the headers that tell a client where, and at which offset, to continue an upload."""
     name = f"{request.app[AGENT].node_id}_{upload.id}"
     return {
         "Location": location_of(upload.repository, "blobs", "uploads", name),

@@ -35,6 +35,8 @@ routes = Routes()
 
 
 class _BuildOrder(FrozenModel):
+    """A build that a voter has authorized, as it is sent to the node that runs it."""
+
     repository: str
     request: BuildRequest
 
@@ -43,7 +45,7 @@ BUILD_RPC = DuplexRpc("images.build", _BuildOrder, TrustLevel.VOTER)
 
 
 class _AcceptedChannel:
-    """A client's session, which has begun before the building node accepts it."""
+    """Wraps a client's session for a duplex RPC. The session is already open, so `accept` has nothing to do."""
 
     def __init__(self, client: Channel) -> None:
         self.send = client.send
@@ -74,6 +76,7 @@ async def build_image(call: Call[BuildRequest]) -> web.Response:
     order = _BuildOrder(repository=repository, request=request)
 
     async def relay(client: Channel) -> None:
+        """Connect the client's session to the building node."""
         try:
             await call.request.app[NETWORK].duplex(builders[name], BUILD_RPC, order, _AcceptedChannel(client))
         except RemoteError as error:
@@ -108,7 +111,7 @@ async def serve_build(
 
 
 def _check_base(state: ClusterState, principal: Principal, stack: StackName, name: str) -> None:
-    """Apply the rules for a service's `image` to a base image, as far as they concern its origin."""
+    """Check that the caller may use a base image, by the rules on ownership and registries for a service's image."""
     if (image := ImageReference.parse(name)) is None:
         raise web.HTTPBadRequest(text=f"{name!r} is not an image name: write [REGISTRY/]NAME[:TAG]")
     if not may_pull_image(principal, stack, name):
@@ -120,6 +123,7 @@ def _check_base(state: ClusterState, principal: Principal, stack: StackName, nam
 
 
 async def _read_context(client: Channel) -> AsyncIterator[bytes]:
+    """Yield the packed build context that the client sends. Raises `TimeoutError` if the client stalls."""
     chunks = read_input(client)
     while (chunk := await asyncio.wait_for(anext(chunks, None), UPLOAD_STALL_S)) is not None:
         yield chunk

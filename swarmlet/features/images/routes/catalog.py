@@ -84,6 +84,7 @@ async def prune_images(call: Call[ImagePruneRequest]) -> ImagePruneReply:
     retention = Retention(upload_s=age_s, cache_s=age_s)
 
     async def build_next(state: ClusterState) -> Transaction:
+        """Return the next batch of deletions, planned from the current state because each commit changes it."""
         remaining = await asyncio.to_thread(find_garbage, state.copy(), now, retention)
         return remaining.transactions[0] if remaining.transactions else Transaction((), ())
 
@@ -104,6 +105,7 @@ def find_visible_image(call: Call, name: str) -> tuple[ImageManifest, str]:
 
 
 def _check_may_change(call: Call, repository: str) -> None:
+    """Require `deploy` for a stack's repository or `operate` for any other, and refuse the release repository."""
     stack = owning_stack(repository)
     check_permission(call.principal, Permission.DEPLOY if stack else Permission.OPERATE, stack)
     check_not_managed(repository)

@@ -56,12 +56,15 @@ async def remove_registry_login(call: Call) -> WriteReply:
 
 
 async def _check_login(registries: UpstreamRegistries, registry: str, request: RegistryLoginRequest) -> str:
-    """Try the credentials, and return a warning if that was impossible. Raises `UpstreamDenied`."""
+    """Try the credentials, and return a warning if the registry could not be asked, or else "".
+
+    Raises `UpstreamDenied` if the registry rejects them.
+    """
     login = base64.b64encode(f"{request.username}:{request.password}".encode()).decode()
     reason = f"{registry} did not respond in time"
     with suppress(TimeoutError):
         try:
-            image = ImageReference(registry, "any/image", "", "")
+            image = ImageReference(registry, "any/image", "", "")  # only the registry's name matters
             async with asyncio.timeout(CHECK_TIMEOUT_S), registries.open(image, {registry: login}.get) as client:
                 await client.check_login()
         except UpstreamDenied:

@@ -35,7 +35,10 @@ from swarmlet.model.transaction import Transaction, put
 from swarmlet.workloads.controllers.nodes.commands import find_stored_node
 
 PULL_STEP_S = 15.0
-"""The time for each of a pull request's three steps. A worker waits a minute for a forwarded request."""
+"""The time limit for each step of a pull request: resolving, fetching signatures, and copying.
+
+All three must fit in the minute for which a worker waits for a forwarded request.
+"""
 
 routes = Routes()
 
@@ -64,23 +67,23 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
 
     # Copy files until the time is up. The client repeats the request while any are pending.
     state = agent.consensus.replica.state
-    files = closure_of(state, require_manifest(state, image.repository, image.digest), with_referrers=True)
-    recorded = list_files(walk_manifests(state, [image], with_referrers=True))
-    recorded_sizes = {digest: files[digest] for digest in recorded}
-    pending = {node: dict(recorded_sizes) for node in {agent.node_id, *nodes}}
+    size_by_digest = closure_of(state, require_manifest(state, image.repository, image.digest), with_referrers=True)
+    recorded_digests = list_files(walk_manifests(state, [image], with_referrers=True))
+    recorded_sizes = {digest: size_by_digest[digest] for digest in recorded_digests}
+    pending_by_node = {node: dict(recorded_sizes) for node in {agent.node_id, *nodes}}
     with suppress(TimeoutError):
         async with asyncio.timeout(PULL_STEP_S):
-            for digest in recorded:
+            for digest in recorded_digests:
                 await agent.get(ImageServices).distributor.ensure(image.repository, digest)
                 if digest not in agent.consensus.replica.state.image_blobs:
                     await agent.get(ImageServices).distributor.commit(image.repository, digest)
-                for node, sizes in pending.items():
+                for node, sizes in pending_by_node.items():
                     if node != agent.node_id:
                         await agent.get(ImageServices).distributor.copy_to(node, image.repository, digest)
                     del sizes[digest]
 
     pending_bytes = 0
-    for sizes in pending.values():
+    for sizes in pending_by_node.values():
         # An empty file counts too, because zero tells the client that the pull is complete.
         pending_bytes += sum(max(size_bytes, 1) for size_bytes in sizes.values())
     return schema.ImagePullReply(image=resolved.name, pending_bytes=pending_bytes, warnings=warnings)
@@ -99,6 +102,8 @@ async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
 
     await agent.consensus.read_barrier()
     read = partial(agent.get(ImageServices).distributor.read_bytes, LOAD_REPOSITORY)
+    # The client has uploaded the files to a staging repository. Parse each manifest, and check that its blobs are
+    # there.
     parts = []
     for digest, media_type in request.manifests.items():
         _check_uploaded(agent.consensus.replica.state, digest)
@@ -108,7 +113,8 @@ async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
         config = manifests.config_of(part)
         parts.append(manifests.with_platform(part, await read(config.digest)) if config else part)
 
-    # A tag keeps the image, and the image keeps its signatures.
+    # An image without a tag gets one from its digest, so that garbage collection keeps it. An attached artifact, which
+    # has a subject or a `sha256-…` tag, needs no such protection: it lives as long as its image.
     default_tags = {f"loaded-{part.digest[7:19]}": part.digest for part in parts[:1] if not part.subject}
     tags = []
     for name, digest in (request.tags or default_tags).items():
@@ -147,5 +153,6 @@ async def record_images(call: Call, parts: Sequence[ImageManifest], tags: Sequen
 
 
 def _check_uploaded(state: ClusterState, digest: str) -> None:
+    """Raise `CatalogError` unless the client has uploaded a blob to the staging repository for loads."""
     if not is_linked(state, LOAD_REPOSITORY, check_digest(digest)):
         raise changes.blob_unknown(LOAD_REPOSITORY, digest)

@@ -26,6 +26,7 @@ from swarmlet.model.images import ImageSignature, is_pushed
 
 CURVE_HASHES = {"secp256r1": hashes.SHA256(), "secp384r1": hashes.SHA384(), "secp521r1": hashes.SHA512()}
 _DSSE_PREFIX = b"DSSEv1 28 application/vnd.in-toto+json "
+"""The start of the bytes that a DSSE signature covers: the version, and the payload's type with its length."""
 
 
 class ImageUnverified(SwarmletError):
@@ -41,6 +42,8 @@ class _SignedImage(Struct, rename="kebab", forbid_unknown_fields=True):
 
 
 class _CriticalClaims(Struct, forbid_unknown_fields=True):
+    """The `critical` section of a simple signing payload. An unknown field in it makes the signature invalid."""
+
     type: Literal["cosign container image signature"]
     identity: _SignedIdentity
     image: _SignedImage
@@ -55,6 +58,8 @@ class _StatementSubject(Struct):
 
 
 class _Statement(Struct, rename="camel"):
+    """The in-toto statement in a Sigstore bundle."""
+
     predicate_type: Literal["https://sigstore.dev/cosign/sign/v1"]
     """Attestations, such as an SBOM, have other types and do not approve an image."""
     subject: list[_StatementSubject]
@@ -62,7 +67,11 @@ class _Statement(Struct, rename="camel"):
 
 def normalize_public_key(pem: str) -> str:
     """Normalize a PEM public key, so that equal keys have equal text. Raises `ImageUnverified`."""
-    return _key(pem).public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo).decode()
+    return (
+        _load_public_key(pem)
+        .public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+        .decode()
+    )
 
 
 def encode_statement(statement: bytes) -> bytes:
@@ -75,7 +84,8 @@ def select_signature(
 ) -> tuple[str, ImageSignature]:
     """Return the first key that has signed an image, and its signature. Raises `ImageUnverified`.
 
-    The order of the keys decides, so that an added signature replaces no task.
+    The keys are tried in their given order. Adding a signature by a later key therefore does not change the result,
+    which would replace the service's tasks.
     """
     reason = "no signature matches the key" if signatures else "the registry has no signature"
     for key in keys:
@@ -90,7 +100,7 @@ def select_signature(
 
 def is_signed_by(key_pem: str, payload: bytes, signature_base64: str) -> bool:
     """Return whether the signature over the payload is valid for this public key."""
-    key = _key(key_pem)
+    key = _load_public_key(key_pem)
     for algorithm in (hashes.SHA256(), CURVE_HASHES[key.curve.name]):  # before version 3, cosign always used SHA-256
         with suppress(InvalidSignature, ValueError):
             key.verify(base64.b64decode(signature_base64, validate=True), payload, ec.ECDSA(algorithm))
@@ -102,7 +112,8 @@ def describe_payload_mismatch(payload: bytes, image: ImageReference, digest: str
     """Return why a signed payload does not match this image, or "" if it does."""
     try:
         if payload.startswith(_DSSE_PREFIX):
-            statement = msgspec.json.decode(payload.removeprefix(_DSSE_PREFIX).partition(b" ")[2], type=_Statement)
+            _length, _, statement_json = payload.removeprefix(_DSSE_PREFIX).partition(b" ")
+            statement = msgspec.json.decode(statement_json, type=_Statement)
             signed_digests = (f"sha256:{subject.digest.get('sha256')}" for subject in statement.subject)
             return "" if digest in signed_digests else "the signature is for another digest"
         claims = msgspec.json.decode(payload, type=_SignedPayload).critical
@@ -110,18 +121,21 @@ def describe_payload_mismatch(payload: bytes, image: ImageReference, digest: str
         return "the signed payload is not an image signature"
 
     name = claims.identity.docker_reference
-    signed = ImageReference.parse(name)
+    signed_name = ImageReference.parse(name)
     if claims.image.docker_manifest_digest != digest:
         return "the signature is for another digest"
-    is_own_registry = signed is not None and (signed.registry == image.registry or is_pushed(image.repository))
-    if signed is None or signed.path != image.path or not is_own_registry:
+    # A pushed image is signed under the address of some node, so its registry is not compared.
+    is_same_registry = signed_name is not None and (
+        signed_name.registry == image.registry or is_pushed(image.repository)
+    )
+    if signed_name is None or signed_name.path != image.path or not is_same_registry:
         return f"the signature is for another repository, {quote_for_message(name)}"
-    if signed.tag and image.effective_tag and signed.tag != image.effective_tag:
-        return f"the signature is for another tag, {quote_for_message(signed.tag)}"
+    if signed_name.tag and image.effective_tag and signed_name.tag != image.effective_tag:
+        return f"the signature is for another tag, {quote_for_message(signed_name.tag)}"
     return ""
 
 
-def _key(pem: str) -> ec.EllipticCurvePublicKey:
+def _load_public_key(pem: str) -> ec.EllipticCurvePublicKey:
     try:
         key = serialization.load_pem_public_key(pem.encode())
     except (ValueError, UnsupportedAlgorithm):

@@ -29,11 +29,11 @@ REFRESH_AFTER_S = 600.0
 
 
 class FetchedImage(Struct):
-    """An image as its registry has it now."""
+    """An image as its upstream registry currently has it."""
 
     manifest: ImageManifest
     children: list[ImageManifest] = field(default_factory=list)
-    """The children that are needed and not recorded yet."""
+    """The manifests of an index that the nodes' platforms need and that are not recorded yet."""
     files: list[bytes] = field(default_factory=list)
     """The downloaded manifests and configurations."""
 
@@ -56,6 +56,7 @@ class UpstreamCache:
         """Yield a blob or a manifest of an upstream repository from `offset` on. Raises `UpstreamError`."""
         if (image := ImageReference.parse(f"{repository}@{digest}")) is None or not image.registry:
             raise ImageNotFound("that is not an upstream repository")
+        # Registries serve manifests under another path than blobs. Everything that an index names is a manifest.
         parent = find_linking_manifest(self._calls.state, repository, digest)
         is_manifest = parent is not None and (parent.digest == digest or bool(parent.children))
         async with self.open(image, is_shared=True) as client:
@@ -67,11 +68,15 @@ class UpstreamCache:
                     yield chunk
 
     async def fetch(self, client: UpstreamClient, image: ImageReference, machines: Collection[str]) -> FetchedImage:
-        """Look up an image, downloading only what is not recorded. Raises `UpstreamError`."""
+        """Look up an image, downloading only the manifests that are not recorded. Raises `UpstreamError`.
+
+        `machines` are the CPU architectures of the nodes, as named by `uname -m`.
+        """
         repository = image.repository
         files = list[bytes]()
         digest = image.digest
         state = self._calls.state
+        # For a cached tag, a cheap `HEAD` request tells whether the recorded manifest is still current.
         if not digest and find_manifest(state, repository, image.effective_tag):
             digest = await client.peek_digest(image.effective_tag)
         recorded = state.image_manifests.get(repository, {}).get(digest)
@@ -114,16 +119,18 @@ class UpstreamCache:
             and stored_tag.value.digest == manifest.digest
             and now - stored_tag.value.updated_at < REFRESH_AFTER_S
         )
+        # An unchanged tag is rewritten only now and then, to tell garbage collection that it is still in use.
         if fetched.files or (tags and not is_tag_current):
             steps = [build_manifest_record(state, child) for child in fetched.children]
             steps.append(build_manifest_record(state, manifest.model_copy(update={"created_at": now}), tags))
             await self._calls.consensus.submit(reduce(Transaction.merge, reversed(steps)))
 
     async def _download(self, client: UpstreamClient, repository: str, name: str, files: list[bytes]) -> ImageManifest:
+        """Download and parse a manifest, and append its content and that of its configuration to `files`."""
         content = await client.fetch("manifests", name)
         try:
             manifest = parse_manifest(repository, content, "", self._calls.clocks.now())
-        except CatalogError as error:  # its message may quote the response
+        except CatalogError as error:  # its message may quote the response, which the user must not see
             raise UpstreamError("the registry returned a manifest that is malformed, ambiguous or obsolete") from error
         files.append(content)
         if (config := config_of(manifest)) is None:

@@ -29,13 +29,17 @@ CHUNK_BYTES = 256 * 1024
 SHARED_S = 60.0
 """How long the downloads of a repository's layers share its settings and its token."""
 RECHECK_LIMIT_S = 60.0
-"""How long no request is sent after a rate limit. The registry may lift it earlier than it has announced."""
+"""How long no request is sent after a rate limit. The registry may lift the limit earlier than it announced."""
 
 FindLogin = Callable[[str], str | None]
 """Returns the cluster's `USER:PASSWORD` for a registry in Base64, or None to use the host's."""
 _Limits = dict[tuple[str, ...], tuple[float, float]]
-"""When to ask again and when the limit should end, by repository, login, method and kind of request."""
+"""The active rate limits: when to ask again, and when the limit should end.
+
+The key is the repository, the login, the HTTP method and the kind of object.
+"""
 _Access = tuple[OutboundRules, list[RepositoryLocation]]
+"""The rules for outbound connections, and a repository's locations: its mirrors, then the registry itself."""
 
 
 class UpstreamRegistries:
@@ -59,6 +63,7 @@ class UpstreamRegistries:
         Args:
             is_shared: Reuse the settings and the token of recent shared clients, unless one of them has failed.
         """
+        # Drop the expired entries of both caches.
         now = time.monotonic()
         self._shared = {
             key: (expires_at, access) for key, (expires_at, access) in self._shared.items() if now < expires_at
@@ -81,6 +86,7 @@ class UpstreamRegistries:
             raise
 
     async def _load_access(self, image: ImageReference, find_login: FindLogin) -> _Access:
+        """Read the host's registry settings, and return the connection rules and the locations with their logins."""
         try:
             settings = await asyncio.to_thread(lambda: HostSettings(self.read_engine_environment()))
             sources = await asyncio.to_thread(settings.list_sources, image)
@@ -134,13 +140,15 @@ class UpstreamClient:
         headers = {"Range": f"bytes={offset}-"} if offset else {}
         with translate_errors(self._registry):
             async with await self._open("GET", "blobs", digest, headers) as response:
-                to_skip = 0 if response.status == HTTPStatus.PARTIAL_CONTENT else offset
+                # A registry that ignores `Range` sends the whole blob, whose start is then skipped.
+                bytes_to_skip = 0 if response.status == HTTPStatus.PARTIAL_CONTENT else offset
                 async for chunk in response.content.iter_chunked(CHUNK_BYTES):
-                    if len(chunk) > to_skip:
-                        yield chunk[to_skip:]
-                    to_skip = max(0, to_skip - len(chunk))
+                    if len(chunk) > bytes_to_skip:
+                        yield chunk[bytes_to_skip:]
+                    bytes_to_skip = max(0, bytes_to_skip - len(chunk))
 
     async def _open(self, method: str, kind: str, name: str, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
+        """Request an object from the first mirror that has it, or else from the registry unless rate-limited."""
         for mirror in self._mirrors:
             if mirror.has_failed:
                 continue
@@ -151,7 +159,8 @@ class UpstreamClient:
             except UpstreamError:
                 mirror.has_failed = True
 
-        # By repository, so that a limit on one stack's image does not stop another's. A new login lifts it.
+        # Rate limits are remembered by repository and login, so that a limit on one stack's image does not stop another
+        # stack's, and a new login is tried at once.
         key = (*self._origin.identity, method, kind)
         recheck_at, ends_at = self._limits.get(key, (0.0, 0.0))
         if time.monotonic() < recheck_at:

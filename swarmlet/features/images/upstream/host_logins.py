@@ -14,7 +14,7 @@ from swarmlet.node.registries.errors import UpstreamDenied
 from swarmlet.node.registries.host_settings import HostSettings, list_readable
 
 AUTH_FILES = "containers-auth.json"
-"""Stands for the files in the list of `credential-helpers`."""
+"""The special name in `credential-helpers` that means the auth files rather than a helper program."""
 IDENTITY_TOKEN_USER = "<token>"  # nosec B105 # a user name
 """Marks a password as an OAuth 2 refresh token, as in Docker's protocol for credential helpers."""
 HELPER_TIMEOUT_S = 30.0
@@ -25,6 +25,7 @@ log = structlog.get_logger()
 
 def load_host_login(settings: HostSettings, image: ImageReference) -> str:
     """Return `USER:PASSWORD` in Base64, or "". Blocks; raises `UpstreamDenied` and `SETTINGS_ERRORS`."""
+    # The last configuration file that sets the list wins.
     helpers = [AUTH_FILES]
     for conf in settings.registries_conf:
         helpers = conf.get("credential-helpers", helpers)
@@ -36,6 +37,7 @@ def load_host_login(settings: HostSettings, image: ImageReference) -> str:
 
 
 def _read_files(settings: HostSettings, image: ImageReference) -> str:
+    """Return the login from the first auth file that has one for an image, or ""."""
     environment = settings.environment
     home = Path.home()
     files = list_readable(
@@ -62,11 +64,12 @@ def _read_files(settings: HostSettings, image: ImageReference) -> str:
 
 def _normalize_scope(key: str) -> str:
     """Reduce a URL, which `docker login` may write, to its host."""
-    scope = key.split("/")[2] if "://" in key else key
+    scope = key.split("/")[2] if "://" in key else key  # SCHEME://HOST/PATH
     return DOCKER_HUB if scope in (f"index.{DOCKER_HUB}", f"registry-1.{DOCKER_HUB}") else scope
 
 
 def _run_helper(settings: HostSettings, helper: str, registry: str) -> str:
+    """Ask a Docker credential helper for a registry's login, and return it in Base64, or "" if it has none."""
     program = f"docker-credential-{helper}"
     try:
         process = subprocess.run(  # nosec B603

@@ -45,13 +45,14 @@ from swarmlet.outbound.http import HttpClient
 REDIRECTS_MAX = 10
 RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
 RETRY_WAIT_S_MAX = 20.0
-"""A rate limit that lasts longer is reported, since a user is waiting."""
-# How long a rate limit is assumed to last if the registry does not say, and at most.
+"""The longest total wait for retries. A longer rate limit is reported as an error, since a user is waiting."""
 RATE_LIMIT_S = 60.0
+"""How long a rate limit is assumed to last if the registry does not say."""
 RATE_LIMIT_S_MAX = 3600.0
 DOCKER_HUB_API = "registry-1.docker.io"
 HEADERS = {"Accept": ", ".join(MANIFEST_TYPES), "Accept-Encoding": "identity"}
 _PARAMETER = re.compile(r'(\w+)\s*=\s*(?:"([^"]*)"|([^\s,]*))')
+"""Matches `name="value"` or `name=value` in a `WWW-Authenticate` header."""
 
 
 class _RegistryToken(msgspec.Struct):
@@ -68,11 +69,15 @@ class RepositoryLocation:
         self._username, _, self._password = base64.b64decode(login_base64).decode().partition(":")
         self.registry = source.location.registry
         self.identity = (source.location.repository, login_base64)
+        """The repository and the login, by which rate limits are remembered."""
         self.has_failed = False
-        """Set for a mirror, so that it delays no further request."""
-        self._base: URL | None = None
+        """Whether this mirror has failed. It is then skipped, so that it delays no further request."""
+        self._base_url: URL | None = None
+        """The URL of `/v2`, once the first request has found out whether the registry uses HTTPS."""
         self._challenge: dict[str, str] = {}
+        """The parameters of the last `WWW-Authenticate` header."""
         self._authorization = ""
+        """The value for the `Authorization` header."""
         self._lock = asyncio.Lock()
 
     async def open_with_retries(
@@ -95,40 +100,55 @@ class RepositoryLocation:
     ) -> aiohttp.ClientResponse:
         """Return a successful response for a path in the repository, or for `/v2/`. The caller releases it."""
         with translate_errors(self.registry):
-            self._base = self._base or await self._ping(connections, bool(path))
-            url = self._base / self._source.location.path / path if path else self._base / ""
+            self._base_url = self._base_url or await self._ping(connections, needs_repository_scope=bool(path))
+            url = self._base_url / self._source.location.path / path if path else self._base_url / ""
             sent_authorization = self._authorization
-            response = await self._follow(connections, method, url, headers, sent_authorization)
+            response = await self._request_with_redirects(connections, method, url, headers, sent_authorization)
             if response.status == HTTPStatus.UNAUTHORIZED:
                 response.release()
-                await self._renew(connections, response, sent_authorization, bool(path))
-                response = await self._follow(connections, method, url, headers, self._authorization)
+                await self._renew_authorization(
+                    connections, response, sent_authorization, needs_repository_scope=bool(path)
+                )
+                response = await self._request_with_redirects(connections, method, url, headers, self._authorization)
             return self._check_status(response)
 
-    async def _ping(self, connections: HttpClient, is_scoped: bool) -> URL:
-        """Find the scheme and log in. Some registries ask for that only here, and hide repositories otherwise."""
+    async def _ping(self, connections: HttpClient, needs_repository_scope: bool) -> URL:
+        """Request `/v2/` to find out the scheme, log in if asked to, and return the base URL.
+
+        Some registries ask for a login only here, and report their repositories as missing to anonymous clients.
+        """
         base = URL(f"https://{DOCKER_HUB_API if self.registry == DOCKER_HUB else self.registry}/v2")
         try:
-            response = await self._follow(connections, "GET", base / "", {}, "")
+            response = await self._request_with_redirects(connections, "GET", base / "", {}, "")
         except aiohttp.ClientError:
+            # Plain HTTP is tried only if the host marks the registry as insecure, in which case `tls` is None.
             if self._source.tls is not None:
                 raise
             base = URL(str(base).replace("https", "http", 1))
-            response = await self._follow(connections, "GET", base / "", {}, "")
+            response = await self._request_with_redirects(connections, "GET", base / "", {}, "")
         response.release()
         if response.status == HTTPStatus.UNAUTHORIZED:
-            await self._renew(connections, response, "", is_scoped)
+            await self._renew_authorization(connections, response, "", needs_repository_scope)
         return base
 
-    async def _renew(
-        self, connections: HttpClient, refusal: aiohttp.ClientResponse, sent: str, is_scoped: bool
+    async def _renew_authorization(
+        self,
+        connections: HttpClient,
+        refusal: aiohttp.ClientResponse,
+        rejected_authorization: str,
+        needs_repository_scope: bool,
     ) -> None:
+        """Log in again after a 401 response, unless a concurrent request has already done so."""
         async with self._lock:
-            if self._authorization == sent:  # else a concurrent request has renewed it
-                await self._log_in(connections, refusal, is_scoped)
+            if self._authorization == rejected_authorization:
+                await self._log_in(connections, refusal, needs_repository_scope)
 
-    async def _log_in(self, connections: HttpClient, refusal: aiohttp.ClientResponse, is_scoped: bool) -> None:
-        self._challenge = challenge = _parse_challenge(refusal) or self._challenge
+    async def _log_in(
+        self, connections: HttpClient, refusal: aiohttp.ClientResponse, needs_repository_scope: bool
+    ) -> None:
+        """Set the authorization that a 401 response asks for: the basic login, or a token from a token service."""
+        challenge = _parse_challenge(refusal) or self._challenge
+        self._challenge = challenge
         basic = f"Basic {self._login}" if self._login else ""
         if challenge.get("scheme") != "bearer":
             self._authorization = basic
@@ -139,65 +159,68 @@ class RepositoryLocation:
         if realm.scheme == "http" and self._source.tls is not None and realm.host != refusal.url.host:
             raise UpstreamError(f"{self.registry} asks for a login on another host without TLS")
         parameters = [("service", challenge["service"])] if challenge.get("service") else []
-        if is_scoped:
+        if needs_repository_scope:
             parameters.append(("scope", f"repository:{self._source.location.path}:pull"))
         if challenge.get("error") == "insufficient_scope":
             parameters += [("scope", scope) for scope in challenge.get("scope", "").split()]
 
+        # An OAuth 2 refresh token is posted as a form. A password is sent with basic authentication.
         if self._username == IDENTITY_TOKEN_USER:
             grant = {"grant_type": "refresh_token", "refresh_token": self._password, "client_id": "swarmlet"}
-            response = await self._follow(connections, "POST", realm, {}, "", dict(parameters) | grant)
+            response = await self._request_with_redirects(connections, "POST", realm, {}, "", dict(parameters) | grant)
         else:
             if self._username:
                 parameters.append(("account", self._username))
-            response = await self._follow(connections, "GET", realm.extend_query(parameters), {}, basic)
+            response = await self._request_with_redirects(connections, "GET", realm.extend_query(parameters), {}, basic)
 
-        if response.status == HTTPStatus.NOT_FOUND:  # this says nothing about the image
+        if response.status == HTTPStatus.NOT_FOUND:  # this must not be reported as a missing image
             response.release()
             raise UnexpectedStatus(f"the token service of {self.registry} returned status 404")
         async with self._check_status(response):
             tokens = msgspec.json.decode(await read_limited(response, self.registry), type=_RegistryToken)
         self._authorization = f"Bearer {tokens.token or tokens.access_token}"
 
-    async def _follow(
+    async def _request_with_redirects(
         self,
         connections: HttpClient,
         method: str,
-        start: URL,
+        first_url: URL,
         headers: Mapping[str, str],
         authorization: str,
         form: Mapping[str, str] = {},
     ) -> aiohttp.ClientResponse:
-        url = start
-        is_ping = start.path == "/v2/"
+        """Send a request and follow its redirects, passing credentials only to trusted hosts."""
+        url = first_url
+        is_ping = first_url.path == "/v2/"
         for _ in range(REDIRECTS_MAX + 1):
             if url.scheme not in ("http", "https"):
                 raise UpstreamError(f"{self.registry} refers to an address that is neither HTTP nor HTTPS")
 
             # Credentials follow a redirect only to the same origin or, over TLS, to a subdomain.
-            is_subdomain = url.scheme == "https" and f".{url.host}".endswith(f".{start.host}")
-            is_trusted_host = is_subdomain or url.origin() == start.origin()
+            is_subdomain = url.scheme == "https" and f".{url.host}".endswith(f".{first_url.host}")
+            is_trusted_host = is_subdomain or url.origin() == first_url.origin()
             request_headers = {**HEADERS, **headers}
             if authorization and is_trusted_host:
                 request_headers["Authorization"] = authorization
             content = form if form and is_trusted_host else None
 
             response = await connections.request(method, url, request_headers, self._source.tls or False, content)
-            if (
-                response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-                and not is_trusted_host
-                and not is_ping
-            ):
+            # The target of a redirect may ask for a login only if the registry has redirected `/v2/` itself.
+            is_refused = response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+            if is_refused and not is_trusted_host and not is_ping:
                 response.release()
                 raise UnexpectedStatus(f"{self.registry} redirects to a server that returned status {response.status}")
-            if response.status // 100 != 3:
+            is_redirect = response.status // 100 == 3
+            if not is_redirect:
                 return response
             response.release()
-            # A signature may cover the query exactly as it is written.
+            # The URL is not encoded again, because the signature of a presigned URL covers the query exactly as
+            # written.
             url = URL(urljoin(str(url), response.headers.get("Location", "").replace(" ", "%20")), encoded=True)
         raise UpstreamError(f"{self.registry} redirects more than {REDIRECTS_MAX} times")
 
     def _check_status(self, response: aiohttp.ClientResponse) -> aiohttp.ClientResponse:
+        """Return a successful response, or release it and raise the `UpstreamError` for its status."""
         status = response.status
         registry = self.registry
         if status in (HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT):
@@ -227,6 +250,7 @@ def translate_errors(registry: str) -> Iterator[None]:
 
 
 def _describe_failure(registry: str, error: Exception) -> UpstreamError:
+    """Return the user's error for a failed connection. It quotes nothing that the server has sent."""
     match error:
         case AddressRefused():
             return ForbiddenAddress(f"{registry} {error.predicate}")
@@ -275,6 +299,7 @@ def _parse_challenge(response: aiohttp.ClientResponse) -> dict[str, str]:
 
 
 def _parse_retry_after(header: str) -> float | None:
+    """Return the seconds to wait from a `Retry-After` header, which has a number or a date, or None if invalid."""
     with suppress(ValueError, OverflowError):
         # Host clock: the date is another server's, and only delays a retry.
         return float(header) if header.isdecimal() else max(0, parsedate_to_datetime(header).timestamp() - time.time())

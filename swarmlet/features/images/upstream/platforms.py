@@ -6,6 +6,7 @@ from swarmlet.model.images import ImageDescriptor, ImageManifest
 from swarmlet.model.service.placement import normalize_architecture, split_platform
 
 _ALSO_RUNS = {"amd64": "386", "arm64": "arm"}
+"""The 32-bit architecture that each 64-bit architecture can also run."""
 _PREFERRED_VARIANTS = {"amd64": ("", "v1"), "arm64": ("", "v8"), "arm": ("v7", "v6", "", "v5")}
 """The variants that every supported machine runs, the best first."""
 
@@ -22,6 +23,7 @@ def choose_child(index: ImageManifest, machine: str) -> ImageDescriptor | None:
     variants = _PREFERRED_VARIANTS.get(architecture, ("",))
 
     def rank(child: ImageDescriptor) -> tuple[bool, int]:
+        """Sort children with a platform first, and those by the preference for their CPU variant."""
         variant = "".join(child.platform.split("/")[2:])
         return not child.platform, variants.index(variant) if variant in variants else len(variants)
 
@@ -36,6 +38,7 @@ def list_architectures(manifest: ImageManifest) -> tuple[str, ...] | None:
     if not all(platforms):
         return None
     architectures = {architecture for os, architecture in map(split_platform, platforms) if os == "linux"}
+    # A single 32-bit image also runs on 64-bit nodes. From an index, a node takes only its own architecture.
     if not manifest.children:
         architectures |= {wider for wider, narrower in _ALSO_RUNS.items() if narrower in architectures}
     return tuple(sorted(architectures))

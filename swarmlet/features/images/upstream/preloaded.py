@@ -43,7 +43,7 @@ class PreloadedImages:
         return any(node.facts and key in node.facts.images for node in nodes)
 
     async def is_on_any_node(self, name: str) -> bool:
-        """Ask the live Podman nodes for an image, first those that advertise it."""
+        """Return whether the Podman of any live node has an image. Nodes that advertise it are asked first."""
         key = image_name_hash(name)
         nodes = self._calls.membership.observed().nodes.values()
         candidates = []

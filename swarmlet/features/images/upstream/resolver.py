@@ -1,10 +1,10 @@
 """Resolve image names to manifests, and verify their signatures, from any node.
 
 - Only voters contact upstream registries for this, since only they have the logins and may write records. A worker
-  may have a voter do so only for the image of a service, or of one of its own tasks.
-- A recorded digest needs no registry, voter or quorum. A tag is always looked up, and the cached one is the fallback.
-  An image that was loaded from an archive is resolved like a pushed one.
-- The signature that admission accepts is recorded with the manifest, so nodes verify it again without a registry.
+  may ask a voter to resolve only the image of a service, or of one of the worker's own tasks.
+- A recorded digest needs no registry, voter or quorum. A tag is always looked up in its registry, and the cached tag
+  is the fallback. An image that was loaded from an archive is resolved like a pushed one.
+- The signature that a deploy accepts is recorded with the manifest, so nodes verify it again without a registry.
 """
 
 import asyncio
@@ -48,15 +48,16 @@ from swarmlet.node.registries.short_names import parse_remote_name
 TIMEOUT_S = 45.0
 """Enough for a brief rate limit, or for a dead name server that delays each of three hosts by 5 s or more."""
 CATCH_UP_S = 2.0
+"""How long this node waits for its replica of the cluster state to catch up with the leader."""
 RECORD_TIMEOUT_S = 5.0
 CALL_TIMEOUT_S = TIMEOUT_S + 2 * CATCH_UP_S + RECORD_TIMEOUT_S
 VOTERS_TRIED_MAX = 3
 CONCURRENT_LOOKUPS_MAX = 16
-"""For each registry, so that one that stalls delays no other."""
+"""The limit for each registry, so that a stalled registry delays no lookups in other registries."""
 RECORDED_SIGNATURES_MAX = 8
 _FINAL_ERRORS = (ImageNotFound, UpstreamDenied, ForbiddenAddress, UnexpectedStatus, UpstreamError, ImageUnverified)
 _REMOTE_ERRORS = {kind.__name__: kind for kind in _FINAL_ERRORS} | {RateLimited.__name__: UpstreamUnavailable}
-"""The errors after which no other voter is asked."""
+"""The errors of a voter after which no other voter is asked, as the local exception type by error code."""
 
 log = structlog.get_logger()
 
@@ -67,10 +68,11 @@ class ResolvedImage(FrozenModel):
     name: str
     """Fully qualified and pinned: `REPOSITORY[:TAG]@DIGEST`."""
     manifest: ImageManifest
-    """It is missing from the catalog if it could not be recorded, as without a quorum."""
+    """The manifest may be missing from the catalog if it could not be recorded, such as without a quorum."""
     stale_reason: str = ""
     """Why the cached image was used instead of the registry's response."""
     signed_by: str = ""
+    """The public key that verified `signature`, if keys were required."""
     signature: ImageSignature | None = None
 
 
@@ -106,7 +108,8 @@ class ImageResolver:
 
         Args:
             keys: If given, the image must be signed with one of these public keys.
-            is_dry_run: Record nothing. This and `timeout_s`, which limits the wait for registries, are for voters.
+            is_dry_run: Record nothing. Applies only on a voter.
+            timeout_s: Limits the wait for registries. Applies only on a voter.
 
         Raises:
             UpstreamError: If the name cannot be resolved. `localhost/` names and image ids never can.
@@ -114,21 +117,23 @@ class ImageResolver:
         """
         if (image := parse_remote_name(name)) is None:
             raise ImageNotFound("it does not name an image in a registry")
-        if not keys and (manifest := self._find_complete(image)):
+        if not keys and (manifest := self._find_fully_recorded(image)):
             return _build_result(image, manifest)
         if not self._is_voter(self._calls.node_id):
             return await self._ask_voter(name, keys)
         if is_pushed(image.repository):
             return await self._resolve_pushed(image, keys, is_dry_run, timeout_s)
 
+        # A short name is tried in each search registry. Only "not found" and "denied" lead to the next registry: during
+        # an outage, the name must not resolve to someone else's image there.
         deadline = asyncio.get_running_loop().time() + timeout_s
         failure: UpstreamError = ImageNotFound("no registry is searched for it")
         candidates = [image] if image.registry else await self.expand(image)
         for candidate in candidates:
             try:
                 return await self._resolve_upstream(candidate, keys, is_dry_run, deadline)
-            except (ImageNotFound, UpstreamDenied) as error:  # an outage must not hand the name to the next registry
-                # A registry that denies access may have the image, so the name is then not known to be missing.
+            except (ImageNotFound, UpstreamDenied) as error:
+                # A denial takes precedence in the report, because that registry may well have the image.
                 failure = failure if isinstance(failure, UpstreamDenied) else error
         raise failure
 
@@ -137,10 +142,13 @@ class ImageResolver:
         image = ImageReference.parse(name)
         if image is None or not image.registry or not image.digest:
             raise ImageUnverified("a signed image needs a registry and a digest")
+        # Try the signatures that are recorded with the manifest, which needs no network.
         if manifest := find_image(self._calls.state, image):
             with suppress(ImageUnverified):
                 await asyncio.to_thread(select_signature, manifest.signatures, image, image.digest, [key_pem])
                 return
+
+        # Otherwise look for a signature. It is verified here too, since another node may have supplied it.
         try:
             signature = (await self.resolve(name, [key_pem])).signature
         except UpstreamError as error:
@@ -150,18 +158,19 @@ class ImageResolver:
     async def cache_signatures(self, manifest: ImageManifest) -> None:
         """Record the artifacts that hold an upstream image's signatures, so that they can be saved with it."""
         image = ImageReference.parse(f"{manifest.repository}@{manifest.digest}")
-        names = list[str]()
+        manifest_names = list[str]()
         assert image is not None, "it was resolved"
-        async with self._find_slots(image), self.cache.open(image) as client:
+        async with self._get_lookup_limit(image), self.cache.open(image) as client:
 
             async def fetch(kind: str, name: str) -> bytes:
+                """Fetch an object, and note the name of each manifest that the search for signatures reads."""
                 content = await client.fetch(kind, name)
                 if kind == "manifests":
-                    names.append(name)
+                    manifest_names.append(name)
                 return content
 
             await find_signatures(fetch, manifest.digest)
-            for name in names:
+            for name in manifest_names:
                 artifact = replace(image, digest=name) if ":" in name else replace(image, tag=name, digest="")
                 await self.cache.record(artifact, await self.cache.fetch(client, artifact, ()))
 
@@ -170,7 +179,8 @@ class ImageResolver:
         candidates = await asyncio.to_thread(load_candidates, short_name)
         return [candidate for candidate in candidates if not is_pushed(candidate.repository)]
 
-    def _find_slots(self, image: ImageReference) -> asyncio.Semaphore:
+    def _get_lookup_limit(self, image: ImageReference) -> asyncio.Semaphore:
+        """Return the semaphore that limits the concurrent lookups in an image's registry."""
         return self._slots.setdefault(image.registry, asyncio.Semaphore(CONCURRENT_LOOKUPS_MAX))
 
     def _is_voter(self, node: NodeId) -> bool:
@@ -181,8 +191,8 @@ class ImageResolver:
         nodes = self._calls.membership.observed().nodes.values()
         return {platform.machine(), *(node.facts.architecture for node in nodes if node.facts)}
 
-    def _find_complete(self, image: ImageReference) -> ImageManifest | None:
-        """Return the recorded image if no registry has to be asked about it."""
+    def _find_fully_recorded(self, image: ImageReference) -> ImageManifest | None:
+        """Return the manifest if the name has a digest, and the image is recorded for all the nodes' platforms."""
         state = self._calls.state
         manifest = find_image(state, image) if image.digest else None
         children = select_children(manifest, self.list_machines()) if manifest and manifest.children else ()
@@ -192,7 +202,7 @@ class ImageResolver:
         return manifest
 
     async def _catch_up(self, revision: int | None = None) -> None:
-        """Try to reach a store revision, or else the leader's. Without a quorum, continue with what is known."""
+        """Try to catch up with the leader, unless `revision` is already reached. Without a quorum, use stale state."""
         if revision is None or self._calls.state.revision < revision:
             with suppress(SwarmletError, TimeoutError):
                 await self._calls.consensus.read_barrier(CATCH_UP_S)
@@ -202,11 +212,17 @@ class ImageResolver:
     async def _resolve_upstream(
         self, image: ImageReference, keys: Sequence[str], is_dry_run: bool, deadline: float
     ) -> ResolvedImage:
-        if (known := find_image(self._calls.state, image)) and is_loaded(self._calls.state, known):
+        """Resolve an image in its upstream registry and record it, or use the cached image if the registry fails."""
+        # An image that was loaded from an archive overrides the registry's.
+        if (recorded := find_image(self._calls.state, image)) and is_loaded(self._calls.state, recorded):
             return await self._resolve_pushed(image, keys, is_dry_run, deadline - asyncio.get_running_loop().time())
         try:
             try:
-                async with asyncio.timeout_at(deadline), self._find_slots(image), self.cache.open(image) as client:
+                async with (
+                    asyncio.timeout_at(deadline),
+                    self._get_lookup_limit(image),
+                    self.cache.open(image) as client,
+                ):
                     fetched = await self.cache.fetch(client, image, self.list_machines())
                     signatures = await find_signatures(client.fetch, fetched.manifest.digest) if keys else []
             except TimeoutError:
@@ -224,15 +240,18 @@ class ImageResolver:
         return result
 
     async def _resolve_cached(self, image: ImageReference, keys: Sequence[str], is_dry_run: bool) -> ResolvedImage:
+        """Resolve an upstream image from the cluster's cache alone."""
         if (cached := find_image(self._calls.state, image)) is None:
             raise ImageNotFound("it is not cached")
         with suppress(ImageUnverified):
             return await _verify(image, cached, cached.signatures, keys)
-        return await self._resolve_pushed(image, keys, is_dry_run, CATCH_UP_S)  # see `cache_signatures`
+        # No recorded signature matches, but `cache_signatures` may have stored other signatures as artifacts.
+        return await self._resolve_pushed(image, keys, is_dry_run, CATCH_UP_S)
 
     async def _resolve_pushed(
         self, image: ImageReference, keys: Sequence[str], is_dry_run: bool, timeout_s: float
     ) -> ResolvedImage:
+        """Resolve an image, and verify its signature, from the content of the cluster's own registry."""
         await self._catch_up()
         if (manifest := find_image(self._calls.state, image)) is None:
             raise ImageNotFound("it is not in the cluster's registry")
@@ -248,6 +267,7 @@ class ImageResolver:
         return result
 
     async def _read_pushed(self, repository: str, kind: str, name: str) -> bytes:
+        """Read an object from the cluster's registry, as `UpstreamClient.fetch` does from an upstream registry."""
         state = self._calls.state
         if kind == "referrers":
             referrers = sorted(referrers_of(state, repository, name), key=lambda referrer: referrer.created_at)
@@ -262,7 +282,7 @@ class ImageResolver:
             raise UpstreamUnavailable(str(error)) from error
 
     async def _record(self, image: ImageReference, result: ResolvedImage, fetched: FetchedImage | None) -> None:
-        """Record an image and its signature if possible. Upstream images must be usable without a quorum."""
+        """Record an image and its accepted signature. A failure is only logged, so that pulls work without a quorum."""
         try:
             async with asyncio.timeout(RECORD_TIMEOUT_S):
                 if fetched is not None:
@@ -275,6 +295,7 @@ class ImageResolver:
             log.warning("image_not_recorded", image=result.name, error=str(error) or "timed out")
 
     async def _on_resolve(self, caller: NodeId, request: _ResolveRequest) -> _ResolveResponse:
+        """Resolve an image on behalf of a worker."""
         await self._catch_up(request.revision)
         if not self._is_voter(self._calls.node_id):
             raise UpstreamUnavailable("the node that was asked is not a voter")
@@ -284,22 +305,25 @@ class ImageResolver:
         return _ResolveResponse(image=image, revision=self._calls.state.revision)
 
     def _may_resolve(self, caller: NodeId, request: _ResolveRequest) -> bool:
+        """Return whether a worker may have this voter resolve an image, which can use the cluster's logins."""
         state = self._calls.state
         image = ImageReference.parse(request.name)
         if image is None:
             return False
-        # A recorded image, such as that of a debug container, is no secret from a node: it replicates the records.
+        # A recorded image, such as that of a debug container, reveals nothing: every node replicates the records.
         if (image.digest or is_pushed(image.repository)) and find_image(state, image):
             return True
         templates = [service.value.spec.template for service in state.services.values()]
         templates += [task.value.template for task in state.tasks.values() if task.value.node == caller]
-        # A task of an unpinned name may have the digest that the service's first task pulled.
+        # Only repositories are compared, because a task whose image has a tag may ask for the digest that the service's
+        # first task pulled.
         used_images = map(ImageReference.parse, {template.image for template in templates})
         return any(used_image and used_image.repository == image.repository for used_image in used_images)
 
     # On workers
 
     async def _ask_voter(self, name: str, keys: Sequence[str]) -> ResolvedImage:
+        """Have a random voter resolve an image, and try others if that voter fails for a reason of its own."""
         calls = self._calls
         failure = "none is reachable"
         voters = [node for node in calls.reachable_nodes() if self._is_voter(node)]
@@ -325,6 +349,7 @@ def _build_result(image: ImageReference, manifest: ImageManifest) -> ResolvedIma
 async def _verify(
     image: ImageReference, manifest: ImageManifest, signatures: Sequence[ImageSignature], keys: Sequence[str]
 ) -> ResolvedImage:
+    """Return the resolved image. If keys are given, raise `ImageUnverified` unless one of them has signed it."""
     result = _build_result(image, manifest)
     if not keys:
         return result

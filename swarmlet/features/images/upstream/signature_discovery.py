@@ -24,7 +24,7 @@ PAYLOAD_TYPE = "application/vnd.dev.cosign.simplesigning.v1+json"
 SIGNATURE_ANNOTATION = "dev.cosignproject.cosign/signature"
 BUNDLE_TYPE = "application/vnd.dev.sigstore.bundle.v0.3+json"
 _POSSIBLE_BUNDLE_TYPES = (BUNDLE_TYPE, "application/vnd.oci.empty.v1+json", "")
-"""The index at the fallback tag has the type of a referrer's configuration instead of its own."""
+"""The artifact types to examine. In the fallback tag's index, a bundle may have its configuration's type or none."""
 
 Fetch = Callable[[str, str], Awaitable[bytes]]
 """Reads from one repository, like `UpstreamClient.fetch`."""
@@ -67,18 +67,21 @@ async def find_signatures(fetch: Fetch, digest: str) -> list[ImageSignature]:
 
 
 async def _find_simple(fetch: Fetch, digest: str) -> AsyncIterator[tuple[bytes, str]]:
+    """Yield the payload and signature of each cosign "simple signing" layer at the tag `sha256-….sig`."""
     manifest = await _fetch_manifest(fetch, "manifests", f"{digest.replace(':', '-')}.sig")
     for layer in _select_layers(manifest, PAYLOAD_TYPE)[:SIGNATURES_MAX]:
         yield await _fetch_small(fetch, layer), layer.annotations.get(SIGNATURE_ANNOTATION, "")
 
 
 async def _find_bundles(fetch: Fetch, digest: str) -> AsyncIterator[tuple[bytes, str]]:
+    """Yield the signed bytes and the signature of each Sigstore bundle that refers to a digest."""
     try:
         index = await _fetch_manifest(fetch, "referrers", digest)
     except UpstreamUnavailable:
         raise
     except (UpstreamError, ImageUnverified):  # registries without this API respond in many ways
         index = _OciManifest()
+    # Without the referrers API, the referrers are listed in an index at the tag `sha256-…`.
     if not index.manifests:
         index = await _fetch_manifest(fetch, "manifests", digest.replace(":", "-"))
 
@@ -92,11 +95,13 @@ async def _find_bundles(fetch: Fetch, digest: str) -> AsyncIterator[tuple[bytes,
 
 
 def _select_layers(manifest: _OciManifest, media_type: str) -> list[_OciDescriptor]:
+    """Return a manifest's layers of one media type that are small enough for a signature, the last first."""
     layers = reversed(manifest.layers or ())
     return [layer for layer in layers if layer.media_type == media_type and layer.size <= SIGNATURE_BYTES_MAX]
 
 
 async def _fetch_small(fetch: Fetch, layer: _OciDescriptor) -> bytes:
+    """Return a layer's content, or b"" if it is missing or too large for a signature."""
     with suppress(ImageNotFound):
         content = await fetch("blobs", layer.digest)
         if len(content) <= SIGNATURE_BYTES_MAX:
@@ -105,6 +110,7 @@ async def _fetch_small(fetch: Fetch, layer: _OciDescriptor) -> bytes:
 
 
 async def _fetch_manifest(fetch: Fetch, kind: str, name: str) -> _OciManifest:
+    """Fetch and parse a manifest or an index. A missing one is returned as empty."""
     try:
         return msgspec.json.decode(await fetch(kind, name), type=_OciManifest)
     except ImageNotFound:

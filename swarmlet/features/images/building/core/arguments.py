@@ -11,21 +11,24 @@ from swarmlet.features.images.building.core.messages import CACHE_LABEL
 from swarmlet.model.redaction import HIDDEN, Redactor
 
 MASKED_CHARS_MIN = 6
-"""Shorter arguments, such as `1` or `3.12`, occur by chance. They are masked only as `NAME=value`."""
+"""The length from which a value is masked wherever it occurs.
+
+Shorter values, such as `1` or `3.12`, occur in output by chance. They are masked only as `NAME=value`.
+"""
 _CONFIG_KEYS = ("architecture", "variant", "os", "os.version", "os.features", "author", "created", "config", "rootfs")
 """The keys of the OCI image specification. Engines add others, which repeat the last command with its arguments."""
 
 
 def create_build_redactor(args: Mapping[str, str], secrets: Iterable[bytes] = ()) -> Redactor:
     """Return the redactor for the values of one build's arguments and secrets."""
-    labels = {secret.decode(errors="replace"): HIDDEN for secret in secrets}
+    replacements = {secret.decode(errors="replace"): HIDDEN for secret in secrets}
     for name, value in args.items():
         if len(value) >= MASKED_CHARS_MIN:
-            labels[value] = HIDDEN
+            replacements[value] = HIDDEN
         elif value:
-            labels[f"{name}={value}"] = f"{name}={HIDDEN}"
-            labels[f'{name}="{value}'] = f'{name}="{HIDDEN}'
-    return Redactor(labels)
+            replacements[f"{name}={value}"] = f"{name}={HIDDEN}"
+            replacements[f'{name}="{value}'] = f'{name}="{HIDDEN}'
+    return Redactor(replacements)
 
 
 def remove_arguments(content: bytes, args: Mapping[str, str]) -> bytes:
@@ -34,7 +37,7 @@ def remove_arguments(content: bytes, args: Mapping[str, str]) -> bytes:
     config = json.loads(content)
     container_config = config.get("config") or {}
     labels = container_config.get("Labels") or {}
-    labels.pop(CACHE_LABEL, None)  # nodes would prune the image
+    labels.pop(CACHE_LABEL, None)  # nodes prune images with this label, as part of their build cache
 
     history = config.get("history") or []
     for step in history:

@@ -27,9 +27,13 @@ UNSAFE_TRIGGER = "has ONBUILD with ADD, --from or --mount, which a node does not
 REFUSED_TRIGGER = "REFUSEDTRIGGER ."
 """An unknown instruction, which takes the place of an unsafe trigger in a base image."""
 _HEREDOC = re.compile(r"""(?:^|\s)\d*<<(-?)(["']?)([A-Za-z_][\w.-]*)\2""")
+"""Matches `<<-"END"`. The groups are the dash that strips tabs, the quote, and the delimiter."""
 _RELATIVE_TARGET = re.compile(r"([,=](?:target|dst|destination)=)([^/$,\"'][^,]*)")
+"""Matches a mount's target that is a relative path. The groups are the option's name and the path."""
 _REMOTE_SOURCE = re.compile(r"""[\["']*(\$|git@|\w+://)""")
+"""Matches the start of an `ADD` source that is a URL, a Git address or a variable."""
 _SAFE_TRIGGER = re.compile(r"(?!ADD)[A-Z]+ +(--ch(own|mod)=[\w:]+ +)*[^-\s\\][^\n\r]*", re.IGNORECASE | re.ASCII)
+"""Matches one line with any instruction but `ADD`, and with no flags but `--chown` and `--chmod`."""
 _WORD = re.compile(r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|\S)+""")
 _PROXY_ARG = re.compile(r"(https?|ftp|no|all)_proxy", re.IGNORECASE)
 
@@ -60,14 +64,14 @@ class Instruction(NamedTuple):
     @property
     def stage_name(self) -> str:
         """The name after the `AS` of a `FROM`, or ""."""
-        return "".join(self.operands[2:3])
+        return "".join(self.operands[2:3])  # the operands are IMAGE, AS and NAME
 
     def map_flags(self, change: Callable[[str], str]) -> "Instruction":
         """Return the instruction with each flag changed in place."""
         rewritten = ""
         rest = self.command
         for flag in self.flags:
-            # The first alternative skips comments between the lines.
+            # The pattern also matches whole comment lines, so that a flag in a comment is skipped.
             matches = re.finditer(rf"(?m)^\s*#.*|({re.escape(flag)})", rest)
             if flag_match := next((match for match in matches if match[1]), None):
                 rewritten = rewritten + rest[: flag_match.start()] + change(flag)
@@ -87,7 +91,7 @@ def adapt_to_podman(dockerfile: str, scope: str, platform: str, hash_sources: Ca
 
     parts = list[str]()
     stage = ""
-    workdirs: dict[str, str] = {}  # by stage, and empty as long as the base image decides
+    workdirs: dict[str, str] = {}  # by stage name, and "" while only the base image knows the directory
     for instruction in split_instructions(dockerfile):
         keyword = instruction.keyword
         first_operand = "".join(instruction.operands[:1]).strip("\"'")
@@ -103,8 +107,9 @@ def adapt_to_podman(dockerfile: str, scope: str, platform: str, hash_sources: Ca
             else:
                 workdirs[stage] = _join_paths(workdir, first_operand) if workdir else ""
 
-        # Podman's cache overlooks heredocs and bind mounts, so their hash goes into an argument.
-        hidden_inputs = [instruction.heredocs] if instruction.heredocs and keyword == "RUN" else []
+        # Podman's cache ignores the content of heredocs and bind mounts, but compares arguments. So an `ARG` with the
+        # hash of that content goes before the step.
+        untracked_inputs = [instruction.heredocs] if instruction.heredocs and keyword == "RUN" else []
         for flag in instruction.flags:
             if not flag.startswith("--mount="):
                 continue
@@ -112,21 +117,27 @@ def adapt_to_podman(dockerfile: str, scope: str, platform: str, hash_sources: Ca
             if options.get("type", "bind") == "bind":
                 source = options.get("source") or options.get("src") or "."
                 is_plain_path = "from" not in options and not re.search("[$'\"]", source)
-                hidden_inputs.append(hash_sources(source if is_plain_path else ""))
-        if hidden_inputs:
-            parts.append(f"ARG {CACHE_KEY_ARG}_{len(parts)}={_hash(' '.join(hidden_inputs))}\n")
+                untracked_inputs.append(hash_sources(source if is_plain_path else ""))
+        if untracked_inputs:
+            parts.append(f"ARG {CACHE_KEY_ARG}_{len(parts)}={_hash(' '.join(untracked_inputs))}\n")
 
         adapted = instruction.map_flags(partial(_adapt_flag, scope, workdir))
         parts.append(adapted.command + instruction.heredocs)
+        # Podman's cache ignores the platform of a `scratch` stage, so an `ARG` names it.
         if keyword == "FROM" and first_operand == "scratch":
             parts.append(f"ARG {CACHE_KEY_ARG}_{_hash(platform)}=1\n")
     return "".join(parts)
 
 
 def prepare_for_node(dockerfile: str, args: Mapping[str, str], stack: str) -> str:
-    """Return a Dockerfile with the arguments' values as defaults, and the stack's label. Raises `ActionFailed`."""
+    """Return the Dockerfile for a build on a cluster node. Raises `ActionFailed`.
+
+    The arguments' values become the defaults of the `ARG` instructions, because Podman would log values that are passed
+    to its API. Each stage gets a label that gives the stack its own layer cache.
+    """
 
     def declare(name: str) -> str:
+        """Return an `ARG` instruction whose default is the argument's value."""
         if "\n" in args[name] or "\r" in args[name]:
             problem = f"the build argument {name} has several lines, which a build on a node does not support"
             raise ActionFailed("BuildFailed", f"{problem}: pass it as a build secret")
@@ -153,7 +164,7 @@ def prepare_for_node(dockerfile: str, args: Mapping[str, str], stack: str) -> st
             parts.append(command + heredocs)
         if keyword == "FROM":
             parts.append(f"LABEL {CACHE_LABEL}={stack}\nARG {NODE_ARG}\n")
-            parts += map(declare, filter(_PROXY_ARG.fullmatch, args))  # these need no declaration
+            parts += map(declare, filter(_PROXY_ARG.fullmatch, args))  # proxy arguments apply without an `ARG`
     return "".join(parts)
 
 
@@ -166,13 +177,13 @@ def split_instructions(dockerfile: str) -> Iterator[Instruction]:
     """Yield a Dockerfile's instructions, comments and empty lines."""
     lines = (f"{line}\n" for line in dockerfile.replace("\r\n", "\n").removesuffix("\n").split("\n"))
     for line in lines:
-        if _is_blank(line):
+        if _is_blank_or_comment(line):
             yield Instruction("", line, "")
             continue
         command = line
         last_line = line
         # A backslash continues the command, also across comments and empty lines.
-        while last_line.rstrip().endswith("\\") or _is_blank(last_line):
+        while last_line.rstrip().endswith("\\") or _is_blank_or_comment(last_line):
             last_line = next(lines, "")
             if not last_line:
                 break
@@ -196,6 +207,7 @@ def _read_heredocs(command: str, lines: Iterator[str]) -> str:
 
 
 def _adapt_flag(scope: str, workdir: str, flag: str) -> str:
+    """Drop `--link`, make a mount's target absolute, and scope a cache mount's id. Other flags are unchanged."""
     if not flag.startswith("--mount="):
         return "" if flag in ("--link", "--link=true") else flag
     if workdir:
@@ -204,20 +216,21 @@ def _adapt_flag(scope: str, workdir: str, flag: str) -> str:
     if options.get("type") != "cache":
         return flag
 
-    # All builds of an engine share its cache mounts, so the id gets a scope.
+    # All builds of an engine share its cache mounts. The scope in the id keeps each stack's caches separate.
     name = options.get("id") or options.get("target") or options.get("dst") or options.get("destination")
-    others = (option for option in flag.removeprefix("--mount=").split(",") if not option.startswith("id="))
-    return "--mount=" + ",".join((*others, f"id={_hash(f'{scope} {name}')}"))
+    other_options = (option for option in flag.removeprefix("--mount=").split(",") if not option.startswith("id="))
+    return "--mount=" + ",".join((*other_options, f"id={_hash(f'{scope} {name}')}"))
 
 
-def _is_blank(line: str) -> bool:
+def _is_blank_or_comment(line: str) -> bool:
     return line.lstrip()[:1] in ("", "#")
 
 
 def _join_lines(command: str) -> str:
+    """Join an instruction's lines into one, without the continuation backslashes and the comments."""
     joined = ""
     for line in command.split("\n"):
-        if not _is_blank(line):
+        if not _is_blank_or_comment(line):
             joined += re.sub(r"\\\s*$", "", line)
     return joined
 
@@ -227,6 +240,7 @@ def _join_paths(directory: str, path: str) -> str:
 
 
 def _parse_mount(flag: str) -> dict[str, str]:
+    """Return the options of a `--mount=NAME=VALUE,...` flag by name."""
     options = {}
     for option in flag.removeprefix("--mount=").split(","):
         name, _, value = option.partition("=")

@@ -12,13 +12,15 @@ _WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
 
 class _Rule(NamedTuple):
     pattern: re.Pattern[str]
+    """Matches the paths that the rule names, and everything below them."""
     is_exception: bool
+    """Whether the line starts with `!`, which includes the paths again."""
     prefix: str
     """The text before the first wildcard."""
 
 
 class IgnoreRules:
-    """The patterns of an ignore file. The last one that matches a path or one of its parents decides."""
+    """The patterns of an ignore file. The last pattern that matches a path or one of its parents decides."""
 
     def __init__(self, text: str) -> None:
         lines = (line.strip() for line in text.splitlines() if not line.startswith("#"))
@@ -39,6 +41,7 @@ class IgnoreRules:
 
 
 def _parse_rule(line: str) -> _Rule:
+    """Translate one line of an ignore file from a glob to a regular expression. Raises `ActionFailed`."""
     text = posixpath.normpath(line.removeprefix("!").strip()).lstrip("/")
     expression = ""
     for token in _TOKEN.findall(text):
@@ -53,4 +56,5 @@ def _parse_rule(line: str) -> _Rule:
     except re.error as error:
         message = f"the ignore pattern {quote_for_message(line)} is invalid ({error.msg}): correct it"
         raise ActionFailed("BuildFailed", message) from None
-    return _Rule(pattern, line.startswith("!"), re.split(r"[*?[\\]", text)[0])
+    literal_prefix = re.split(r"[*?[\\]", text)[0]
+    return _Rule(pattern, is_exception=line.startswith("!"), prefix=literal_prefix)
