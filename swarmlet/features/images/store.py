@@ -398,7 +398,7 @@ class Upload:
         return os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
 
     def _write_pieces(self, pieces: list[bytes]) -> int:
-        """Append pieces to the file and hash them, unless that would use the disk's reserved space. Blocks."""
+        """Append pieces to the file and hash them, unless that would use the disk's reserved space."""
         content = b"".join(pieces)
         with os.fdopen(self._open(), "ab") as file:
             if shutil.disk_usage(self._path).free - len(content) < self._store.min_free_bytes:
@@ -411,7 +411,7 @@ class Upload:
         return len(content)
 
     def _publish(self) -> None:
-        """Sync the upload's file, write its checksums, and atomically rename it to its digest. Blocks."""
+        """Sync the upload's file, write its checksums, and atomically rename it to its digest."""
         with os.fdopen(self._open(), "ab") as file:
             os.fsync(file.fileno())
         path = self._store.path_of(self._hasher.digest)

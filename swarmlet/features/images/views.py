@@ -46,9 +46,7 @@ class VisibleImages:
                 matches_short_name = not reference.registry and repository.partition("/")[2] in _paths_of(reference)
                 if matches_short_name or repository == reference.repository:
                     if digest_prefix:
-                        tags_or_digests = [
-                            tag_or_digest for tag_or_digest in manifests if tag_or_digest.startswith(digest_prefix)
-                        ]
+                        tags_or_digests = [digest for digest in manifests if digest.startswith(digest_prefix)]
                     else:
                         tags_or_digests = [reference.effective_tag]
                     for tag_or_digest in tags_or_digests:

@@ -141,6 +141,7 @@ class LogReader:
         self._is_ending = False
         """Whether the container is being removed, so that the reader stops at the end of the log."""
         self.follow_task = asyncio.create_task(self._follow())
+        """The asyncio task that reads the log."""
 
     @property
     def is_done(self) -> bool:

@@ -32,9 +32,9 @@ from swarmlet.features.images.building.core.references import ImageReplacer, Pla
 from swarmlet.model.redaction import Redactor
 
 IGNORE_FILES = (".containerignore", ".dockerignore")
-_UNPACKED_FILES = (PACKED_DOCKERFILE, f"{PACKED_DOCKERFILE}.dockerignore", *IGNORE_FILES)
+_NEVER_PACKED_FILES = (PACKED_DOCKERFILE, f"{PACKED_DOCKERFILE}.dockerignore", *IGNORE_FILES)
 """The user's files that are never packed, because swarmlet applies or replaces them."""
-_ENGINE_IGNORE_PATTERNS = (*_UNPACKED_FILES, PACKED_SECRET.format("*"), "*/**/podman-build-secret*")
+_ENGINE_IGNORE_PATTERNS = (*_NEVER_PACKED_FILES, PACKED_SECRET.format("*"), "*/**/podman-build-secret*")
 """The patterns of the generated `.dockerignore`, which keep `COPY` from seeing the Dockerfile and the secrets.
 
 Podman's remote client adds a second copy of each secret to the context, under the path of its temporary file.
@@ -199,7 +199,7 @@ class BuildContext:
                 children = list(self._walk(f"{name}/")) if may_have_included_files else []
                 if children or not is_excluded:
                     yield from ((name, _ContextEntry(status, "")), *children)
-            elif is_excluded or name in _UNPACKED_FILES or (status.st_dev, status.st_ino) in self._secret_inodes:
+            elif is_excluded or name in _NEVER_PACKED_FILES or (status.st_dev, status.st_ino) in self._secret_inodes:
                 continue
             elif stat.S_ISLNK(status.st_mode):
                 yield name, _ContextEntry(status, str(path.readlink()))

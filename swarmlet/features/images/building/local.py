@@ -50,8 +50,8 @@ class LocalEngine:
             self._run(["pull", "--quiet", f"--platform={platform}", "--", image], show)
 
         # Engines label a result with the requested platform even if its base image has another. Podman also keeps only
-        # one platform per image name, and replaces it only if a platform is requested. So a probe build of just `FROM
-        # --platform` fetches the base image and reveals its real architecture.
+        # one platform per image name, and replaces it only if a platform is requested. So a probe build with only
+        # a `FROM` line fetches the base image and reveals its real architecture.
         accepted_architectures = ("", split_platform(platform)[1])
         needs_probe = platform != self.platform
         if not needs_probe and self.is_podman:

@@ -168,15 +168,12 @@ def _decode(content: bytes) -> _Document:
         *(raw_document.get("layers") or ()),
         *(raw_document.get("manifests") or ()),
     )
-    if any(json_object.get("urls") for json_object in descriptors):
+    if any(descriptor.get("urls") for descriptor in descriptors):
         raise _invalid("foreign layers, which have 'urls', are not supported")
 
     # Go's JSON decoder ignores case, so an engine would read a key that the checks here have overlooked.
-    for json_object in (
-        raw_document,
-        *descriptors,
-        *(json_object.get("platform") or {} for json_object in descriptors),
-    ):
+    platforms = [descriptor.get("platform") or {} for descriptor in descriptors]
+    for json_object in (raw_document, *descriptors, *platforms):
         for key in json_object:
             if (expected := _CHECKED_KEYS.get(key.casefold(), key)) != key:
                 raise _invalid(f"the key {key!r} must be written {expected!r}")

@@ -110,10 +110,8 @@ class Repository:
                 offset += len(chunk)
                 progress(offset)
             # The node responds to the final request only after it has copied the blob to another node.
-            _send(
-                node,
-                _build_upload_request("PUT", upload, digest=blob.digest)._replace(silence_s=_transfer_timeout_s(blob)),
-            )
+            final_request = _build_upload_request("PUT", upload, digest=blob.digest)
+            _send(node, final_request._replace(silence_s=_transfer_timeout_s(blob)))
 
         retry(attempt)
 
@@ -156,12 +154,9 @@ def parse_pushed_name(name: str) -> ImageReference:
     """Parse `[swarmlet.internal/]STACK/NAME[:TAG]`. Raises `ActionFailed`."""
     full_name = f"{CLUSTER_REGISTRY}/{name.removeprefix(f'{CLUSTER_REGISTRY}/')}"
     reference = ImageReference.parse(full_name)
-    unqualified_reference = ImageReference.parse(name)
-    if (
-        not (reference and unqualified_reference)
-        or "/" not in reference.path
-        or unqualified_reference.registry not in ("", CLUSTER_REGISTRY)
-    ):
+    as_written = ImageReference.parse(name)
+    names_no_other_registry = as_written is not None and as_written.registry in ("", CLUSTER_REGISTRY)
+    if reference is None or "/" not in reference.path or not names_no_other_registry:
         raise ActionFailed("BadImageName", f"{name} is not a name in the cluster's registry: use STACK/NAME:TAG")
     return reference
 

@@ -189,15 +189,14 @@ class ArchivePusher:
     def _push_layer(self, diff_id: str, file_name: str, known_layer: _KnownLayer | None) -> Descriptor:
         """Push one layer file of a Docker archive, compressing it unless the registry has a known equivalent."""
         repository = self._repository
-        if known_layer and (
-            repository.has_blob(known_layer.blob.digest)
-            or (
-                known_layer.repository != repository.name
-                and repository.mount_blob(known_layer.blob.digest, known_layer.repository)
-            )
-        ):
-            self._progress(diff_id, "exists", known_layer.blob.size_bytes, known_layer.blob.size_bytes)
-            return known_layer.blob
+        if known_layer:
+            known_repository, known_blob = known_layer
+            is_in_other_repository = known_repository != repository.name
+            if repository.has_blob(known_blob.digest) or (
+                is_in_other_repository and repository.mount_blob(known_blob.digest, known_repository)
+            ):
+                self._progress(diff_id, "exists", known_blob.size_bytes, known_blob.size_bytes)
+                return known_blob
 
         with self._archive.open(file_name) as source, tempfile.TemporaryFile(prefix="swarmlet-layer-") as compressed:
             is_compressed = source.read(len(GZIP_MAGIC)) == GZIP_MAGIC

@@ -209,9 +209,8 @@ class Distributor:
             blob = previous.model_copy(update=change(previous))
 
             stable_nodes = placement.find_stable_nodes(state, self.calls.clocks.now())
-            blob = blob.model_copy(
-                update={"holders": placement.merge_holders(state, blob, confirmed_nodes, stable_nodes)}
-            )
+            holders = placement.merge_holders(state, blob, confirmed_nodes, stable_nodes)
+            blob = blob.model_copy(update={"holders": holders})
             if stored and blob == previous:
                 return blob
             transaction = build_write(blob, stored)

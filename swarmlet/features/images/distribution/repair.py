@@ -76,7 +76,7 @@ class _Repairs:
         return StepResult(wake_at=self._term.now() + max(PAUSE_S, retry_at - time.monotonic()))
 
     async def _repair_queue(self, queue: deque[ImageBlob]) -> None:
-        """Take blobs from a queue that several workers share, and replicate each."""
+        """Take blobs from a queue that several coroutines share, and replicate each."""
         while queue:
             blob = queue.popleft()
             nodes = placement.rank_holders(self._term.state, blob.digest, self._candidates, preferred=())

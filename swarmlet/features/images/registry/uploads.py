@@ -177,8 +177,8 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
         raise
     except UploadUnavailable as error:
         code = ErrorCode.BLOB_UPLOAD_INVALID if error.is_busy else ErrorCode.BLOB_UPLOAD_UNKNOWN
-        status = HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE if error.is_busy else 0  # 0 selects the code's default
-        raise CatalogError(code, str(error), status) from None
+        error_status = HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE if error.is_busy else 0  # 0 is the code's default
+        raise CatalogError(code, str(error), error_status) from None
     except (TransferFailed, web.RequestPayloadError) as error:
         raise CatalogError(ErrorCode.BLOB_UPLOAD_INVALID, f"the upload was interrupted: {error}") from None
 

@@ -35,7 +35,7 @@ from swarmlet.model.transaction import Transaction, put
 from swarmlet.workloads.controllers.nodes.commands import find_stored_node
 
 PULL_STEP_S = 15.0
-"""The time limit for each step of a pull request: resolving, fetching signatures, and copying.
+"""The time limit for each step of a request to pull an image: resolving, fetching signatures, and copying.
 
 All three must fit in the minute for which a worker waits for a forwarded request.
 """
@@ -102,8 +102,7 @@ async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
 
     await agent.consensus.read_barrier()
     read = partial(agent.get(ImageServices).distributor.read_bytes, LOAD_REPOSITORY)
-    # The client has uploaded the files to a staging repository. Parse each manifest, and check that its blobs are
-    # there.
+    # The client has uploaded the files to a staging repository. Each manifest's blobs must be there too.
     parts = []
     for digest, media_type in request.manifests.items():
         _check_uploaded(agent.consensus.replica.state, digest)

@@ -67,11 +67,8 @@ class _Statement(Struct, rename="camel"):
 
 def normalize_public_key(pem: str) -> str:
     """Normalize a PEM public key, so that equal keys have equal text. Raises `ImageUnverified`."""
-    return (
-        _load_public_key(pem)
-        .public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
-        .decode()
-    )
+    key = _load_public_key(pem)
+    return key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo).decode()
 
 
 def encode_statement(statement: bytes) -> bytes:
@@ -84,8 +81,8 @@ def select_signature(
 ) -> tuple[str, ImageSignature]:
     """Return the first key that has signed an image, and its signature. Raises `ImageUnverified`.
 
-    The keys are tried in their given order. Adding a signature by a later key therefore does not change the result,
-    which would replace the service's tasks.
+    The keys are tried in their given order. A signature that is added with a later key therefore does not change the
+    result. A changed result would replace the service's tasks.
     """
     reason = "no signature matches the key" if signatures else "the registry has no signature"
     for key in keys:

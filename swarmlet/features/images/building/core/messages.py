@@ -31,7 +31,7 @@ class BuildRequest(FrozenModel):
     images: tuple[Annotated[str, Field(max_length=REFERENCE_CHARS_MAX)], ...] = Field(default=(), max_length=256)
     """The images that the Dockerfile names. Podman itself pulls nothing."""
     is_stored: bool = True
-    """Whether the layers go into the registry. False for an additional context, which only later builds need."""
+    """False for an additional context, which stays in the node's Podman."""
     platform: str = Field(default="", pattern=r"^[a-z0-9_/]*$", max_length=64)
     target: str = Field(default="", pattern=r"^[ -~]*$", max_length=256)
     labels: dict[str, str] = Field(default_factory=dict, max_length=256)
