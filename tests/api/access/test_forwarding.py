@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
-from swarmlet.api.access.forwarding import _relay
+from swarmlet.api.access.forwarding import _relay_response
 from swarmlet.api.access.response_head import ResponseHead
 from swarmlet.api.schema import JSON_LINES
 from swarmlet.cluster.transport import encode_message
@@ -19,7 +19,7 @@ async def test_lines_in_response_to_a_write_are_passed_on_before_they_end() -> N
         await asyncio.Event().wait()
 
     async def handle(request: web.Request) -> web.StreamResponse:
-        return await _relay(request, respond())
+        return await _relay_response(request, respond())
 
     app = web.Application()
     app.router.add_post("/", handle)
