@@ -11,5 +11,6 @@ class ActiveContainer(NamedTuple):
 
     task_id: TaskId
     task: Task | None
-    """None for an orphan, which may mount any volume."""
+    """None for an orphan (a container whose task is unknown), which must be assumed to mount any volume."""
     is_leaving: bool
+    """Whether the container's task has been told to stop, or was deleted."""

@@ -40,8 +40,17 @@ CACHE_ENTRIES_MAX = 1_000
 
 log = structlog.get_logger()
 
-_PullKey = tuple[str, PullPolicy, RevisionHash | None, str, str]
-"""Key of a pull: image, policy, revision (if results must not be shared), required signing key and stack."""
+
+class _PullKey(NamedTuple):
+    """The parameters of an image pull. Callers with equal keys share one pull and its cached result."""
+
+    image: str
+    policy: PullPolicy
+    revision: RevisionHash | None
+    """The service revision, if each revision must pull the image again. Otherwise None."""
+    signed_by: str
+    """The public key that must have signed the image, or "" if no signature is required."""
+    stack: str
 
 
 class ContainerSnapshot(Struct, frozen=True):
@@ -58,31 +67,34 @@ class SharedContainerLister:
         self._runtime = runtime
         self._clock = clock
         self._timeout_s = timeout_s
-        self._running: asyncio.Task[ContainerSnapshot] | None = None
-        self._waiting: asyncio.Task[ContainerSnapshot] | None = None
+        self._running_listing: asyncio.Task[ContainerSnapshot] | None = None
+        self._next_listing: asyncio.Task[ContainerSnapshot] | None = None
+        """The listing that begins when the running listing has ended. New callers wait for its result."""
 
     async def list_containers(self) -> ContainerSnapshot:
         """Return a listing that began after this call. Raises runtime errors and `TimeoutError`."""
-        if self._waiting is None:
-            self._waiting = asyncio.get_running_loop().create_task(self._list_after(self._running))
-            self._waiting.add_done_callback(_retrieve)
-        return await asyncio.shield(self._waiting)
+        if self._next_listing is None:
+            self._next_listing = asyncio.get_running_loop().create_task(self._list_after(self._running_listing))
+            self._next_listing.add_done_callback(_mark_exception_retrieved)
+        return await asyncio.shield(self._next_listing)
 
     async def close(self) -> None:
         """Cancel the listings in progress."""
-        unfinished = [task for task in (self._running, self._waiting) if task is not None]
+        unfinished = [task for task in (self._running_listing, self._next_listing) if task is not None]
         for task in unfinished:
             task.cancel()
         await asyncio.gather(*unfinished, return_exceptions=True)
 
     async def _list_after(self, running: asyncio.Task[ContainerSnapshot] | None) -> ContainerSnapshot:
+        """List the containers once the `running` listing has ended."""
         if running is not None:
             await asyncio.wait([running])
-        self._running, self._waiting = self._waiting, None
+        # Later callers need a newer result than this listing gives, so they queue a new one.
+        self._running_listing, self._next_listing = self._next_listing, None
         asked_at = self._clock()
         async with asyncio.timeout(self._timeout_s):
             containers = await self._runtime.list()
-        # Sort running containers last, so that they win if a task ever has two.
+        # Sort running containers last: if a task ever has two containers, the running one ends up in the mapping.
         containers.sort(key=lambda container: container.state is ContainerState.RUNNING)
         return ContainerSnapshot(asked_at, {container.task: container for container in containers})
 
@@ -102,12 +114,13 @@ class SharedImagePuller:
     def __init__(self, runtime: Runtime, clock: Callable[[], float]) -> None:
         self._runtime = runtime
         self._clock = clock
-        self._fetches: dict[_PullKey, asyncio.Task[str]] = {}
-        self._waiters: Counter[asyncio.Task[str]] = Counter()
-        self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._ensured_at: dict[_PullKey, tuple[float, str]] = {}
+        self._pulls: dict[_PullKey, asyncio.Task[str]] = {}
+        self._waiter_counts: Counter[asyncio.Task[str]] = Counter()
+        """The number of callers that wait for each pull in progress."""
+        self._pull_slots_by_stack: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._recently_ensured: dict[_PullKey, tuple[float, str]] = {}
         """When each image was last ensured, and its digest if it was pulled."""
-        self._lookups: dict[tuple[str, RevisionHash], asyncio.Task[ImageDescription]] = {}
+        self._inspections: dict[tuple[str, RevisionHash], asyncio.Task[ImageDescription]] = {}
 
     async def ensure_present(
         self,
@@ -127,32 +140,35 @@ class SharedImagePuller:
         pinned_name = pin_image_digest(image, digest)
         if pinned_name != image:
             try:
-                return LocalImage(pinned_name, await self._ensure((pinned_name, policy, None, signed_by, stack)))
-            except ImageNotInRegistry as gone:
-                log.warning("pinned_image_gone", image=pinned_name, reason=gone.message)
+                pinned_key = _PullKey(pinned_name, policy, revision=None, signed_by=signed_by, stack=stack)
+                return LocalImage(pinned_name, await self._ensure(pinned_key))
+            except ImageNotInRegistry as error:
+                log.warning("pinned_image_gone", image=pinned_name, reason=error.message)
+        # With the policy "always", a new revision must not reuse the pull of an earlier revision.
         revision_key = revision if policy is PullPolicy.ALWAYS else None
-        return LocalImage(image, await self._ensure((image, policy, revision_key, signed_by, stack)))
+        return LocalImage(image, await self._ensure(_PullKey(image, policy, revision_key, signed_by, stack)))
 
     async def _ensure(self, key: _PullKey) -> str:
-        ensured_at, digest = self._ensured_at.get(key, (-math.inf, ""))
+        """Pull an image unless it was ensured recently, and return its digest ("" if no pull was needed)."""
+        ensured_at, digest = self._recently_ensured.get(key, (-math.inf, ""))
         if self._clock() - ensured_at < FRESH_S:
             return digest
 
-        # Callers share one fetch. It is cancelled when the last of them stops waiting.
-        fetch = self._fetches.get(key)
-        if fetch is None:
-            fetch = asyncio.get_running_loop().create_task(self._fetch(key))
-            self._fetches[key] = fetch
-            fetch.add_done_callback(_retrieve)
+        # Concurrent callers share one pull. The pull is cancelled when its last caller stops waiting.
+        pull = self._pulls.get(key)
+        if pull is None:
+            pull = asyncio.get_running_loop().create_task(self._pull(key))
+            self._pulls[key] = pull
+            pull.add_done_callback(_mark_exception_retrieved)
 
-        self._waiters[fetch] += 1
+        self._waiter_counts[pull] += 1
         try:
-            return await asyncio.shield(fetch)
+            return await asyncio.shield(pull)
         finally:
-            self._waiters[fetch] -= 1
-            if not self._waiters[fetch]:
-                del self._waiters[fetch], self._fetches[key]
-                fetch.cancel()
+            self._waiter_counts[pull] -= 1
+            if not self._waiter_counts[pull]:
+                del self._waiter_counts[pull], self._pulls[key]
+                pull.cancel()
 
     async def describe(self, image: str, revision: RevisionHash, timeout_s: float) -> ImageDescription:
         """Return an image's HEALTHCHECK and volumes, sharing the call among replicas.
@@ -160,33 +176,36 @@ class SharedImagePuller:
         Raises the same errors as `ensure_present`.
         """
         key = image, revision
-        if key not in self._lookups:
-            lookup = self._lookups[key] = asyncio.get_running_loop().create_task(self._look_up(image, timeout_s))
-            lookup.add_done_callback(lambda _done: _retrieve(self._lookups.pop(key)))
-        return await asyncio.shield(self._lookups[key])
+        if key not in self._inspections:
+            inspection = asyncio.get_running_loop().create_task(self._inspect_image(image, timeout_s))
+            self._inspections[key] = inspection
+            inspection.add_done_callback(lambda _done: _mark_exception_retrieved(self._inspections.pop(key)))
+        return await asyncio.shield(self._inspections[key])
 
-    async def _look_up(self, image: str, timeout_s: float) -> ImageDescription:
+    async def _inspect_image(self, image: str, timeout_s: float) -> ImageDescription:
         async with asyncio.timeout(timeout_s):
             return await self._runtime.describe_image(image)
 
     def invalidate(self, image: str) -> None:
         """Forget that an image is present, after creating a container from it has failed."""
-        self._ensured_at = {key: entry for key, entry in self._ensured_at.items() if key[0] != image}
+        self._recently_ensured = {key: entry for key, entry in self._recently_ensured.items() if key.image != image}
 
     async def close(self) -> None:
-        """Cancel the pulls and lookups in progress."""
-        unfinished = [*self._fetches.values(), *self._lookups.values()]
+        """Cancel the pulls and image inspections in progress."""
+        unfinished = [*self._pulls.values(), *self._inspections.values()]
         for task in unfinished:
             task.cancel()
         await asyncio.gather(*unfinished, return_exceptions=True)
 
-    async def _fetch(self, key: _PullKey) -> str:
+    async def _pull(self, key: _PullKey) -> str:
+        """Have the runtime provide an image, within the stack's limit on concurrent pulls, and cache the digest."""
         image, policy, _, signed_by, stack = key
-        slots = self._slots.setdefault(stack, asyncio.Semaphore(STACK_PULLS_MAX))
-        # A task whose image is here must not wait for the pulls of others.
-        may_be_cached = policy is not PullPolicy.ALWAYS or "@" in image
-        skips_queue = slots.locked() and may_be_cached and await self._is_present(image)
-        async with nullcontext() if skips_queue else slots:
+        pull_slots = self._pull_slots_by_stack.setdefault(stack, asyncio.Semaphore(STACK_PULLS_MAX))
+        # A task whose image is already on this node must not queue behind the stack's other pulls.
+        has_digest = "@" in image
+        may_be_cached = policy is not PullPolicy.ALWAYS or has_digest
+        skips_queue = pull_slots.locked() and may_be_cached and await self._is_present(image)
+        async with nullcontext() if skips_queue else pull_slots:
             if signed_by:
                 await self._runtime.ensure_signed_image(image, signed_by)
                 digest = image.partition("@")[2]
@@ -194,20 +213,21 @@ class SharedImagePuller:
                 digest = await self._runtime.ensure_image(image, policy)
 
         # Inserting anew moves the key to the end, so that the oldest entry is evicted first.
-        self._ensured_at.pop(key, None)
-        self._ensured_at[key] = self._clock(), digest
-        while len(self._ensured_at) > CACHE_ENTRIES_MAX:
-            del self._ensured_at[next(iter(self._ensured_at))]
+        self._recently_ensured.pop(key, None)
+        self._recently_ensured[key] = self._clock(), digest
+        while len(self._recently_ensured) > CACHE_ENTRIES_MAX:
+            del self._recently_ensured[next(iter(self._recently_ensured))]
         return digest
 
     async def _is_present(self, image: str) -> bool:
+        """Return whether the image is on this node, without pulling it."""
         with suppress(ImageUnavailable):
             await self._runtime.ensure_image(image, PullPolicy.NEVER)
             return True
         return False
 
 
-def _retrieve(task: "asyncio.Task[Any]") -> None:
+def _mark_exception_retrieved(task: "asyncio.Task[Any]") -> None:
     """Mark a task's exception as retrieved, in case all its waiters were cancelled."""
     if not task.cancelled():
         task.exception()

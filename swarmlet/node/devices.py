@@ -32,17 +32,18 @@ DeviceCatalog = Mapping[str, Mapping[str, str]]
 DeviceNames = dict[str, tuple[str, ...]]
 """Device names by kind."""
 FINISHED_PHASES = (Phase.STOPPED, Phase.EXITED)
+"""The phases in which a task's container will not start again, and so needs no devices."""
 
 
 class NoDeviceFree(ContainerFailed):
     """The node has too few free devices of the requested kind."""
 
-    def __init__(self, kind: str, requested: int, names: Iterable[str], taken: Iterable[str]) -> None:
+    def __init__(self, kind: str, requested: int, names: Iterable[str], taken_names: Iterable[str]) -> None:
         device_names = sorted(names)
         count = "all" if requested == ALL_DEVICES else str(requested)
         super().__init__(
             f"needs {count} of the node's {kind} devices ({', '.join(device_names) or 'it has none'}); "
-            f"in use by other tasks: {', '.join(sorted(set(device_names) & set(taken))) or 'none'}"
+            f"in use by other tasks: {', '.join(sorted(set(device_names) & set(taken_names))) or 'none'}"
         )
 
 
@@ -51,39 +52,41 @@ class DeviceAllocator:
 
     def __init__(
         self,
-        offered: DeviceCatalog,
+        catalog: DeviceCatalog,
         runtime: Runtime,
-        inventory: SharedContainerLister,
+        lister: SharedContainerLister,
         statuses: Callable[[], Mapping[TaskId, TaskStatus]],
         tasks: Callable[[], Iterable[Task]],
     ) -> None:
         """`tasks` returns the tasks assigned to this node."""
-        self._offered = offered
-        self._tasks = tasks
+        self._catalog = catalog
+        self._get_assigned_tasks = tasks
         self._runtime = runtime
-        self._inventory = inventory
-        self._statuses = statuses
+        self._lister = lister
+        self._get_statuses = statuses
         self._allocation_lock = asyncio.Lock()
 
-    async def create(self, spec: ContainerSpec, own: Mapping[str, tuple[str, ...]]) -> ContainerId:
-        """Create a container with its task's reserved devices; `own` holds the ids that the leader assigned.
+    async def create(self, spec: ContainerSpec, assigned_ids: Mapping[str, tuple[str, ...]]) -> ContainerId:
+        """Create a container with its task's reserved devices; `assigned_ids` holds the ids that the leader assigned.
 
         Raises:
             ContainerFailed: Also if a device no longer exists or is held by another container.
         """
         requested = spec.template.reservations.devices
-        if not own and not self._offered.keys() & requested.keys():
+        # A task that needs none of this node's named devices does not have to wait for the allocation lock.
+        if not assigned_ids and not self._catalog.keys() & requested.keys():
             return await self._runtime.create(spec)
         async with self._allocation_lock:
-            listing = await self._inventory.list_containers()
-            busy_devices = devices_in_use(listing, self._statuses(), but=spec.task)
-            names_by_kind = resolve_device_names(self._offered, own, busy_devices)
+            listing = await self._lister.list_containers()
+            busy_devices = devices_in_use(listing, self._get_statuses(), excluded_task=spec.task)
+            names_by_kind = resolve_device_names(self._catalog, assigned_ids, busy_devices)
 
             # This node chooses the devices of the kinds for which the leader assigned no ids.
-            unassigned_counts = {kind: count for kind, count in requested.items() if kind not in own}
+            unassigned_counts = {kind: count for kind, count in requested.items() if kind not in assigned_ids}
             unavailable_devices = busy_devices | self._assigned_to_other_tasks(spec.task)
-            names_by_kind |= choose_free_devices(self._offered, unassigned_counts, unavailable_devices)
+            names_by_kind |= choose_free_devices(self._catalog, unassigned_counts, unavailable_devices)
 
+            # Pass the devices to the engine, and tell the program their names in one variable per kind.
             environment = dict(spec.environment)
             devices: list[str] = []
             for kind, names in sorted(names_by_kind.items()):
@@ -91,39 +94,44 @@ class DeviceAllocator:
                 devices += names
             return await self._runtime.create(replace(spec, devices=tuple(devices), environment=environment))
 
-    def _assigned_to_other_tasks(self, but: TaskId) -> set[str]:
+    def _assigned_to_other_tasks(self, excluded_task: TaskId) -> set[str]:
         """Return the devices that the leader assigned to other tasks, which may not have containers yet."""
-        statuses = self._statuses()
+        statuses = self._get_statuses()
         assigned = set[str]()
-        for task in self._tasks():
+        for task in self._get_assigned_tasks():
             status = statuses.get(task.id)
-            if task.id != but and not (status and status.phase in FINISHED_PHASES):
+            has_finished = status is not None and status.phase in FINISHED_PHASES
+            if task.id != excluded_task and not has_finished:
                 for kind, ids in task.devices.items():
-                    assigned |= {self._offered.get(kind, {}).get(device, "") for device in ids}
+                    assigned |= {self._catalog.get(kind, {}).get(device, "") for device in ids}
         return assigned
 
 
-def resolve_device_names(offered: DeviceCatalog, own: Mapping[str, tuple[str, ...]], taken: set[str]) -> DeviceNames:
+def resolve_device_names(
+    catalog: DeviceCatalog, assigned_ids: Mapping[str, tuple[str, ...]], taken_names: set[str]
+) -> DeviceNames:
     """Map assigned device ids to names. Raises `ContainerFailed` if a device is unknown or taken."""
     names: DeviceNames = {}
-    for kind, ids in own.items():
+    for kind, ids in assigned_ids.items():
         for device in ids:
-            name = offered.get(kind, {}).get(device)
+            name = catalog.get(kind, {}).get(device)
             if name is None:
                 raise ContainerFailed(
                     f"is assigned {kind} device {device}, which is no longer in the node's configuration"
                 )
-            if name in taken:
+            if name in taken_names:
                 raise ContainerFailed(f"is assigned {kind} device {name}, which another task's container still holds")
             names[kind] = (*names.get(kind, ()), name)
     return names
 
 
-def devices_in_use(listing: ContainerSnapshot, statuses: Mapping[TaskId, TaskStatus], but: TaskId) -> set[str]:
-    """Return the devices held by the containers of all tasks except `but`."""
+def devices_in_use(
+    listing: ContainerSnapshot, statuses: Mapping[TaskId, TaskStatus], excluded_task: TaskId
+) -> set[str]:
+    """Return the devices held by the containers of all tasks except `excluded_task`."""
     device_names: set[str] = set()
     for task, container in listing.containers.items():
-        if task != but and not _has_released_devices(container, statuses.get(task)):
+        if task != excluded_task and not _has_released_devices(container, statuses.get(task)):
             device_names |= set(container.devices)
     return device_names
 
@@ -135,17 +143,20 @@ def _has_released_devices(container: Container, status: TaskStatus | None) -> bo
     return status.phase in FINISHED_PHASES and container.state is not ContainerState.RUNNING
 
 
-def choose_free_devices(offered: DeviceCatalog, requested: Mapping[str, int], taken: set[str]) -> DeviceNames:
-    """Pick the first free devices of each kind, skipping count-only kinds. Raises `NoDeviceFree`."""
+def choose_free_devices(catalog: DeviceCatalog, requested: Mapping[str, int], taken_names: set[str]) -> DeviceNames:
+    """Pick the first free devices of each requested kind. Raises `NoDeviceFree`.
+
+    Kinds that are not in the catalog are skipped: the node's configuration gives only their number, not their names.
+    """
     chosen: DeviceNames = {}
     for kind, count in sorted(requested.items()):
-        if kind not in offered:
+        if kind not in catalog:
             continue
-        names = tuple(offered[kind].values())
-        free_names = [name for name in names if name not in taken]
+        names = tuple(catalog[kind].values())
+        free_names = [name for name in names if name not in taken_names]
         needed_count = len(names) if count == ALL_DEVICES else count
         if not names or needed_count > len(free_names):
-            raise NoDeviceFree(kind, count, names, taken)
+            raise NoDeviceFree(kind, count, names, taken_names)
         chosen[kind] = tuple(free_names[:needed_count])
     return chosen
 

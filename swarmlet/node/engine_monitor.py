@@ -22,10 +22,10 @@ from swarmlet.node.runtime.interface import (
     log_and_suppress_errors,
 )
 
-INTERVAL_S = 3.0
+PING_INTERVAL_S = 3.0
 PING_TIMEOUT_S = 5.0
 """Ping timeout. Even a busy engine responds to a ping within milliseconds."""
-NETWORK_INTERVAL_S = 15.0
+FIREWALL_CHECK_INTERVAL_S = 15.0
 
 log = structlog.get_logger()
 
@@ -37,14 +37,14 @@ class EngineMonitor:
         self,
         runtime: Runtime,
         has_tasks: Callable[[], bool],
-        is_back: Callable[[], None],
+        on_recovered: Callable[[], None],
         wall: Callable[[], float] = time.time,
     ) -> None:
-        """`is_back` is called when the engine recovers."""
+        """`on_recovered` is called when the engine recovers."""
         self._runtime = runtime
         self._has_tasks = has_tasks
-        self._on_recovered = is_back
-        self._wall = wall
+        self._on_recovered = on_recovered
+        self._wall_clock = wall
         self._down_since: float | None = None
         self.engine_problem = ""
         """Description of the current outage, stable while it lasts. Empty while the engine responds."""
@@ -62,13 +62,13 @@ class EngineMonitor:
         """Ping the engine periodically until cancelled."""
         while True:
             await self.ping_engine()
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(PING_INTERVAL_S)
 
     async def run_firewall_repair_loop(self) -> None:
         """Check the engine's firewall rules periodically and on request, until cancelled."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(NETWORK_INTERVAL_S):
+                async with asyncio.timeout(FIREWALL_CHECK_INTERVAL_S):
                     await self.firewall_check_requested.wait()
             self.firewall_check_requested.clear()
             if self._has_tasks() and not self.engine_problem:
@@ -79,8 +79,8 @@ class EngineMonitor:
         with log_and_suppress_errors("network_rules_check_failed"):
             try:
                 was_restored = await self._runtime.repair_firewall_rules()
-            except (FirewallRulesLost, Ipv6SetupFailed) as cut:
-                self._network_problem = str(cut)
+            except (FirewallRulesLost, Ipv6SetupFailed) as error:
+                self._network_problem = str(error)
                 return
             self._network_problem = ""
             if was_restored:
@@ -106,9 +106,10 @@ class EngineMonitor:
                 self._on_recovered()
 
     def _record_failure(self, reason: str) -> None:
+        """Update `engine_problem` after a failed ping. Only the first failure of an outage is logged."""
         is_first_failure = self._down_since is None
         if self._down_since is None:
-            self._down_since = self._wall()
+            self._down_since = self._wall_clock()
         since = format_time(self._down_since, "second")
         self.engine_problem = (
             f"{self._runtime.name} {reason}, since {since}: running tasks continue, but tasks can't be started or "

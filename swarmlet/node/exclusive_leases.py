@@ -1,7 +1,8 @@
 """Leases for exclusive tasks and volume writers, requested by nodes and granted by the leader. See `model.exclusive`.
 
-- A lease counts from the time of the request, however late the response arrives. It is written to disk for the task's
-  guard before the node loop is notified.
+- A lease counts from the time of the request, however late the response arrives.
+- A granted lease is first written to a file, which the task's lease guard reads. The guard is a process that kills the
+  task when the lease expires. Only then is the node loop told about the lease.
 - The leader confirms its leadership first, then grants from the committed state.
 - A failed renewal is retried at once. Nothing else happens until a lease expires.
 """
@@ -27,7 +28,8 @@ from swarmlet.node.runtime.interface import Runtime
 from swarmlet.node.runtime.lease_files import LeaseFiles, boot_clock_s
 from swarmlet.workloads.controllers.services.lease_table import LeaseTable
 
-RENEW_RPC = Rpc("exclusive.renew", IdList, IdList, TrustLevel.MEMBER, RENEW_TIMEOUT_S)  # for its own tasks
+# Any member may call this, because the leader grants a node leases only for the tasks assigned to that node.
+RENEW_RPC = Rpc("exclusive.renew", IdList, IdList, TrustLevel.MEMBER, RENEW_TIMEOUT_S)
 RETRY_PAUSE_S = 0.25
 """Keeps an error that occurs instantly, such as a full disk, from causing a busy loop."""
 
@@ -43,8 +45,9 @@ class ExclusiveLeases:
         self._consensus = consensus
         self._node_loop = node_loop
         self._runtime = runtime
-        self._files = files
-        self._book = LeaseTable()
+        self._lease_files = files
+        self._granted_leases = LeaseTable()
+        """The leases that this node has granted as the leader."""
         self.counters = {"renewals": 0, "renewals_failed": 0, "grants": 0}
         network.serve(RENEW_RPC, self._grant)
 
@@ -53,58 +56,64 @@ class ExclusiveLeases:
     def restore_from_disk(self) -> None:
         """Restore the leases that the previous agent stored on disk. Call this first."""
         now = boot_clock_s()
-        for task, until in self._files.all().items():
-            self._node_loop.extend_lease(task, until - now)
+        for task, expires_at in self._lease_files.all().items():
+            self._node_loop.extend_lease(task, expires_at - now)
 
     async def run(self) -> None:
         """Renew leases and remove stale lease files until cancelled."""
-        previous_ids: frozenset[TaskId] = frozenset()
-        is_swept = False
-        with subscribe_to_signals(self._consensus.replica.changed) as changed:
+        previous_task_ids: frozenset[TaskId] = frozenset()
+        are_stale_files_removed = False
+        with subscribe_to_signals(self._consensus.replica.changed) as state_changed:
             while True:
-                changed.clear()
+                state_changed.clear()
                 tasks = self._local_leased_tasks()
-                shortest_s = min((task.template.lease_s for task in tasks), default=LEASE_S)
-                due_at = time.monotonic() + shortest_s / RENEWALS_PER_LEASE
-                is_answered = await self._request_renewal(tasks) if tasks else True
+                # Renew all leases in one request, as often as the shortest lease requires.
+                shortest_lease_s = min((task.template.lease_s for task in tasks), default=LEASE_S)
+                renew_at = time.monotonic() + shortest_lease_s / RENEWALS_PER_LEASE
+                has_renewed = await self._request_renewal(tasks) if tasks else True
+                # The firewall rules that cut off each task's network at its expiry must follow the new expiry times.
                 self._runtime.move_fences()
 
-                # A task that has left since the last round leaves a stale lease file behind.
+                # A task that has stopped or was removed since the last round may leave a stale lease file behind.
                 task_ids = frozenset(task.id for task in tasks)
-                if previous_ids - task_ids:
-                    is_swept = False
-                if is_answered and not is_swept:
-                    is_swept = await self._remove_stale_leases()
-                previous_ids = task_ids
+                if previous_task_ids - task_ids:
+                    are_stale_files_removed = False
+                if has_renewed and not are_stale_files_removed:
+                    are_stale_files_removed = await self._remove_stale_leases()
+                previous_task_ids = task_ids
 
-                if not is_answered:
-                    due_at = time.monotonic() + RETRY_PAUSE_S
-                await self._wait_for_renewal(changed, task_ids, due_at)
+                if not has_renewed:
+                    renew_at = time.monotonic() + RETRY_PAUSE_S
+                await self._wait_for_renewal(state_changed, task_ids, renew_at)
 
     async def _remove_stale_leases(self) -> bool:
         """Delete the lease files of removed tasks and return whether that succeeded.
 
-        A read barrier comes first: guards kill tasks without a lease, so stale state must not be used.
+        A task is killed when its lease file disappears, so the list of tasks must not be outdated. A Raft read barrier
+        therefore brings this node's state up to date before any file is deleted.
         """
         try:
-            if await asyncio.to_thread(self._files.find_other_tasks, self._assigned_task_ids()):
+            if await asyncio.to_thread(self._lease_files.find_other_tasks, self._assigned_task_ids()):
                 await self._consensus.read_barrier(RENEW_TIMEOUT_S)
                 # Read the assignments again, because the barrier may have brought new tasks.
-                await asyncio.to_thread(self._files.remove_all_except, self._assigned_task_ids())
+                await asyncio.to_thread(self._lease_files.remove_all_except, self._assigned_task_ids())
         except (SwarmletError, OSError) as error:  # includes TimeoutError
             log.info("lease_cleanup_failed", reason=str(error))
             return False
         return True
 
-    async def _wait_for_renewal(self, changed: asyncio.Event, known: frozenset[TaskId], due_at: float) -> None:
+    async def _wait_for_renewal(
+        self, state_changed: asyncio.Event, known_task_ids: frozenset[TaskId], renew_at: float
+    ) -> None:
         """Wait until renewal is due or a new exclusive task appears."""
-        while (remaining_s := due_at - time.monotonic()) > 0:
-            if {task.id for task in self._local_leased_tasks()} - known:
+        while (remaining_s := renew_at - time.monotonic()) > 0:
+            if {task.id for task in self._local_leased_tasks()} - known_task_ids:
                 return
-            await wait_for_event(changed, remaining_s)
-            changed.clear()
+            await wait_for_event(state_changed, remaining_s)
+            state_changed.clear()
 
     async def _request_renewal(self, tasks: list[Task]) -> bool:
+        """Ask the leader for the tasks' leases, store each granted lease, and return whether that succeeded."""
         # Read the clock before the call, so that the lease begins earlier here than on the leader.
         requested_at = boot_clock_s()
         try:
@@ -113,12 +122,14 @@ class ExclusiveLeases:
             for task in tasks:
                 if task.id not in granted_ids:
                     continue
-                until = requested_at + task.template.lease_s - KILL_S
-                # The file comes first, or the guard would kill a container that the loop starts on this lease.
-                await asyncio.to_thread(self._files.write, task.id, until)
-                self._node_loop.extend_lease(task.id, until - boot_clock_s())
+                # The expiry is `KILL_S` early, so that the task is dead by the time its lease really ends.
+                expires_at = requested_at + task.template.lease_s - KILL_S
+                # Write the lease file before telling the node loop. The loop may start the container at once, and the
+                # lease guard inside the container exits if the file shows no valid lease.
+                await asyncio.to_thread(self._lease_files.write, task.id, expires_at)
+                self._node_loop.extend_lease(task.id, expires_at - boot_clock_s())
         except (SwarmletError, TimeoutError, OSError) as error:
-            # A lease that is not renewed expires, whatever the reason.
+            # Every kind of failure is handled alike: the caller retries, and otherwise the lease expires.
             self.counters["renewals_failed"] += 1
             log.warning("leases_not_renewed", tasks=len(tasks), reason=str(error) or "timed out")
             return False
@@ -144,8 +155,8 @@ class ExclusiveLeases:
     def leases(self, wall_now: float) -> ExclusiveTaskLeases:
         """Return until when each exclusive task may still be running. Call only on a caught-up leader."""
         now = time.monotonic()
-        self._book.begin_term(self._consensus.raft.term, now)
-        return self._book.expiry_times(self._consensus.replica.state.tasks, now, wall_now)
+        self._granted_leases.begin_term(self._consensus.raft.term, now)
+        return self._granted_leases.expiry_times(self._consensus.replica.state.tasks, now, wall_now)
 
     async def _grant(self, node: NodeId, request: IdList) -> IdList:
         """Grant the requested leases. Raises `RaftRequestRejected` if this node is not the leader."""
@@ -153,12 +164,13 @@ class ExclusiveLeases:
         term = self._consensus.raft.term
         self._require_leadership(term)
         await self._consensus.read_barrier(RENEW_TIMEOUT_S)
-        # Another leader may have served the barrier. It confirms our leadership only if the term is unchanged.
+        # The read barrier also succeeds if another node has become the leader meanwhile. So check again that this node
+        # still leads the same term.
         self._require_leadership(term)
 
         now = time.monotonic()
-        self._book.begin_term(term, now)
-        granted = self._book.grant(node, requested, self._consensus.replica.state, now)
+        self._granted_leases.begin_term(term, now)
+        granted = self._granted_leases.grant(node, requested, self._consensus.replica.state, now)
         self.counters["grants"] += len(granted)
         return IdList.of(granted)
 

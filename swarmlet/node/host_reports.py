@@ -24,7 +24,7 @@ CACHE_INTERVAL_S = 10.0
 CACHE_IDLE_INTERVAL_S = 300.0
 
 CacheKeys = tuple[str, ...]
-"""Image keys."""
+"""The sorted hashes of the names of a node's images."""
 
 EPHEMERAL_PORT_MIN = 32_768
 PORTS_INTERVAL_S = 5.0
@@ -46,10 +46,10 @@ class ImageCacheLoop:
     ) -> None:
         """Create the loop. `changes` returns the number of task status changes on this node so far."""
         self._runtime = runtime
-        self._changes = changes
+        self._get_change_count = changes
         self._publish = publish
         self._clock = clock
-        self._published: CacheKeys = ()
+        self._published_keys: CacheKeys = ()
         self._last_change_count: int | None = None
         self._refreshed_at = 0.0
 
@@ -61,18 +61,18 @@ class ImageCacheLoop:
 
     async def refresh(self) -> None:
         """Publish changed images. Skip the query if it ran recently and no task has changed."""
-        changes = self._changes()
+        change_count = self._get_change_count()
         now = self._clock()
-        if changes == self._last_change_count and now < self._refreshed_at + CACHE_IDLE_INTERVAL_S:
+        if change_count == self._last_change_count and now < self._refreshed_at + CACHE_IDLE_INTERVAL_S:
             return
 
         with log_and_suppress_errors("inventory_failed"):
             cache = await self._runtime.image_cache()
-            self._last_change_count = changes
+            self._last_change_count = change_count
             self._refreshed_at = now
             keys = sort_and_limit_keys(map(image_name_hash, cache.images))
-            if keys != self._published:
-                self._published = keys
+            if keys != self._published_keys:
+                self._published_keys = keys
                 self._publish(keys)
 
 
@@ -81,8 +81,8 @@ class HostPortsLoop:
 
     def __init__(
         self,
-        agent: Iterable[int],
-        known: Callable[[], set[int]],
+        agent_ports: Iterable[int],
+        allocated_ports: Callable[[], set[int]],
         publish: Callable[[HostPorts], None],
         address: str,
         proxy_uid: int,
@@ -90,47 +90,52 @@ class HostPortsLoop:
         """Create the loop.
 
         Args:
-            agent: The agent's own ports.
-            known: Returns the ports currently allocated to services.
+            agent_ports: The agent's own ports.
+            allocated_ports: Returns the ports currently allocated to services.
             publish: Receives each change.
             address: The local address on which this node publishes ports.
             proxy_uid: The user that the data plane runs as.
         """
         self._address = address
         self._proxy_uid = proxy_uid
-        self._agent = tuple(sorted(set(agent)))
-        self._allocated_ports = known
+        self._agent_ports = tuple(sorted(set(agent_ports)))
+        self._get_allocated_ports = allocated_ports
         self._publish = publish
 
     async def run(self) -> None:
         """Poll listening ports and publish changes until cancelled."""
         published: HostPorts | None = None
         previous_unallocated = set[int]()
-        previous_bound = set[int]()
+        previous_foreign = set[int]()
         while True:
             with log_and_suppress_errors("host_port_scan_failed"):
-                # The allocations can change during the scan, so those from before and after it are both left out.
-                allocated = self._allocated_ports()
+                # Find the ports that other programs occupy on the address of published ports. Services' ports can
+                # change during the scan, so both the earlier and the later allocations are excluded.
+                allocated = self._get_allocated_ports()
                 listening = await asyncio.to_thread(listening_ports, self._address)
-                unallocated = listening - allocated - self._allocated_ports() - set(self._agent)
-                lasting_unallocated = sorted(unallocated & previous_unallocated)
+                unallocated = listening - allocated - self._get_allocated_ports() - set(self._agent_ports)
+                # A port must be seen in two scans in a row, so that a port that was just released is not reported.
+                persistent_unallocated = sorted(unallocated & previous_unallocated)
 
-                bound = await asyncio.to_thread(foreign_ports, self._proxy_uid)
-                # Most high ports are those of short-lived UDP clients.
-                lasting_bound = sorted(port for port in bound if port < EPHEMERAL_PORT_MIN or port in previous_bound)
+                # Find the ports on which anything but the data plane (this node's proxy process) listens.
+                foreign = await asyncio.to_thread(foreign_ports, self._proxy_uid)
+                # Most ephemeral ports belong to short-lived UDP clients, so they count only if seen in two scans.
+                persistent_foreign = sorted(
+                    port for port in foreign if port < EPHEMERAL_PORT_MIN or port in previous_foreign
+                )
 
                 ipv6_addresses = await asyncio.to_thread(list_ipv6_addresses)
                 ports = HostPorts(
-                    agent=self._agent,
-                    others=tuple(lasting_unallocated[:PORTS_MAX]),
-                    foreign=tuple(lasting_bound[:PORTS_MAX]),
+                    agent=self._agent_ports,
+                    others=tuple(persistent_unallocated[:PORTS_MAX]),
+                    foreign=tuple(persistent_foreign[:PORTS_MAX]),
                     ipv6_addresses=tuple(ipv6_addresses[:ADDRESSES_MAX]),
                 )
                 if ports != published:
                     self._publish(ports)
                     published = ports
                 previous_unallocated = unallocated
-                previous_bound = bound
+                previous_foreign = foreign
             await asyncio.sleep(PORTS_INTERVAL_S)
 
 
@@ -153,9 +158,9 @@ def allocated_tcp_ports(state: ClusterState, node: NodeId, http_ports: Iterable[
 
 
 def foreign_ports(proxy_uid: int) -> set[int]:
-    """Return the TCP and UDP ports on which users other than the data plane's listen beyond loopback. Blocks."""
+    """Return the TCP and UDP ports that are open on a non-loopback address, except the data plane's. Blocks."""
     sockets = (*listening_sockets(), *read_proc_listeners(UDP_TABLES, UDP_UNCONNECTED))
-    return {bound.port for bound in sockets if bound.uid != proxy_uid and not bound.address.is_loopback}
+    return {listener.port for listener in sockets if listener.uid != proxy_uid and not listener.address.is_loopback}
 
 
 def listening_ports(address: str) -> set[int]:

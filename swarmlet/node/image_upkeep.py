@@ -1,6 +1,7 @@
 """Pull a service's new image while its old tasks still run on this node, and remove images that nothing needs.
 
-A stop-first rollout waits for the result before it stops a task here. Other rollouts only become faster.
+A stop-first rollout waits for the pull's result before it stops a task on this node. Other rollouts do not wait, but
+their new tasks start sooner.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from swarmlet.node.runtime.interface import ContainerRuntimeError, Runtime, log_
 from swarmlet.node.settings import NodeSettings
 
 ERROR_CHARS_MAX = 300
-COLLECT_INTERVAL_S = 300.0
+IMAGE_CLEANUP_INTERVAL_S = 300.0
 
 log = structlog.get_logger()
 
@@ -33,53 +34,61 @@ class ImagePrepuller:
         self._images = images
         self._settings = settings
         self._publish = publish
-        self._results: dict[str, str] = {}
+        self._error_by_image: dict[str, str] = {}
+        """The result of each pull by the hash of the image name: an error message, or "" if the image is present."""
 
     async def run(self, node: NodeId, state: Callable[[], ClusterState], state_changed: ChangeSignal) -> None:
-        """Follow the cluster state until cancelled."""
+        """Start and cancel pulls as the cluster state changes, until cancelled."""
         pulls: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             with subscribe_to_signals(state_changed) as changed:
                 while True:
                     changed.clear()
                     desired = upcoming_images(state(), node)
-                    for key in pulls.keys() - desired.keys():
-                        pulls.pop(key).cancel()
-                        if self._results.pop(key, None) is not None:
-                            self._publish(dict(self._results))
-                    for key in desired.keys() - pulls.keys():
-                        pulls[key] = group.create_task(self._pull(key, *desired[key]))
+                    # Cancel the pulls that are no longer needed, and withdraw their results.
+                    for image_hash in pulls.keys() - desired.keys():
+                        pulls.pop(image_hash).cancel()
+                        if self._error_by_image.pop(image_hash, None) is not None:
+                            self._publish(dict(self._error_by_image))
+                    for image_hash in desired.keys() - pulls.keys():
+                        stack, template = desired[image_hash]
+                        pulls[image_hash] = group.create_task(self._pull_until_present(image_hash, stack, template))
                     await changed.wait()
 
-    async def _pull(self, key: str, stack: str, template: TaskTemplate) -> None:
+    async def _pull_until_present(self, image_hash: str, stack: str, template: TaskTemplate) -> None:
+        """Retry a pull until it succeeds. An error is published only after several failures in a row."""
         failures = 0
         while error := await self._try_pull(stack, template):
             failures += 1
             if failures >= self._settings.image_lacking_after:
-                self._report(key, error[:ERROR_CHARS_MAX])
+                self._publish_result(image_hash, error[:ERROR_CHARS_MAX])
             await asyncio.sleep(self._settings.image.delay_s(failures))
-        self._report(key, "")
+        self._publish_result(image_hash, "")
 
     async def _try_pull(self, stack: str, template: TaskTemplate) -> str:
+        """Pull a template's image once, and return the error message, or "" on success."""
         try:
             await self._images.ensure_present(
                 template.image, template.pull_policy, signed_by=template.signed_by, stack=stack
             )
         except (ContainerRuntimeError, TimeoutError) as error:
             return getattr(error, "message", str(error)) or "the pull timed out"
-        except Exception as unforeseen:  # a bug in the runtime must not stop the agent
+        except Exception as error:  # a bug in the runtime must not stop the agent
             log.exception("prepull_failed", image=template.image)
-            return f"{type(unforeseen).__name__}: {unforeseen}"
+            return f"{type(error).__name__}: {error}"
         return ""
 
-    def _report(self, key: str, error: str) -> None:
-        if self._results.get(key) != error:
-            self._results[key] = error
-            self._publish(dict(self._results))
+    def _publish_result(self, image_hash: str, error: str) -> None:
+        if self._error_by_image.get(image_hash) != error:
+            self._error_by_image[image_hash] = error
+            self._publish(dict(self._error_by_image))
 
 
 def upcoming_images(state: ClusterState, node: NodeId) -> dict[str, tuple[str, TaskTemplate]]:
-    """Return the stacks and templates whose images will replace those of a node's tasks, by the image name's hash."""
+    """Return the images that a node's tasks will need for their service's new revision.
+
+    The result maps the hash of each image name to the service's stack and new template.
+    """
     images: dict[str, tuple[str, TaskTemplate]] = {}
     for task in state.tasks_on(node):
         if task.service not in state.services:
@@ -97,7 +106,7 @@ def needed_images(state: ClusterState, node: NodeId) -> set[str]:
     for history in state.history.values():
         for entry in history.values():
             revision = entry.value
-            # The empty digest stands for the name as it was written.
+            # A revision may use the image by its tag (the empty digest) or by any digest that it has recorded.
             for digest in ("", *revision.image_digests.values()):
                 names.add(pin_image_digest(revision.spec.template.image, digest))
     return names
@@ -106,6 +115,6 @@ def needed_images(state: ClusterState, node: NodeId) -> set[str]:
 async def remove_unused_images(runtime: Runtime, node: NodeId, state: Callable[[], ClusterState]) -> None:
     """Periodically remove the pulled images that nothing needs, until cancelled."""
     while True:
-        await asyncio.sleep(COLLECT_INTERVAL_S)
+        await asyncio.sleep(IMAGE_CLEANUP_INTERVAL_S)
         with log_and_suppress_errors("image_collection_failed"):
             await runtime.remove_unused_images(lambda: needed_images(state(), node))

@@ -1,7 +1,7 @@
 """Decide what a node does with its last known tasks when it has no leader to confirm them. Pure.
 
-The last known state is committed, but may be old: the cluster may have replaced any task since. So a node resumes only
-what it would still be running had it been cut off instead of restarted, and only if a second copy does no harm.
+The last known state is committed, but may be old: the cluster may have replaced any task since. So a restarted node
+resumes only the tasks that would have kept running during a network partition, and only if a second copy does no harm.
 """
 
 from collections.abc import Iterable, Sequence
@@ -19,7 +19,7 @@ def find_restartable_tasks(state: ClusterState, tasks: Iterable[Task]) -> frozen
     init_service_ids = init_services(state)
     restartable = set()
     for task in tasks:
-        # Such work may have finished just before a power cut, or have been repeated on another node.
+        # A job or init task may have finished just before a power cut, or may have been repeated on another node.
         runs_once = bool(task.run) or task.service in init_service_ids
         if not (runs_once or task.template.needs_lease or _may_have_stale_volume(state, task)):
             restartable.add(task.id)
@@ -27,7 +27,10 @@ def find_restartable_tasks(state: ClusterState, tasks: Iterable[Task]) -> frozen
 
 
 def stop_for_removal(tasks: Iterable[Task]) -> list[Task]:
-    """Return the tasks of a removed node as stopped. Unlike deleted tasks, they keep their containers."""
+    """Return the tasks of a node that was removed from the cluster, marked to stop.
+
+    The containers of stopped tasks stay on the node, whereas the containers of deleted tasks would be removed.
+    """
     stop = {"desired": DesiredTaskState.STOP, "stop_reason": "its node was removed from the cluster"}
     return [task.model_copy(update=stop) for task in tasks]
 
@@ -39,7 +42,7 @@ def describe_waiting_tasks(tasks: Sequence[Task]) -> list[str]:
 
 
 def _may_have_stale_volume(state: ClusterState, task: Task) -> bool:
-    """Return whether an operation was under way that may since have replaced one of the task's volumes."""
+    """Return whether the last known state shows an operation that may since have replaced a volume of the task."""
     volumes = (state.volumes[ref.name].value for ref in task.volumes.values() if ref.name in state.volumes)
     operations = filter(None, map(state.operation_of, volumes))
     return any(operation.kind is not OperationKind.SNAPSHOT for operation in operations)

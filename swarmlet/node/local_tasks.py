@@ -21,6 +21,7 @@ class LocalTaskTable:
         self.runners: dict[TaskId, TaskRunner] = {}
         self.statuses: dict[TaskId, TaskStatus] = {}
         self.lease_ends: dict[TaskId, float] = {}
+        """The monotonic time at which each exclusive task's lease expires."""
         self.is_listed = False
         """Whether the engine has listed its containers. Until then, any container may exist."""
         self.tasks_released = ChangeSignal()
@@ -32,19 +33,20 @@ class LocalTaskTable:
         self.tasks_released.notify()
 
     def may_have_mounted(self, volume: VolumeId) -> bool:
-        """Return whether a container may be using a volume. One whose task is unknown may be using any."""
+        """Return whether a container may be using a volume. A container whose task is unknown counts as using it."""
         for task_id, runner in self.runners.items():
             status = self.statuses.get(task_id)
             task = runner.task
             has_ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
             if not has_ended and (task is None or any(ref.id == volume for ref in task.volumes.values())):
                 return True
+        # Before the engine's first listing, containers may exist that have no runner yet.
         return not self.is_listed
 
     def find_writers(self, volumes: Collection[VolumeId]) -> list[TaskRunner] | None:
         """Return the runners of the tasks that may write to any of the volumes, or None before the first listing.
 
-        A container whose task is unknown may write to any.
+        A container whose task is unknown counts as a writer of every volume.
         """
         if not self.is_listed:
             return None
@@ -69,4 +71,4 @@ class LocalTaskTable:
         if not self.is_listed:
             return None
         states = (runner.task_state for runner in self.runners.values() if runner.task_state.is_active)
-        return [ActiveContainer(state.task_id, state.task, not state.wants_to_run) for state in states]
+        return [ActiveContainer(state.task_id, state.task, is_leaving=not state.wants_to_run) for state in states]

@@ -93,23 +93,26 @@ class NodeReconciler:
         self._node_id = node_id
         self._runtime = runtime
         self._settings = settings
-        self._publish_out = publish
+        self._publish_to_cluster = publish
         self._clock = clock
-        self._wall = wall
+        self._wall_clock = wall
 
-        self._desired: dict[TaskId, Task] | None = None
-        self._unreadable: Mapping[TaskId, str] = NOTHING_UNREADABLE
-        self._restartable: Collection[TaskId] | None = None
+        self._desired_tasks: dict[TaskId, Task] | None = None
+        """The tasks assigned to this node, or None until `set_desired_tasks` is first called."""
+        self._unreadable_tasks: Mapping[TaskId, str] = NOTHING_UNREADABLE
+        """For each task that a newer agent version has written, the part that this version cannot read."""
+        self._restartable_tasks: Collection[TaskId] | None = None
+        """The only tasks that may start while the list of tasks may be outdated. None if the list is current."""
         self._desired_changed = asyncio.Event()
         self._listing_requested = asyncio.Event()
-        self._loops = LoopSupervisor()
+        self._loop_supervisor = LoopSupervisor()
         self._is_host_stopping = False
         self._listing_problem = ""
 
         self._table = table
         self._runners = table.runners
         self._statuses = table.statuses
-        self._leases = table.lease_ends
+        self._lease_ends = table.lease_ends
 
         inventory = SharedContainerLister(runtime, clock, settings.query_timeout_s)
         self.images = SharedImagePuller(runtime, clock)
@@ -120,17 +123,17 @@ class NodeReconciler:
             inventory=inventory,
             images=self.images,
             devices=DeviceAllocator(
-                devices, runtime, inventory, self.statuses, lambda: tuple((self._desired or {}).values())
+                devices, runtime, inventory, self.statuses, lambda: tuple((self._desired_tasks or {}).values())
             ),
             settings=settings,
             clock=clock,
             group=asyncio.TaskGroup(),
-            publish=self._publish,
+            publish=self._record_and_publish_status,
             finished=self._remove_runner,
             hooks=hooks,
-            unreadable=lambda task: self._unreadable.get(task, ""),
+            unreadable=lambda task: self._unreadable_tasks.get(task, ""),
         )
-        self._engine = EngineMonitor(runtime, lambda: bool(self._statuses), self._listing_requested.set, wall)
+        self._engine_monitor = EngineMonitor(runtime, lambda: bool(self._statuses), self._listing_requested.set, wall)
         self.changes = 0
         """Number of phase or health changes of local tasks so far."""
 
@@ -145,23 +148,24 @@ class NodeReconciler:
         `unreadable` maps tasks written by a newer agent version (on any node) to the part that this version does not
         understand. Their containers are left unchanged, and no new ones are created.
 
-        `restartable` is given if the list may be outdated, and names the only tasks that may start (`Restriction`).
+        `restartable` is given while no leader has confirmed the list, which may then be outdated. Only the tasks in
+        `restartable` may start their existing containers, and no container is created or removed.
         """
-        foreign = [task.id for task in tasks if task.node != self._node_id]
-        assert not foreign, f"tasks of other nodes: {foreign}"
-        self._desired = {task.id: task for task in tasks}
-        self._unreadable = unreadable
-        self._restartable = restartable
+        other_nodes_tasks = [task.id for task in tasks if task.node != self._node_id]
+        assert not other_nodes_tasks, f"tasks of other nodes: {other_nodes_tasks}"
+        self._desired_tasks = {task.id: task for task in tasks}
+        self._unreadable_tasks = unreadable
+        self._restartable_tasks = restartable
         self._desired_changed.set()
 
-    def extend_lease(self, task: TaskId, for_s: float) -> None:
-        """Allow an exclusive task to run for `for_s` seconds from now. Does not block."""
-        self._leases[task] = self._clock() + for_s
+    def extend_lease(self, task: TaskId, duration_s: float) -> None:
+        """Allow an exclusive task to run for `duration_s` seconds from now. Does not block."""
+        self._lease_ends[task] = self._clock() + duration_s
         if (runner := self._runners.get(task)) is not None:
-            runner.handle_event(LeaseExtended(self._leases[task]))
+            runner.handle_event(LeaseExtended(self._lease_ends[task]))
 
     def retry(self, task: TaskId) -> None:
-        """Retry a pending, backed-off or parked task now. Raises `UnknownTask`, `NothingToRetry`."""
+        """Retry a pending or backed-off task without waiting for its delay. Raises `UnknownTask`, `NothingToRetry`."""
         runner = self._runners.get(task)
         status = self._statuses.get(task)
         if runner is None or status is None:
@@ -182,6 +186,7 @@ class NodeReconciler:
         """Drain and stop all tasks, each by its own rules, and wait until none runs or the time is up."""
         self._is_host_stopping = True
         settings = self._settings
+        # Wait as long as the slowest task may take to drain and stop, but not longer than the shutdown timeout.
         longest_stop_s = 0.0
         for task in self._table.local_tasks():
             drain_s = max(task.template.drain_s, settings.drain_s)
@@ -191,7 +196,8 @@ class NodeReconciler:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while True:
-                    # Repeated, because a runner replaces its machine after a fault.
+                    # Send the event in every round: after an internal error, a runner replaces its state machine with a
+                    # new one that does not know about the shutdown.
                     for runner in list(self._runners.values()):
                         if not runner.task_state.is_host_stopping:
                             runner.handle_event(HostShuttingDown())
@@ -214,16 +220,18 @@ class NodeReconciler:
     @property
     def engine_problem(self) -> str:
         """The description of the engine's current outage, or "" while it responds."""
-        return self._engine.engine_problem
+        return self._engine_monitor.engine_problem
 
     def problems(self) -> tuple[str, ...]:
         """Return human-readable problems that keep this node from running tasks."""
-        return (*(self._engine.problems() or filter(None, [self._listing_problem])), *self._loops.problems())
+        # A failing listing is reported only if the engine monitor has found no problem.
+        engine_problems = self._engine_monitor.problems() or filter(None, [self._listing_problem])
+        return (*engine_problems, *self._loop_supervisor.problems())
 
     @property
     def counters(self) -> dict[str, int]:
         """Counters exported as metrics."""
-        return {"networks_repaired": self._engine.networks_repaired}
+        return {"networks_repaired": self._engine_monitor.networks_repaired}
 
     def task_logs(self, task: TaskId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
         """Stream a task's logs, including a finished task that is still retained.
@@ -239,7 +247,7 @@ class NodeReconciler:
         return self._runtime.logs(runner.task_state.container, tail, follow)
 
     def redact(self, text: str, task: Task) -> str:
-        """Remove a task's private values from text that it or the engine has written."""
+        """Remove a task's secrets and environment values from text that the task or the engine has written."""
         return self._context.hooks.redact(text, task)
 
     def container_of(self, task: TaskId) -> ContainerId | None:
@@ -252,67 +260,75 @@ class NodeReconciler:
         return [runner.task for runner in self._runners.values() if runner.task and runner.task_state.awaits_quorum]
 
     def recheck_volumes(self) -> None:
-        """Make the tasks that wait for a volume check it again, as after a change of its copy. Does not block."""
-        if self._desired is not None:
+        """Make the tasks that wait for a volume check it again, for example after its local replica has changed."""
+        if self._desired_tasks is not None:
             self._desired_changed.set()
 
     def request_firewall_check(self) -> None:
         """Request a check of the engine's firewall rules after the host's rules have changed."""
-        self._engine.firewall_check_requested.set()
+        self._engine_monitor.firewall_check_requested.set()
 
     async def run(self) -> None:
         """Reconcile tasks and monitor the engine until cancelled."""
         try:
             async with self._context.group as group:
-                group.create_task(self._loops.run(self._run_assignment_loop))
-                group.create_task(self._loops.run(self._run_resync_loop))
+                group.create_task(self._loop_supervisor.run(self._run_assignment_loop))
+                group.create_task(self._loop_supervisor.run(self._run_resync_loop))
                 group.create_task(self._follow_events())
-                group.create_task(self._loops.run(self._engine.run_ping_loop))
-                group.create_task(self._loops.run(self._engine.run_firewall_repair_loop))
+                group.create_task(self._loop_supervisor.run(self._engine_monitor.run_ping_loop))
+                group.create_task(self._loop_supervisor.run(self._engine_monitor.run_firewall_repair_loop))
         finally:
             await self._context.inventory.close()
             await self._context.images.close()
 
-    # desired tasks -> runners
+    # Passing the desired tasks to their runners
 
     async def _run_assignment_loop(self) -> None:
-        self.recheck_volumes()  # repeats an assignment that an exception has interrupted
+        """Update the runners whenever the desired tasks change, until cancelled."""
+        # This loop is restarted after an exception, which may have interrupted an assignment. Trigger another one.
+        self.recheck_volumes()
         while True:
             await self._desired_changed.wait()
-            self._assign()
+            self._assign_tasks_to_runners()
             if not self._table.is_listed:
                 self._listing_requested.set()
 
-    def _assign(self) -> None:
+    def _assign_tasks_to_runners(self) -> None:
+        """Give each desired task to its runner, starting one if needed, and tell the other runners to clean up."""
         self._desired_changed.clear()
-        desired = self._desired
+        desired = self._desired_tasks
         assert desired is not None
         for task_id, task in desired.items():
+            # No new task is taken on while the host shuts down.
             if self._is_host_stopping and task_id not in self._runners:
                 continue
             # After the first listing every container has a runner, so a task without a runner has no container.
-            existing = self._runners.get(task_id)
-            runner = existing or self._spawn(task_id, absent=self._table.is_listed)
+            existing_runner = self._runners.get(task_id)
+            runner = existing_runner or self._start_runner(task_id, has_no_container=self._table.is_listed)
             runner.assign(task, self._restriction_of(task_id))
-            if existing is None and (until := self._leases.get(task_id)) is not None:
-                runner.handle_event(LeaseExtended(until))
+            # The task's lease may have been granted before its runner existed.
+            if existing_runner is None and (lease_end := self._lease_ends.get(task_id)) is not None:
+                runner.handle_event(LeaseExtended(lease_end))
 
-        # A task whose record is unreadable may still be assigned here.
-        unassigned_ids = [id_ for id_ in self._runners if id_ not in desired and id_ not in self._unreadable]
+        # Tasks that are no longer desired lose their containers. A task that this version cannot read is exempt,
+        # because it may still be assigned to this node.
+        unassigned_ids = [id_ for id_ in self._runners if id_ not in desired and id_ not in self._unreadable_tasks]
         for task_id in unassigned_ids:
             self._runners[task_id].assign(None, self._restriction_of(task_id))
         self._block_on_host_ports()
 
+        # A volume may have become available. Notify the tasks that wait for a volume or may be checking one now.
         for runner in list(self._runners.values()):
             state = runner.task_state
-            is_busy_with_volumes = state.busy is not None and runner.task and runner.task.volumes
+            is_busy_with_volumes = state.pending_operation is not None and runner.task and runner.task.volumes
             if state.retries.volume_failures or is_busy_with_volumes:
                 runner.handle_event(VolumesChanged())
 
     def _restriction_of(self, task: TaskId) -> Restriction | None:
-        if self._restartable is None:
+        """Return what a task may do while the list of tasks may be outdated, or None if the list is current."""
+        if self._restartable_tasks is None:
             return None
-        return Restriction.RESTART_ONLY if task in self._restartable else Restriction.NO_START
+        return Restriction.RESTART_ONLY if task in self._restartable_tasks else Restriction.NO_START
 
     def _block_on_host_ports(self) -> None:
         """Block each task that needs a host port until the stopping container releases it."""
@@ -327,22 +343,25 @@ class NodeReconciler:
             blockers = (stopping_task_by_port[port] for port in needed_ports if port in stopping_task_by_port)
             runner.set_blocked_by(next(blockers, None))
 
-    def _spawn(self, task_id: TaskId, absent: bool) -> TaskRunner:
-        runner = TaskRunner(task_id, self._context, absent)
+    def _start_runner(self, task_id: TaskId, has_no_container: bool) -> TaskRunner:
+        """Create and start a task's runner. With `has_no_container`, the runner skips its initial inspection."""
+        runner = TaskRunner(task_id, self._context, has_no_container)
         self._runners[task_id] = runner
         self._context.group.create_task(runner.run())
         return runner
 
     def _remove_runner(self, task_id: TaskId) -> None:
+        """Forget a task that has been fully removed from this node."""
         del self._runners[task_id]
-        self._leases.pop(task_id, None)
+        self._lease_ends.pop(task_id, None)
         self._table.tasks_released.notify()
-        # the task may have been reassigned meanwhile, or another task may be waiting for its port
+        # The task may have been assigned again meanwhile, or another task may be waiting for its host port.
         self._desired_changed.set()
 
-    # the engine -> runners
+    # Passing the engine's listings and events to the runners
 
     async def _run_resync_loop(self) -> None:
+        """List the engine's containers periodically and on request, and back off while the listing fails."""
         failures = 0
         while True:
             delay_s = self._settings.resync_s if failures == 0 else self._settings.engine.delay_s(failures)
@@ -352,15 +371,16 @@ class NodeReconciler:
             except TimeoutError:
                 pass
             self._listing_requested.clear()
-            if self._desired is None:
+            # Until the desired tasks are known, every container would look like an orphan.
+            if self._desired_tasks is None:
                 continue
 
             failures += 1
             try:
                 listing = await self._context.inventory.list_containers()
-            except (ContainerRuntimeError, TimeoutError) as unavailable:
-                log.warning("runtime_listing_failed", attempt=failures, reason=str(unavailable) or "timed out")
-                if isinstance(unavailable, TimeoutError):
+            except (ContainerRuntimeError, TimeoutError) as error:
+                log.warning("runtime_listing_failed", attempt=failures, reason=str(error) or "timed out")
+                if isinstance(error, TimeoutError):
                     self._listing_problem = f"{self._runtime.name} hangs when listing containers: {RESTART_ADVICE}"
             except Exception:
                 log.exception("runtime_listing_unreadable", attempt=failures)
@@ -369,13 +389,15 @@ class NodeReconciler:
                 self._apply_listing(listing)
 
     def _apply_listing(self, listing: ContainerSnapshot) -> None:
-        self._assign()  # assign first, so that a newly assigned task's container is not taken for an orphan
-        self._listing_problem = self._describe_blockers(listing)
+        """Start runners for containers without a task (orphans), and give every runner its container's state."""
+        # Assign first, so that a newly assigned task's container is not taken for an orphan.
+        self._assign_tasks_to_runners()
+        self._listing_problem = self._describe_hanging_containers(listing)
 
         for task_id, container in listing.containers.items():
-            if task_id not in self._runners and task_id not in self._unreadable:
+            if task_id not in self._runners and task_id not in self._unreadable_tasks:
                 log.info("orphan_found", task=task_id, container=container.id, state=container.state.value)
-                self._spawn(task_id, absent=False).assign(None, self._restriction_of(task_id))
+                self._start_runner(task_id, has_no_container=False).assign(None, self._restriction_of(task_id))
 
         if not self._table.is_listed:
             self._table.mark_listed()
@@ -385,19 +407,22 @@ class NodeReconciler:
             runner.handle_event(ContainerListed(listing.containers.get(task_id), listing.asked_at))
         self._block_on_host_ports()
 
-    def _describe_blockers(self, listing: ContainerSnapshot) -> str:
-        blockers = sorted(task for task, container in listing.containers.items() if container.blocks_engine)
-        if not blockers:
+    def _describe_hanging_containers(self, listing: ContainerSnapshot) -> str:
+        """Return a problem message about the containers on which the engine hangs, or "" if there are none."""
+        hanging_tasks = sorted(task for task, container in listing.containers.items() if container.blocks_engine)
+        if not hanging_tasks:
             return ""
-        status = self._statuses.get(blockers[0])
+        first_task = hanging_tasks[0]
+        status = self._statuses.get(first_task)
         service_note = f" of {status.service}" if status else ""
-        count_note = f" and {len(blockers) - 1} more" if len(blockers) > 1 else ""
+        count_note = f" and {len(hanging_tasks) - 1} more" if len(hanging_tasks) > 1 else ""
         return (
-            f"{self._runtime.name} hangs on task {blockers[0]}{service_note}{count_note}, while "
+            f"{self._runtime.name} hangs on task {first_task}{service_note}{count_note}, while "
             f"other tasks are managed as usual: remove that service, then {RESTART_ADVICE}"
         )
 
     async def _follow_events(self) -> None:
+        """Pass the engine's container events to the runners, and reconnect whenever the stream ends."""
         while True:
             try:
                 async with aclosing(self._runtime.events()) as events:
@@ -413,17 +438,20 @@ class NodeReconciler:
         if (runner := self._runners.get(event.task)) is not None:
             runner.handle_event(event)
         elif event.kind is not EventKind.EXITED:
-            self._listing_requested.set()  # missed events or an unknown task: relist to find orphans promptly
+            # Either events were missed (RESYNC), or an unknown task's container has started. A listing finds both.
+            self._listing_requested.set()
 
-    # runners -> the rest of the agent
+    # Passing the runners' statuses to the rest of the agent
 
-    def _publish(self, task_id: TaskId, status: TaskStatus | None) -> None:
+    def _record_and_publish_status(self, task_id: TaskId, status: TaskStatus | None) -> None:
+        """Add timing information to a runner's status, then store and publish it. None withdraws the status."""
         previous = self._statuses.get(task_id)
         if status is None:
             self._statuses.pop(task_id, None)
         else:
             has_changed = previous is None or _status_key(previous) != _status_key(status)
-            changed_at = self._wall() if previous is None or has_changed else previous.changed_at
+            changed_at = self._wall_clock() if previous is None or has_changed else previous.changed_at
+            # `pull_s` is the total time that the task has spent pulling its image.
             pull_s = previous.pull_s if previous else 0
             if previous is not None and previous.phase is Phase.PULLING:
                 pull_s += max(0, int(changed_at - previous.changed_at))
@@ -442,8 +470,9 @@ class NodeReconciler:
                     health=status.health.value,
                     message=status.message,
                 )
-        self._publish_out(task_id, status)
+        self._publish_to_cluster(task_id, status)
 
 
 def _status_key(status: TaskStatus) -> tuple[Phase, Health, bool]:
+    """Return the parts of a status whose change is logged and moves `changed_at`."""
     return status.phase, status.health, status.unready

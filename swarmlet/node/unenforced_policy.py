@@ -12,7 +12,7 @@ from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.state import ClusterState
 from swarmlet.node.runtime.interface import ContainerFailed
 
-NAMED_MAX = 5
+SERVICES_SHOWN_MAX = 5
 CAUSE = "this node can't enforce network policy, since it runs rootless or without proxy.service_addresses"
 
 
@@ -29,18 +29,19 @@ def unenforced_policy_problems(state: ClusterState, node: NodeId) -> list[str]:
     running_ids = {task.service for task in state.tasks_on(node) if task.desired is DesiredTaskState.RUN}
     services = [state.services[id_].value for id_ in sorted(running_ids & state.services.keys())]
     bridged_services = [service for service in services if _is_bridged(service)]
-    memberships = {frozenset(service.networks) for service in bridged_services}
+    network_sets = {frozenset(service.networks) for service in bridged_services}
 
+    # A service is exposed if it restricts its callers, or if some other local service shares no network with it.
     exposed_ids = []
     for service in bridged_services:
         restricts_callers = service.spec.isolated or service.spec.allow_from is not None
-        if restricts_callers or any(networks.isdisjoint(service.networks) for networks in memberships):
+        if restricts_callers or any(networks.isdisjoint(service.networks) for networks in network_sets):
             exposed_ids.append(service.id)
     if not exposed_ids:
         return []
 
-    names = ", ".join(exposed_ids[:NAMED_MAX])
-    if len(exposed_ids) > NAMED_MAX:
+    names = ", ".join(exposed_ids[:SERVICES_SHOWN_MAX])
+    if len(exposed_ids) > SERVICES_SHOWN_MAX:
         names += " and others"
     return [f"'networks' and 'allow_from' don't isolate {names} from other tasks: {CAUSE}"]
 

@@ -36,7 +36,7 @@ from msgspec import Struct
 log = structlog.get_logger()
 
 THRESHOLD_S = 0.1
-RELAXED_PAUSE_S = 1.0
+NON_URGENT_PAUSE_S = 1.0
 FRAMES_MAX = 16
 """Number of innermost stack frames to log; the outer ones are the event loop itself."""
 STALL_POLL_S = 0.02
@@ -49,6 +49,7 @@ _FRAMES_LOCK = threading.Lock()
 def run_queue_delay_s(native_thread_id: int) -> float:
     """Return the total seconds that a thread has waited for a CPU."""
     try:
+        # The second field of schedstat is the time spent on a run queue, in nanoseconds.
         return int(Path(f"/proc/self/task/{native_thread_id}/schedstat").read_text().split()[1]) / 1e9
     except (OSError, ValueError, IndexError):
         return 0.0
@@ -58,11 +59,13 @@ class LoopPing(Struct):
     """One ping of the event loop, with the clock readings at the time it was sent."""
 
     cpu_s: float
+    """The CPU time that the whole process had used."""
     queued_s: float
+    """The total time that the event loop's thread had waited for a CPU."""
     sent_at: float = 0.0
     answered_at: float | None = None
     watched_s: float = 0.0
-    """Time since the ping during which the process was certainly running."""
+    """Time since the ping during which the watchdog thread woke on time, so that the process was certainly running."""
 
     def acknowledge(self) -> None:
         """Record that the event loop has run the ping's callback."""
@@ -73,14 +76,17 @@ class EventLoopWatchdog:
     """Context manager that logs event loop stalls. Create and enter it on the loop's thread."""
 
     def __init__(self, beat_s: float = 0.1, is_urgent: Callable[[], bool] = lambda: True) -> None:
-        """`is_urgent`, called from the watchdog thread, returns whether a short stall would affect other nodes."""
+        """Create a watchdog that checks the event loop every `beat_s` seconds.
+
+        `is_urgent`, called from the watchdog thread, returns whether a short stall would affect other nodes.
+        """
         assert 0 < beat_s <= THRESHOLD_S
         self.stalls = 0
-        self._beat_s = beat_s
+        self._check_interval_s = beat_s
         self._is_urgent = is_urgent
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
-        self._native_id = threading.get_native_id()
+        self._loop_native_thread_id = threading.get_native_id()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
 
@@ -94,55 +100,61 @@ class EventLoopWatchdog:
         self._thread.join()
 
     def _watch(self) -> None:
+        """Ping the event loop whenever it is busy, and report late answers. Runs in the watchdog thread."""
         while not self._stopping.is_set():
-            if not self._is_urgent() and self._stopping.wait(RELAXED_PAUSE_S):
+            if not self._is_urgent() and self._stopping.wait(NON_URGENT_PAUSE_S):
                 return
             if self._loop_is_idle() and not self._loop.is_closed():
-                time.sleep(self._beat_s)
+                time.sleep(self._check_interval_s)
                 continue
 
-            beat = LoopPing(time.process_time(), run_queue_delay_s(self._native_id))
+            # Schedule a callback on the event loop, and wait until it has run.
+            ping = LoopPing(time.process_time(), run_queue_delay_s(self._loop_native_thread_id))
             try:
-                self._loop.call_soon_threadsafe(beat.acknowledge)
+                self._loop.call_soon_threadsafe(ping.acknowledge)
             except RuntimeError:
                 return  # the loop is closed: nothing left to watch
-            beat.sent_at = time.monotonic()
-            self._sleep(beat, self._beat_s)
-            stack = self._await_answer(beat)
+            ping.sent_at = time.monotonic()
+            self._sleep_and_count_watched_time(ping, self._check_interval_s)
+            stack = self._wait_for_callback(ping)
 
-            late_s = time.monotonic() - beat.sent_at - beat.watched_s
-            if beat.answered_at is not None and beat.answered_at - beat.sent_at > THRESHOLD_S:
-                self._report_if_stalled(beat, beat.answered_at - beat.sent_at, late_s, stack)
+            # During the unwatched time, this thread woke late too, so the whole process may have been suspended.
+            unwatched_s = time.monotonic() - ping.sent_at - ping.watched_s
+            if ping.answered_at is not None and ping.answered_at - ping.sent_at > THRESHOLD_S:
+                self._report_if_stalled(ping, ping.answered_at - ping.sent_at, unwatched_s, stack)
 
     def _loop_is_idle(self) -> bool:
-        """Return whether the thread is inside uvloop with no Python frames. Always False for other loops."""
+        """Return whether the loop's thread is inside uvloop, running no Python callback. False for other loops."""
         frame = find_frame(self._loop_thread)
         return frame is not None and frame.f_code is asyncio.Runner.run.__code__
 
-    def _await_answer(self, beat: LoopPing) -> str:
+    def _wait_for_callback(self, ping: LoopPing) -> str:
         """Wait for the callback, and return the loop's stack if it took too long."""
         stack = ""
         is_logged = False
-        while beat.answered_at is None and not self._stopping.is_set() and not self._loop.is_closed():
-            if not stack and time.monotonic() - beat.sent_at >= THRESHOLD_S:
+        while ping.answered_at is None and not self._stopping.is_set() and not self._loop.is_closed():
+            if not stack and time.monotonic() - ping.sent_at >= THRESHOLD_S:
                 stack = format_stack_of(self._loop_thread)
-            self._sleep(beat, STALL_POLL_S)
-            waited_s = time.monotonic() - beat.sent_at
-            if not is_logged and beat.watched_s > STUCK_AFTER_S:
+            self._sleep_and_count_watched_time(ping, STALL_POLL_S)
+            waited_s = time.monotonic() - ping.sent_at
+            if not is_logged and ping.watched_s > STUCK_AFTER_S:
                 is_logged = True
                 log.error("event_loop_stuck", elapsed_s=round(waited_s, 1), stack=format_stack_of(self._loop_thread))
         return stack
 
-    def _sleep(self, beat: LoopPing, duration_s: float) -> None:
-        began = time.monotonic()
+    def _sleep_and_count_watched_time(self, ping: LoopPing, duration_s: float) -> None:
+        """Sleep, and add the duration to the ping's watched time unless this thread woke very late."""
+        sleep_began_at = time.monotonic()
         time.sleep(duration_s)
-        if time.monotonic() - began < duration_s + THRESHOLD_S:
-            beat.watched_s += duration_s
+        if time.monotonic() - sleep_began_at < duration_s + THRESHOLD_S:
+            ping.watched_s += duration_s
 
-    def _report_if_stalled(self, beat: LoopPing, delay_s: float, late_s: float, stack: str) -> None:
+    def _report_if_stalled(self, ping: LoopPing, delay_s: float, unwatched_s: float, stack: str) -> None:
+        """Log a stall if the callback's delay exceeds the threshold after the host's delays are subtracted."""
         # Time in which the process got no CPU is the host's delay, not a stall of the event loop.
-        starved_s = max(0.0, late_s - (time.process_time() - beat.cpu_s))
-        duration_s = delay_s - starved_s - (run_queue_delay_s(self._native_id) - beat.queued_s)
+        starved_s = max(0.0, unwatched_s - (time.process_time() - ping.cpu_s))
+        waited_for_cpu_s = run_queue_delay_s(self._loop_native_thread_id) - ping.queued_s
+        duration_s = delay_s - starved_s - waited_for_cpu_s
         if duration_s <= THRESHOLD_S:
             return
         self.stalls += 1

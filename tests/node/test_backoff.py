@@ -54,7 +54,7 @@ def test_restarts_stop_when_the_policy_s_attempts_are_used_up() -> None:
 
     restarts.record_exit(policy, True, 0.0, "exited with status 1", now=60.0)
 
-    assert restarts.given_up
+    assert restarts.has_given_up
     assert restarts.message == "exited with status 1; all 2 attempts of its restart policy are used up"
 
 
@@ -63,7 +63,7 @@ def test_on_failure_policy_does_not_restart_after_a_clean_exit() -> None:
 
     restarts.record_exit(ON_FAILURE, False, 0.0, "exited with status 0", now=60.0)
 
-    assert restarts.given_up
+    assert restarts.has_given_up
 
 
 def test_never_policy_does_not_restart() -> None:
@@ -72,7 +72,7 @@ def test_never_policy_does_not_restart() -> None:
 
     restarts.record_exit(NEVER, True, 0.0, "exited with status 1", now=60.0)
 
-    assert restarts.given_up and restarts.due_at is None
+    assert restarts.has_given_up and restarts.due_at is None
 
 
 def test_restart_delays_are_jittered_per_task() -> None:

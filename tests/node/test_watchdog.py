@@ -190,7 +190,7 @@ def test_watchdog_exits_when_its_loop_is_closed_with_a_ping_pending(monkeypatch:
 
 
 async def test_loop_of_a_non_urgent_node_is_checked_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.node.watchdog.RELAXED_PAUSE_S", 3_600.0)
+    monkeypatch.setattr("swarmlet.node.watchdog.NON_URGENT_PAUSE_S", 3_600.0)
 
     with EventLoopWatchdog(beat_s=0.01, is_urgent=lambda: False) as watchdog:
         block_the_loop_by_sleeping(0.3)

@@ -132,7 +132,7 @@ class LogReader:
         """Take note of the container's state, and return whether it has changed."""
         self.task = known.task
         before = self._seen
-        self._seen = (known.state, known.last_end)
+        self._seen = (known.container_state, known.last_end)
         if before != self._seen:
             self._is_unread |= before[0] is not ContainerState.RUNNING
             self.read_to = 0.0

@@ -150,14 +150,14 @@ class VolumeWriters:
 
 
 def _running_container(runner: TaskRunner) -> ContainerId | None:
-    return runner.task_state.container if runner.task_state.state is ContainerState.RUNNING else None
+    return runner.task_state.container if runner.task_state.container_state is ContainerState.RUNNING else None
 
 
 def _is_settled(runner: TaskRunner) -> bool:
     """Return whether it is known if a task's container runs, and that is not about to change."""
     state = runner.task_state
-    is_starting = isinstance(state.busy, events.CreateContainer | events.StartContainer)
-    return not is_starting and (not state.is_active or state.state is ContainerState.RUNNING)
+    is_starting = isinstance(state.pending_operation, events.CreateContainer | events.StartContainer)
+    return not is_starting and (not state.is_active or state.container_state is ContainerState.RUNNING)
 
 
 def _list_runs(runners: Sequence[TaskRunner]) -> set[tuple[TaskId, int]]:

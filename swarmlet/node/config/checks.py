@@ -41,11 +41,13 @@ def check_host(config: Config, *, is_joining: bool = False) -> None:
         _check_membership(config)
     load_secrets(config)
     if read_identity(config.data_dir) is None:
-        # A node that has run before may start without its engine: peers need it, and the engine may recover.
+        # Only a new node needs a working engine. A node that has run before may start without it, because its peers
+        # need the node and the engine may recover.
         check_engine(config)
 
 
 def _check_membership(config: Config) -> None:
+    """Raise `ConfigError` unless the node has a valid join token, creates a cluster, or is already a member."""
     if config.join_token:
         try:
             ParsedJoinToken.parse(config.join_token)
@@ -104,6 +106,7 @@ def check_addresses(config: Config) -> None:
     _try_to_bind(config, "api.listen", config.api.listen, socket.SOCK_STREAM)
     if is_agent_running(config):
         raise config.error("api.unix", "is in use by another process", "stop that process or choose another path")
+    # This raises `ConfigError` if no address can be found to advertise.
     advertised_address(config)
 
 
@@ -152,6 +155,7 @@ def advertised_address(config: Config) -> Address:
     if not is_wildcard(config.address.host):
         return config.address
 
+    # The node listens on a wildcard. Advertise the source address of its route to a peer, or of its default route.
     routes = (find_route(config.address, peer) for peer in (*config.join, *ROUTE_PROBE_ADDRESSES))
     host = next(filter(None, routes), None)
     if host is None:
@@ -165,9 +169,10 @@ def advertised_address(config: Config) -> Address:
     return Address(host, config.address.port)
 
 
-def find_route(own: Address, peer: Address) -> str | None:
-    """Return the local IP from which a node that listens on `own` reaches a peer, or None. No packet is sent."""
-    if own.host != "::" and _family(own) != _family(peer):
+def find_route(listen_address: Address, peer: Address) -> str | None:
+    """Return the local IP from which this node reaches a peer, or None if it has no route. No packet is sent."""
+    # Only the wildcard "::" serves both IPv4 and IPv6.
+    if listen_address.host != "::" and _family(listen_address) != _family(peer):
         return None
     try:
         with socket.socket(_family(peer), socket.SOCK_DGRAM) as probe:
@@ -175,16 +180,18 @@ def find_route(own: Address, peer: Address) -> str | None:
             host: str = probe.getsockname()[0]
     except OSError:
         return None
+    # A link-local IPv6 address is not usable as a node's address.
     return None if host.startswith("fe80:") else host
 
 
-def current_advertised_address(config: Config, home: Address, last_advertised: Address) -> Address:
+def current_advertised_address(config: Config, preferred: Address, last_advertised: Address) -> Address:
     """Return the address to advertise now, allowing for changes of the host's IP.
 
-    Prefer `home`, then the last advertised address, as long as this host still has them. Otherwise detect a new one.
+    Use `preferred` if this host still has that IP, or else the last advertised address. If the host has neither,
+    detect a new address.
     """
-    if config.advertise is not None or is_local_ip(home.host):
-        return home
+    if config.advertise is not None or is_local_ip(preferred.host):
+        return preferred
     if is_local_ip(last_advertised.host):
         return last_advertised
     try:
@@ -204,6 +211,7 @@ def is_local_ip(host: str) -> bool:
 
 
 def _try_to_bind(config: Config, key: str, address: Address, kind: socket.SocketKind) -> None:
+    """Bind and release an address. If that fails, raise `ConfigError` for the configuration key `key`."""
     protocol = "UDP" if kind == socket.SOCK_DGRAM else "TCP"
     try:
         with socket.socket(_family(address), kind) as probe:

@@ -24,9 +24,9 @@ CLUSTER_SCOPES = (
     "ingress.acme", "ingress.nodes", "ingress.http_port", "ingress.https_port", "ingress.trusted_proxies",
     "ingress.internal_networks", "ingress.access_log", "ingress.domain",
 )  # fmt: skip
-"""Whole sections and single keys. An agent component applies them in its `configure`."""
+"""The sections and single keys that the cluster stores. Agent components apply them in their `configure` methods."""
 PLACEHOLDER_NODE = 'name = "new"\naddress = "192.0.2.1"\ndata_dir = "/var/lib/swarmlet"'
-"""Completes a configuration, so that keys can be validated without a node."""
+"""A minimal configuration file with the required keys, so that single keys can be validated without a real node."""
 
 
 class BadSetting(SwarmletError):
@@ -39,6 +39,7 @@ def is_cluster_key(key: str) -> bool:
 
 
 def _walk_keys(section: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, type[BaseModel]]]:
+    """Yield every dotted key below a section, with the model of the section that directly contains the key."""
     for name, field in section.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
             yield from _walk_keys(field.annotation, f"{prefix}{name}.")
@@ -47,7 +48,7 @@ def _walk_keys(section: type[BaseModel], prefix: str = "") -> Iterator[tuple[str
 
 
 CLUSTER_KEYS = {key: section for key, section in _walk_keys(Config) if is_cluster_key(key)}
-"""The section that defines each cluster key."""
+"""For each dotted cluster key, the model of the section that defines it."""
 DEFAULTS = {key: section.model_fields[key.rpartition(".")[2]].default for key, section in CLUSTER_KEYS.items()}
 
 
@@ -58,7 +59,8 @@ def check_key(key: str) -> None:
     if key in dict(_walk_keys(Config)):
         raise BadSetting(f"{key} belongs to each host: set it in the node's configuration file, and restart its agent")
 
-    similar_keys = [known for known in CLUSTER_KEYS if f".{key}." in f".{known}."]
+    # Suggest the keys that contain the given name as a whole part, or else the closest spelling.
+    similar_keys = [cluster_key for cluster_key in CLUSTER_KEYS if f".{key}." in f".{cluster_key}."]
     similar_keys = similar_keys or difflib.get_close_matches(key, CLUSTER_KEYS, n=1)
     hint = f"did you mean {' or '.join(similar_keys)}?" if similar_keys else "see 'swarmlet cluster settings ls'"
     raise BadSetting(f"{quote_for_message(key)} is not a cluster setting; {hint}")
@@ -72,6 +74,7 @@ def parse_value(key: str, text: str) -> Any:
     except ConfigError as error:
         raise BadSetting(f"{error.key}: {error.message}") from error
     value = attrgetter(key)(config)
+    # Parsing has made the path absolute, so the original text must be checked.
     if isinstance(value, Path) and not text.lstrip("\"'").startswith("/"):
         raise BadSetting(f"{key}: must be an absolute path on the voters")
     return value
@@ -90,7 +93,7 @@ def extract_values(config: Config) -> dict[str, str]:
 def replace_values(config: Config, values: Mapping[str, Any]) -> Config:
     """Return a host's configuration with the cluster's parsed values, and with defaults for the other cluster keys."""
     for key, default in DEFAULTS.items():
-        config = _replace(config, key, values.get(key, default))
+        config = _replace_dotted_key(config, key, values.get(key, default))
     return config
 
 
@@ -119,6 +122,9 @@ def _unquote(text: str) -> str:
     return text.strip('"') if "\\" not in text else text
 
 
-def _replace(section: ModelT, key: str, value: Any) -> ModelT:
-    name, _, inner = key.partition(".")
-    return section.model_copy(update={name: _replace(getattr(section, name), inner, value) if inner else value})
+def _replace_dotted_key(section: ModelT, key: str, value: Any) -> ModelT:
+    """Return a copy of a frozen section in which a dotted key has a new value."""
+    name, _, remaining_key = key.partition(".")
+    return section.model_copy(
+        update={name: _replace_dotted_key(getattr(section, name), remaining_key, value) if remaining_key else value}
+    )

@@ -34,8 +34,10 @@ def render_example_config() -> str:
 
 
 def _render_sections(model: type[BaseModel], prefix: str) -> Iterator[str]:
+    """Yield the lines of all sections below a model, recursively. `prefix` is the model's own dotted path."""
     for name, field in model.model_fields.items():
         section = section_model(field)
+        # A list of models, or an optional model, is rendered as a key rather than as a section.
         if section is not None and get_origin(field.annotation) is None:
             yield f"[{prefix}{name}]"
             yield from _comment_lines(section.__doc__ or "")
@@ -45,6 +47,7 @@ def _render_sections(model: type[BaseModel], prefix: str) -> Iterator[str]:
 
 
 def _render_keys(model: type[BaseModel], prefix: str) -> Iterator[str]:
+    """Yield each documented key of one section as a comment followed by an assignment."""
     for name, description in field_descriptions(model).items():
         field = model.model_fields[name]
         scope = "Cluster setting. " if is_cluster_key(prefix + name) else ""

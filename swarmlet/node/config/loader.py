@@ -62,8 +62,9 @@ class ConfigError(SwarmletError):
     def __init__(self, file: Path, key: str, value: str, message: str, line: int | None = None, fix: str = "") -> None:
         """`key` is a dotted path, empty for the whole file. `value` is in TOML syntax, empty if absent."""
         place = str(file) if line is None else f"{file}:{line}"
-        shown = value if len(value) <= VALUE_SHOWN_MAX else value[: VALUE_SHOWN_MAX - 1] + "…"
-        subject = f"{key} = {shown}" if shown else key
+        shown_value = value if len(value) <= VALUE_SHOWN_MAX else value[: VALUE_SHOWN_MAX - 1] + "…"
+        subject = f"{key} = {shown_value}" if shown_value else key
+        # Join the non-empty parts into one line, collapsing any line breaks within them.
         super().__init__(": ".join(" ".join(part.split()) for part in (place, subject, message, fix) if part))
         self.file = file
         self.key = key
@@ -86,8 +87,8 @@ class ConfigFile(Struct, frozen=True):
     def read(cls, file: Path, settings: Sequence[str] = ()) -> "ConfigFile":
         """Read a configuration file. Raises `ConfigError`."""
         try:
-            with file.open("rb") as opened:
-                content = opened.read(SIZE_BYTES_MAX + 1)
+            with file.open("rb") as stream:
+                content = stream.read(SIZE_BYTES_MAX + 1)
         except OSError as error:
             raise ConfigError(file, "", "", f"can't be read: {error.strerror or error}") from error
         if len(content) > SIZE_BYTES_MAX:
@@ -102,10 +103,12 @@ class ConfigFile(Struct, frozen=True):
 
     def error(self, key: str, value: str, message: str, fix: str = "") -> ConfigError:
         """Build an error for a dotted key, with its location. List items are written `key[0]`."""
-        # A join token may be truncated, or stand under a misspelt key.
+        # Never show a secret in the error. Both the key and the value are checked, because a join token may be
+        # truncated or may stand under a misspelt key.
         is_secret = key == "join_token" or JOIN_TOKEN_PREFIX in value or has_credentials(value)
         value = "" if is_secret else value
 
+        # If a `--set` option sets this key or one of its parents, the error lies on the command line, not in the file.
         plain_key = re.sub(r"\[\d+\]", "", key)
         target_parts = key_parts(plain_key)
         for setting in self.settings:
@@ -119,6 +122,7 @@ class ConfigFile(Struct, frozen=True):
         target = key_parts(key)
         table = list[str]()
         for number, line in enumerate(self.text.splitlines(), start=1):
+            # Each relevant line is either a `[table]` header or a `key =` assignment.
             if header := re.match(r"\s*\[\s*([^\[\]]+?)\s*\]", line):
                 table = key_parts(header[1])
                 if table == target:
@@ -143,9 +147,9 @@ def parse_config_file(model: type[ModelT], source: ConfigFile) -> ModelT:
         return model.model_validate(document, context={"directory": source.file.absolute().parent})
     except ValidationError as error:
         details = error.errors(include_url=False)
-        # A misspelt required key also causes a "missing" error, and is the more helpful of the two.
-        first = next((detail for detail in details if detail["type"] == "extra_forbidden"), details[0])
-        raise _config_error(model, source, first) from error
+        # A misspelt required key causes both an "unknown key" and a "missing" error. The first is more helpful.
+        reported_error = next((detail for detail in details if detail["type"] == "extra_forbidden"), details[0])
+        raise _config_error(model, source, reported_error) from error
 
 
 def apply_overrides(document: dict[str, Any], settings: Sequence[str]) -> None:
@@ -171,6 +175,7 @@ def key_parts(key: str) -> list[str]:
 
 
 def _parse_override_value(text: str) -> Any:
+    """Parse the value of a `--set` option as TOML, or return it as a string if it is not one TOML value."""
     try:
         document = tomllib.loads(f"value = {text}")
     except tomllib.TOMLDecodeError:
@@ -183,15 +188,18 @@ def _syntax_error(source: ConfigFile, problem: str) -> ConfigError:
     position = re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", problem, re.DOTALL)
     if position is None:
         return ConfigError(source.file, "", "", f"is not valid TOML: {problem}", source.text.count("\n") + 1)
-    return ConfigError(source.file, "", "", f"column {position[3]} is not valid TOML: {position[1]}", int(position[2]))
+    reason, line, column = position.groups()
+    return ConfigError(source.file, "", "", f"column {column} is not valid TOML: {reason}", int(line))
 
 
 def _config_error(model: type[BaseModel], source: ConfigFile, details: "ErrorDetails") -> ConfigError:
+    """Convert one of pydantic's validation errors to a `ConfigError` with the key and its place in the file."""
     location = details["loc"]
     key = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location).removeprefix(".")
     if details["type"] == "missing" and len(location) > 1:
         return source.error(key, "", "is missing")
     if details["type"] == "missing":
+        # For a missing top-level key, explain its purpose with the first sentence of its docstring.
         field = model.model_fields[key]
         purpose = field_descriptions(model)[key].split(". ")[0].rstrip(".")
         example = f", as in {key} = {format_toml_value(field.examples[0])}" if field.examples else ""
@@ -200,6 +208,7 @@ def _config_error(model: type[BaseModel], source: ConfigFile, details: "ErrorDet
 
 
 def _describe_validation_error(model: type[BaseModel], details: "ErrorDetails") -> str:
+    """Reword one of pydantic's validation errors in terms of TOML."""
     kind = details["type"]
     if kind == "extra_forbidden":
         return _suggest_key(model, [str(part) for part in details["loc"]])
@@ -215,13 +224,15 @@ def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
     alternative = UNSUPPORTED_KEYS.get(".".join(location))
     if alternative is not None:
         return f"is not supported. {alternative}"
+
+    # Look for a similar key in the section where the unknown key stands.
     *sections, name = location
-    current: type[BaseModel] | None = model
+    parent_model: type[BaseModel] | None = model
     for section in sections:
         # A numeric part is a list index, not a section.
-        if current and not section.isdigit():
-            current = section_model(current.model_fields[section])
-    known_keys = list(current.model_fields) if current else []
+        if parent_model and not section.isdigit():
+            parent_model = section_model(parent_model.model_fields[section])
+    known_keys = list(parent_model.model_fields) if parent_model else []
     if similar_keys := difflib.get_close_matches(name, known_keys, n=1):
         return f"is an unknown key; did you mean {similar_keys[0]}?"
 

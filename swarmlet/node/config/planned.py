@@ -30,21 +30,24 @@ class PlannedConfig:
 
     def __init__(self, path: Path, settings: Sequence[str], cluster: str = "", join: Sequence[Address] = ()) -> None:
         """Build the configuration from `KEY=VALUE` settings without writing it. Raises `ConfigError`."""
-        settings = _advertise_foreign_address(settings)
-        self._text = "" if strict_paths.exists(path) else _render_config(settings, cluster, join)
-        self.config = Config.parse(ConfigFile(path, self._text)) if self._text else Config.load(path)
-        if not self._text and dict(Config.load(path, settings)) != dict(self.config):
+        settings = _advertise_non_local_address(settings)
+        self._new_file_text = "" if strict_paths.exists(path) else _render_config(settings, cluster, join)
+        """The content to write, or "" if the file already exists."""
+        self.config = Config.parse(ConfigFile(path, self._new_file_text)) if self._new_file_text else Config.load(path)
+        # An existing file is never changed, so the options must not contradict it.
+        if not self._new_file_text and dict(Config.load(path, settings)) != dict(self.config):
             raise ConfigError(path, "", "", "already exists and differs from the options: edit it, or delete it")
 
     def write(self) -> None:
         """Write the config file unless it already existed."""
-        if self._text:
+        if self._new_file_text:
             self.config.file.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(self.config.file, self._text.encode())
+            write_atomically(self.config.file, self._new_file_text.encode())
 
 
 def _render_config(settings: Sequence[str], cluster: str, join: Sequence[Address]) -> str:
-    document: dict[str, Any] = {"name": _host_name(), "address": _wildcard()}
+    """Return the text of a new config file: defaults for this host, overridden by the `KEY=VALUE` settings."""
+    document: dict[str, Any] = {"name": _host_name(), "address": _wildcard_address()}
     document |= {"cluster": cluster or None, "join": join or None}
     apply_overrides(document, settings)
 
@@ -64,6 +67,7 @@ def _render_config(settings: Sequence[str], cluster: str, join: Sequence[Address
 
 
 def _render_keys(keys: dict[str, Any]) -> str:
+    """Return one TOML assignment per line, leaving out the keys whose value is None."""
     lines = []
     for key, value in keys.items():
         is_bare_key = re.fullmatch(r"[\w-]+", key, re.ASCII)
@@ -74,19 +78,20 @@ def _render_keys(keys: dict[str, Any]) -> str:
 
 
 def _host_name() -> str:
+    """Return the host's short name, reduced to the characters and length that a node name may have."""
     return re.sub(r"[^a-z0-9_-]", "-", socket.gethostname().partition(".")[0].lower())[:NAME_LENGTH_MAX].strip("-_")
 
 
-def _wildcard() -> str:
+def _wildcard_address() -> str:
     return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
 
 
-def _advertise_foreign_address(settings: Sequence[str]) -> Sequence[str]:
-    """Turn an `address` that is on no interface, as behind 1:1 NAT, into `advertise`."""
-    given: dict[str, Any] = {}
-    apply_overrides(given, settings)
+def _advertise_non_local_address(settings: Sequence[str]) -> Sequence[str]:
+    """If `address` is on none of this host's interfaces (as behind 1:1 NAT), advertise it and listen on a wildcard."""
+    overrides: dict[str, Any] = {}
+    apply_overrides(overrides, settings)
     with suppress(ValueError):  # a malformed address is reported with the other keys
-        address = parse_address(given.get("address"), PEER_PORT)
+        address = parse_address(overrides.get("address"), PEER_PORT)
         if not is_local_ip(address.host):
-            return [f'advertise="{address}"', *settings, f'address="{Address(_wildcard(), address.port)}"']
+            return [f'advertise="{address}"', *settings, f'address="{Address(_wildcard_address(), address.port)}"']
     return settings

@@ -32,6 +32,7 @@ def find_rule_violations(config: ConfigValues) -> Iterator[RuleViolation]:
     """Yield every cross-key rule violation in a configuration."""
     yield from _check_bootstrap(config)
 
+    # A device may be listed under only one kind.
     name_counts = Counter[str]()
     for devices in config.resources.named_devices.values():
         name_counts.update(devices.values())
@@ -44,6 +45,7 @@ def find_rule_violations(config: ConfigValues) -> Iterator[RuleViolation]:
 
 
 def _check_bootstrap(config: ConfigValues) -> Iterator[RuleViolation]:
+    """Yield the contradictions among `bootstrap`, `join` and `join_token`."""
     if config.bootstrap and config.join_token:
         yield (
             "bootstrap",
@@ -62,20 +64,24 @@ def _check_bootstrap(config: ConfigValues) -> Iterator[RuleViolation]:
 
 
 def _check_addresses(config: ConfigValues) -> Iterator[RuleViolation]:
-    peer = config.address
-    api = config.api.listen
+    """Yield the problems of the node's addresses, ports, address ranges and API files."""
+    peer_address = config.address
+    api_address = config.api.listen
     if config.advertise is not None and is_wildcard(config.advertise.host):
         yield "advertise", "is not an address that peers can reach: give one of this host's addresses"
     if (config.api.cert_file is None) != (config.api.key_file is None):
-        given = "api.key_file" if config.api.cert_file is None else "api.cert_file"
-        yield given, "is not enough: give both api.cert_file and api.key_file, or neither"
+        given_key = "api.key_file" if config.api.cert_file is None else "api.cert_file"
+        yield given_key, "is not enough: give both api.cert_file and api.key_file, or neither"
 
-    is_peer_port = api.port - peer.port in range(PEER_PORTS)
-    is_same_host = peer.host == api.host or is_wildcard(peer.host) or is_wildcard(api.host)
+    # The API must not listen on one of the consecutive ports that begin at the peer address.
+    is_peer_port = api_address.port - peer_address.port in range(PEER_PORTS)
+    is_same_host = (
+        peer_address.host == api_address.host or is_wildcard(peer_address.host) or is_wildcard(api_address.host)
+    )
     if is_peer_port and is_same_host:
         yield (
             "api.listen",
-            f"conflicts with this node's peer address {peer} and the three ports above it: use another port",
+            f"conflicts with this node's peer address {peer_address} and the three ports above it: use another port",
         )
     yield from _check_ingress_ports(config)
 
@@ -88,6 +94,7 @@ def _check_addresses(config: ConfigValues) -> Iterator[RuleViolation]:
 
 
 def _check_ingress_ports(config: ConfigValues) -> Iterator[RuleViolation]:
+    """Yield the conflicts of the ingress ports with each other and with the node's own ports."""
     http = config.ingress.http_port
     https = config.ingress.https_port
     if http and http == https:
@@ -102,6 +109,7 @@ def _check_ingress_ports(config: ConfigValues) -> Iterator[RuleViolation]:
 
 
 def _check_vips(config: ConfigValues) -> Iterator[RuleViolation]:
+    """Yield the problems of the floating IPs (`ingress.vip`): each must be unused, and the proxy must listen on it."""
     proxy = config.proxy
     addresses = (config.address, config.advertise, config.api.listen, *config.join)
     own_addresses = {address.host for address in addresses if address}

@@ -462,7 +462,8 @@ class ConfigValues(ConfigSection):
 
     @model_validator(mode="after")
     def _derive_paths(self) -> Self:
-        """Fill in the paths that follow from others."""
+        """Fill in the paths whose defaults depend on `data_dir`."""
+        # The model is frozen, so its fields are replaced through `vars`.
         if self.api.unix == DERIVED:
             vars(self)["api"] = self.api.model_copy(update={"unix": self.data_dir / "api.sock"})
         if self.runtime.images_dir == DERIVED:

@@ -31,13 +31,14 @@ def load_token(path: Path) -> str:
 
 
 def _read_private(path: Path) -> str:
+    """Read a small regular file that only its owner can access. Raises `BadTokenFile`."""
     try:
         with path.open("rb") as file:
             # Check the mode on the open descriptor, so the file cannot be swapped between check and read.
             mode = os.fstat(file.fileno()).st_mode
             if not stat.S_ISREG(mode):
                 raise BadTokenFile(path, "is not a regular file")
-            if mode & 0o077:
+            if mode & (stat.S_IRWXG | stat.S_IRWXO):
                 raise BadTokenFile(
                     path, f"mode is {stat.S_IMODE(mode):04o}, other users can access it: run `chmod 600 {path}`"
                 )

@@ -39,6 +39,7 @@ def parse_address(value: object, default_port: int) -> Address:
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
+        # Letters beyond the hexadecimal digits suggest that a host name was given.
         hint = ", not a host name" if re.search("[g-zG-Z]", host) else ""
         raise ValueError(expectation + hint) from None
     if not (port.isascii() and port.isdigit() and 1 <= int(port) <= 65535):
@@ -47,13 +48,14 @@ def parse_address(value: object, default_port: int) -> Address:
 
 
 def parse_allowed_address(value: object) -> Address:
-    """Parse an address like `parse_address`. One without a port gets `ANY_PORT`."""
+    """Parse an address like `parse_address`. An address without a port gets `ANY_PORT`."""
     if isinstance(value, str) and is_ip_address(value.strip("[]")):
         return Address(str(ipaddress.ip_address(value.strip("[]"))), ANY_PORT)
     return parse_address(value, default_port=3000)  # the port appears only as the error's example
 
 
 def _split_host_port(text: str, default_port: str) -> tuple[str, str]:
+    """Split `HOST`, `HOST:PORT` or `[HOST]:PORT`. Text with several colons and no brackets is an IPv6 address."""
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         return host, rest.removeprefix(":") if rest.startswith(":") else (rest or default_port)
@@ -71,6 +73,7 @@ def _check_ip(value: str) -> str:
 
 
 def _check_address_range(value: str) -> str:
+    """Return an IPv4 range in canonical form, or "" unchanged. Raises `ValueError` if it is invalid or too small."""
     if not value:
         return value
     try:
@@ -90,7 +93,7 @@ def _check_network(value: str) -> str:
 
 
 def parse_floating_ips(value: object) -> tuple[str, ...]:
-    """Parse one floating IP or a list of them into canonical form, which is also the name of the IP's lease."""
+    """Parse one floating IP or a list of them. The canonical form is returned, since it names the IP's lease."""
     items = value if isinstance(value, list | tuple) else [value]
     try:
         addresses = dict.fromkeys(ipaddress.ip_address(str(item)) for item in items)
@@ -126,20 +129,24 @@ def parse_devices(value: object) -> int | tuple[NamedDevice, ...]:
     """Parse a device count, or a list of absolute paths or CDI names with optional ids."""
     if isinstance(value, int) and not isinstance(value, bool) and 0 <= value <= DEVICES_MAX:
         return value
+
+    # None marks an invalid entry. A value that is not a list counts as one invalid entry.
     devices = tuple(map(_parse_device, value)) if isinstance(value, list | tuple) else (None,)
-    named = tuple(filter(None, devices))
-    if len(named) < len(devices):
+    valid_devices = tuple(filter(None, devices))
+    if len(valid_devices) < len(devices):
         raise ValueError(
             f"must be a device count from 0 to {DEVICES_MAX}, or a list of device names: paths like "
             '"/dev/ttyUSB0" or CDI names like "nvidia.com/gpu=0", or { name = "/dev/ttyUSB0", id = "left" }'
         )
-    if len(named) > NAMED_DEVICES_MAX:
-        raise ValueError(f"lists {len(named)} devices, at most {NAMED_DEVICES_MAX} named devices per kind are allowed")
-    if len({device.name for device in named}) < len(named):
+    if len(valid_devices) > NAMED_DEVICES_MAX:
+        raise ValueError(
+            f"lists {len(valid_devices)} devices, at most {NAMED_DEVICES_MAX} named devices per kind are allowed"
+        )
+    if len({device.name for device in valid_devices}) < len(valid_devices):
         raise ValueError("lists the same device twice")
-    if len({device.id for device in named}) < len(named):
+    if len({device.id for device in valid_devices}) < len(valid_devices):
         raise ValueError("gives two devices the same id")
-    return named
+    return valid_devices
 
 
 def _parse_device(value: object) -> NamedDevice | None:
@@ -191,9 +198,10 @@ def _check_name(value: str) -> str:
     return value
 
 
-def _check_range(value: tuple[int, int]) -> tuple[int, int]:
-    if value[0] > value[1]:
-        raise ValueError(f"ends before it begins: write [{value[1]}, {value[0]}]")
+def _check_port_range(value: tuple[int, int]) -> tuple[int, int]:
+    first_port, last_port = value
+    if first_port > last_port:
+        raise ValueError(f"ends before it begins: write [{last_port}, {first_port}]")
     return value
 
 
@@ -204,6 +212,7 @@ def _check_url(value: str) -> str:
 
 
 def _check_public_url(value: str) -> str:
+    """Accept an empty value, or an HTTP(S) URL that contains no credentials."""
     if not re.fullmatch(r"(https?://[^\s/@]+(/\S*)?)?", value) or len(value) > URL_LENGTH_MAX or has_credentials(value):
         raise ValueError(
             "must be an HTTP or HTTPS URL without a user or password or a token, since every node stores it"
@@ -237,7 +246,7 @@ IpAddress = Annotated[str, AfterValidator(_check_ip)]
 Network = Annotated[str, AfterValidator(_check_network)]
 Vips = Annotated[tuple[str, ...], PlainValidator(parse_floating_ips)]
 AddressRange = Annotated[str, AfterValidator(_check_address_range)]
-PortRange = Annotated[tuple[Port, Port], AfterValidator(_check_range)]
+PortRange = Annotated[tuple[Port, Port], AfterValidator(_check_port_range)]
 DurationS = Annotated[float, BeforeValidator(parse_duration)]
 Devices = Annotated[int | tuple[NamedDevice, ...], PlainValidator(parse_devices)]
 SizeBytes = Annotated[int, BeforeValidator(parse_size)]
@@ -263,7 +272,9 @@ def format_toml_value(value: Any) -> str:
         case Address() | Path() | str():
             return json.dumps(str(value), ensure_ascii=False)
         case Mapping():
-            inside = ", ".join(f"{_key_text(str(key))} = {format_toml_value(item)}" for key, item in value.items())
+            inside = ", ".join(
+                f"{_format_toml_key(str(key))} = {format_toml_value(item)}" for key, item in value.items()
+            )
             return f"{{ {inside} }}" if inside else "{}"
         case list() | tuple():
             return "[" + ", ".join(format_toml_value(item) for item in value) + "]"
@@ -271,5 +282,5 @@ def format_toml_value(value: Any) -> str:
             return str(value)
 
 
-def _key_text(key: str) -> str:
+def _format_toml_key(key: str) -> str:
     return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else json.dumps(key, ensure_ascii=False)

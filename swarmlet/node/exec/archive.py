@@ -22,16 +22,18 @@ ENTRIES_MAX = 1_000_000
 PATH_CHARS_MAX = 4096
 DEPTH_MAX = 128
 EXTENSION_BYTES_MAX = 256 << 10
-TIME_MAX = 2**33 - 1
-_LONG_FIELDS = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}
+MODIFICATION_TIME_MAX = 2**33 - 1
+_GNU_LONG_NAME_FIELDS = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}
+HEADERS_PER_ENTRY_MAX = 3
+"""An entry's own header, and extended headers for a long path and a long link target."""
 _PAX_RECORD = re.compile(rb"([0-9]{1,7}) ([^=]{1,1024})=")
 
 
 class BadArchive(SessionFailed):
     """A tar archive is malformed, unsafe or too large."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__(f"the copy was stopped: {why}")
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"the copy was stopped: {reason}")
 
 
 class TarEntry(NamedTuple):
@@ -81,33 +83,42 @@ class TarStreamReader:
 
     def __init__(self, size_bytes_max: int) -> None:
         self.root = ""
-        self.entries = self.size_bytes = 0
+        """The name of the first entry. All other entries must be below it."""
+        self.entries = 0
+        self.size_bytes = 0
         self._size_bytes_max = size_bytes_max
-        self._content_bytes = self._padding_bytes = self._headers = 0
-        self._collected = bytearray()
-        self._extension: tarfile.TarInfo | None = None
+        self._content_bytes_left = 0
+        self._padding_bytes_left = 0
+        self._header_count = 0
+        self._header_buffer = bytearray()
+        self._extended_header: tarfile.TarInfo | None = None
         """The extended header whose content is being buffered."""
         self._overrides: dict[str, str] = {}
-        self._has_ended = self._root_is_directory = False
+        """The path, link target and size that extended headers have set for the next entry."""
+        self._has_ended = False
+        self._root_is_directory = False
 
     def feed(self, data: bytes) -> Iterator[TarEntry | memoryview]:
         """Parse more data and yield entries, each followed by chunks of its content. Raises `BadArchive`."""
         remaining = memoryview(data)
         while remaining:
-            if self._content_bytes:
-                step_bytes = min(self._content_bytes, len(remaining))
-                self._content_bytes -= step_bytes
+            if self._content_bytes_left:
+                step_bytes = min(self._content_bytes_left, len(remaining))
+                self._content_bytes_left -= step_bytes
                 yield remaining[:step_bytes]
-            elif self._padding_bytes:
-                step_bytes = min(self._padding_bytes, len(remaining))
-                self._padding_bytes -= step_bytes
+            elif self._padding_bytes_left:
+                step_bytes = min(self._padding_bytes_left, len(remaining))
+                self._padding_bytes_left -= step_bytes
             elif self._has_ended:
                 raise BadArchive("the archive has trailing data")
             else:
                 # Collect the next header or extended header, which may arrive in pieces.
-                step_bytes = (self._extension.size if self._extension else BLOCK_BYTES) - len(self._collected)
-                self._collected += remaining[:step_bytes]
-                if step_bytes <= len(remaining) and (entry := self._read_collected()) is not None:
+                step_bytes = (self._extended_header.size if self._extended_header else BLOCK_BYTES) - len(
+                    self._header_buffer
+                )
+                self._header_buffer += remaining[:step_bytes]
+                is_header_complete = step_bytes <= len(remaining)
+                if is_header_complete and (entry := self._parse_buffered_header()) is not None:
                     yield entry
             remaining = remaining[step_bytes:]
 
@@ -116,23 +127,25 @@ class TarStreamReader:
         if not self._has_ended or not self.entries:
             raise BadArchive("the archive is incomplete: the task has ended, or a file changed or can't be read")
 
-    def _read_collected(self) -> TarEntry | None:
-        block = bytes(self._collected)
-        self._collected = bytearray()
+    def _parse_buffered_header(self) -> TarEntry | None:
+        """Parse the header in the buffer. Return its entry, or None for an extended header or the end marker."""
+        block = bytes(self._header_buffer)
+        self._header_buffer = bytearray()
 
-        if self._extension is not None:
-            self._overrides |= _parse_extended_header(self._extension.type, block)
-            self._extension = None
-            self._padding_bytes = -len(block) % BLOCK_BYTES
+        # After an extended header, the buffer holds that header's content. Content is padded to whole blocks.
+        if self._extended_header is not None:
+            self._overrides |= _parse_extended_header(self._extended_header.type, block)
+            self._extended_header = None
+            self._padding_bytes_left = -len(block) % BLOCK_BYTES
             return None
-        # A block of zeros ends the archive.
+        # A block of zeros ends the archive. Writers pad it to whole records, so some trailing bytes are skipped.
         if not any(block):
             self._has_ended = True
-            self._padding_bytes = 2 * tarfile.RECORDSIZE
+            self._padding_bytes_left = 2 * tarfile.RECORDSIZE
             return None
 
-        self._headers += 1
-        if self.entries >= ENTRIES_MAX or self._headers > 3 * (self.entries + 1):
+        self._header_count += 1
+        if self.entries >= ENTRIES_MAX or self._header_count > HEADERS_PER_ENTRY_MAX * (self.entries + 1):
             raise BadArchive(f"the archive has too many headers; {ENTRIES_MAX} files can be copied at once")
         try:
             info = tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
@@ -141,17 +154,18 @@ class TarStreamReader:
             raise BadArchive("a header of the archive is damaged") from None
 
         # An extended header describes the entry that follows it.
-        if info.type != tarfile.XHDTYPE and info.type not in _LONG_FIELDS:
-            return self._entry(info)
+        if info.type != tarfile.XHDTYPE and info.type not in _GNU_LONG_NAME_FIELDS:
+            return self._validate_entry(info)
         if not 0 < info.size <= EXTENSION_BYTES_MAX:
             raise BadArchive("an extended header of the archive is too large")
-        self._extension = info
+        self._extended_header = info
         return None
 
-    def _entry(self, info: tarfile.TarInfo) -> TarEntry:
+    def _validate_entry(self, info: tarfile.TarInfo) -> TarEntry:
+        """Check a header's path, size and link, prepare to read its content, and return the sanitized entry."""
         name = self._overrides.pop("path", info.name)
         link = self._overrides.pop("linkpath", info.linkname)
-        path = self._below_root(name)
+        path = self._split_path_below_root(name)
         kind = tarfile.REGTYPE if info.type == tarfile.AREGTYPE else info.type
 
         # The first entry must be the root, whose path is empty. Only a directory has further entries.
@@ -172,15 +186,17 @@ class TarStreamReader:
             raise BadArchive(
                 f"{quote_for_message(name)} exceeds the limit of {self._size_bytes_max} bytes; raise --max-size"
             )
-        self._content_bytes = info.size
-        self._padding_bytes = -info.size % BLOCK_BYTES
+        self._content_bytes_left = info.size
+        self._padding_bytes_left = -info.size % BLOCK_BYTES
 
+        # A hard link names another entry, so its target must be below the root too.
         if info.islnk():
-            link = "/".join(self._below_root(link))
-        modified_at = min(max(int(info.mtime), 0), TIME_MAX)
+            link = "/".join(self._split_path_below_root(link))
+        modified_at = min(max(int(info.mtime), 0), MODIFICATION_TIME_MAX)
         return TarEntry(path, kind, info.mode & 0o777, modified_at, info.size, link)
 
-    def _below_root(self, name: str) -> tuple[str, ...]:
+    def _split_path_below_root(self, name: str) -> tuple[str, ...]:
+        """Return a path's components without the root. Raises `BadArchive` if it is too long or leaves the root."""
         parts = name.removesuffix("/").split("/")
         self.root = self.root or parts[0]
         if len(name) > PATH_CHARS_MAX or len(parts) > DEPTH_MAX:
@@ -192,8 +208,8 @@ class TarStreamReader:
 
 def _parse_extended_header(kind: bytes, content: bytes) -> dict[str, str]:
     """Parse a GNU or POSIX.1-2001 extended header into overrides for the next entry."""
-    if kind in _LONG_FIELDS:
-        return {_LONG_FIELDS[kind]: content.rstrip(b"\0").decode(errors="surrogateescape")}
+    if kind in _GNU_LONG_NAME_FIELDS:
+        return {_GNU_LONG_NAME_FIELDS[kind]: content.rstrip(b"\0").decode(errors="surrogateescape")}
     fields = {}
     start = 0
     while start < len(content):

@@ -31,9 +31,9 @@ class FrameType(IntEnum):
     EOF = 3
     """The sender has no more data. The other direction stays open."""
     RESIZE = 4
-    """Rows and columns."""
+    """The terminal was resized. The payload is its rows and columns."""
     OPENED = 5
-    """The id of the task."""
+    """The session has begun. The payload is the id of the task."""
     EXIT = 6
     """One byte: the exit code."""
     FAILED = 7
@@ -55,12 +55,14 @@ class SessionFrame(NamedTuple):
     @classmethod
     def parse(cls, frame: bytes) -> "SessionFrame":
         """Decode a frame without its length prefix. Raises `SessionFailed`."""
-        if not frame or frame[0] > FrameType.PING or len(frame) != _SIZES.get(frame[0], len(frame)):
+        # The first byte is the type, and `PING` is the highest type. Some types require an exact frame size.
+        if not frame or frame[0] > FrameType.PING or len(frame) != _FIXED_FRAME_BYTES.get(frame[0], len(frame)):
             raise SessionFailed("the other end of the session sent a malformed frame")
         return cls(FrameType(frame[0]), frame[1:])
 
 
-_SIZES: dict[int, int] = {FrameType.RESIZE: 1 + TERMINAL_SIZE.size, FrameType.EXIT: 2}
+_FIXED_FRAME_BYTES: dict[int, int] = {FrameType.RESIZE: 1 + TERMINAL_SIZE.size, FrameType.EXIT: 2}
+"""The exact size, including the type byte, of the frames that have a fixed size."""
 
 
 def add_length_prefix(frame: bytes) -> bytes:

@@ -18,7 +18,7 @@ class TransientFailure(UpstreamUnavailable):
 
 
 class RateLimited(UpstreamUnavailable):
-    """The registry accepts no more requests for `wait_s`, which it has either stated or is assumed to mean."""
+    """The registry accepts no more requests for `wait_s`. Unless `is_stated`, that time is only an estimate."""
 
     def __init__(self, registry: str, wait_s: float, *, is_stated: bool = False) -> None:
         remedy = f"try again in {math.ceil(wait_s / 60)} min, or raise it with 'swarmlet image login {registry}'"

@@ -28,6 +28,7 @@ def expand_short_name(image: str, settings: Iterable[Mapping[str, Any]]) -> list
         search_registries = conf.get("registries", {}).get("search", {}).get("registries", search_registries)
         search_registries = conf.get("unqualified-search-registries", search_registries)
 
+    # The candidates are, in order: the alias, a local image, each search registry, and Docker Hub.
     hub_name = f"{DOCKER_HUB}/{image}" if "/" in path else f"{DOCKER_HUB}/library/{image}"
     candidates = []
     if alias:

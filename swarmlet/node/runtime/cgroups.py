@@ -19,9 +19,10 @@ from swarmlet.node.runtime.io_counters import read_container_io
 PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
 OUT_OF_MEMORY = "ran out of memory"
-_NO_LIMIT = 2**60
+_UNLIMITED_THRESHOLD = 2**60
+"""cgroup v1 represents "no limit" as a number above this."""
 UNIFIED = ""
-"""The unified hierarchy's name in /proc/PID/cgroup."""
+"""The controller name under which /proc/PID/cgroup lists the unified (cgroup v2) hierarchy."""
 
 
 class _MemoryFileNames(Struct, frozen=True):
@@ -35,7 +36,7 @@ class _MemoryFileNames(Struct, frozen=True):
     """Missing on cgroup v2 before Linux 5.19."""
 
 
-_MEMORY = {
+_MEMORY_FILES_BY_CONTROLLER = {
     "memory": _MemoryFileNames(
         "memory.usage_in_bytes",
         "total_inactive_file",
@@ -66,14 +67,14 @@ def read_cgroup_int(file: Path) -> int | None:
         number = int(file.read_text())
     except (OSError, ValueError):
         return None
-    return number if number < _NO_LIMIT else None
+    return number if number < _UNLIMITED_THRESHOLD else None
 
 
-def find_memory_cgroup(folders: Mapping[str, Path]) -> MemoryCgroup | None:
+def find_memory_cgroup(cgroup_dirs: Mapping[str, Path]) -> MemoryCgroup | None:
     """Return the memory cgroup among a container's cgroup directories, if there is one."""
-    for controller, names in _MEMORY.items():
-        if controller in folders:
-            return MemoryCgroup(folders[controller], names)
+    for controller, names in _MEMORY_FILES_BY_CONTROLLER.items():
+        if controller in cgroup_dirs:
+            return MemoryCgroup(cgroup_dirs[controller], names)
     return None
 
 
@@ -86,38 +87,40 @@ class CgroupReader:
 
     def read_usage(self, pid: int, name: str, *, with_io: bool = False) -> ContainerUsage | None:
         """Return the CPU and memory usage of container `name`, found through `pid`, or None if unreadable."""
-        folders = self.find_directories(pid, name)
-        memory = find_memory_cgroup(folders)
+        cgroup_dirs = self.find_directories(pid, name)
+        memory = find_memory_cgroup(cgroup_dirs)
         try:
-            if "cpuacct" in folders:
-                cpu_s = int((folders["cpuacct"] / "cpuacct.usage").read_text()) / 1e9
+            # cgroup v1 counts CPU time in nanoseconds, and cgroup v2 in microseconds.
+            if "cpuacct" in cgroup_dirs:
+                cpu_s = int((cgroup_dirs["cpuacct"] / "cpuacct.usage").read_text()) / 1e9
             else:
-                cpu_s = _read_stat(folders[UNIFIED] / "cpu.stat", "usage_usec") / 1e6
-            io = read_container_io(folders, pid, self._proc) if with_io else None
+                cpu_s = _read_stat(cgroup_dirs[UNIFIED] / "cpu.stat", "usage_usec") / 1e6
+            io = read_container_io(cgroup_dirs, pid, self._proc) if with_io else None
             return None if memory is None else ContainerUsage(cpu_s, memory.used_bytes(), io)
         except (OSError, ValueError, KeyError):
             return None
 
     def find_directories(self, pid: int, name: str) -> dict[str, Path]:
         """Return the cgroup directories of container `name` by controller; empty if `pid` is not in it."""
-        folders: dict[str, Path] = {}
+        cgroup_dirs: dict[str, Path] = {}
         try:
             groups = (self._proc / str(pid) / "cgroup").read_text().splitlines()
         except OSError:
-            return folders
+            return cgroup_dirs
 
         for line in groups:
+            # Each line is "ID:CONTROLLERS:PATH".
             _, controllers, path = line.split(":", 2)
             prefix, matched_name, suffix = path.partition(name)
             if not matched_name:
                 continue
-            # The process may be in a group below the container's own, which is the one that has its name.
+            # The process may be in a nested cgroup. Cut the path after the component with the container's name.
             container_group = prefix + matched_name + suffix.partition("/")[0]
             for controller in controllers.split(","):
                 if controller in self._mounts:
                     mount_point, root = self._mounts[controller]
-                    folders[controller] = mount_point / container_group.removeprefix(root).lstrip("/")
-        return folders
+                    cgroup_dirs[controller] = mount_point / container_group.removeprefix(root).lstrip("/")
+        return cgroup_dirs
 
 
 def kernel_controllers() -> list[str]:
@@ -149,6 +152,7 @@ def _parse_cgroup_mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:
 
 
 def _read_stat(file: Path, key: str) -> int:
+    """Return one value from a cgroup file of "KEY VALUE" lines, or 0 if the key is absent."""
     for line in file.read_text().splitlines():
         name, _, value = line.partition(" ")
         if name == key:

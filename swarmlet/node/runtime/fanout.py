@@ -18,7 +18,7 @@ class EventFanout:
     def __init__(self, connected: bool) -> None:
         self._connected = connected
         self._closed = False
-        self._readers: set[asyncio.Queue[ContainerEvent | None]] = set()
+        self._subscriber_queues: set[asyncio.Queue[ContainerEvent | None]] = set()
 
     def mark_connected(self) -> None:
         """Mark the event source as connected and send RESYNC to every subscriber."""
@@ -31,31 +31,32 @@ class EventFanout:
 
     def broadcast(self, event: ContainerEvent) -> None:
         """Queue an event for every subscriber."""
-        for reader in self._readers:
-            if reader.full():
-                # The subscriber has fallen behind. One request to list the containers replaces its backlog.
-                while not reader.empty():
-                    reader.get_nowait()
-                reader.put_nowait(RESYNC)
+        for queue in self._subscriber_queues:
+            if queue.full():
+                # The subscriber has fallen behind. Replace its backlog with RESYNC, which makes it list the containers.
+                while not queue.empty():
+                    queue.get_nowait()
+                queue.put_nowait(RESYNC)
             else:
-                reader.put_nowait(event)
+                queue.put_nowait(event)
 
     async def subscribe(self) -> AsyncGenerator[ContainerEvent, None]:
         """Subscribe and yield events until the broadcaster is closed."""
         queue: asyncio.Queue[ContainerEvent | None] = asyncio.Queue(EVENTS_WAITING_MAX)
-        self._readers.add(queue)
+        self._subscriber_queues.add(queue)
         if self._connected:
             queue.put_nowait(RESYNC)
         try:
             while not self._closed and (event := await queue.get()) is not None:
                 yield event
         finally:
-            self._readers.discard(queue)
+            self._subscriber_queues.discard(queue)
 
     def close(self) -> None:
         """End all subscriptions."""
         self._closed = True
-        for reader in self._readers:
-            if reader.full():
-                reader.get_nowait()
-            reader.put_nowait(None)
+        for queue in self._subscriber_queues:
+            if queue.full():
+                queue.get_nowait()
+            # None marks the end of the stream.
+            queue.put_nowait(None)

@@ -26,31 +26,31 @@ PROCESSES_MAX = 16
 """Maximum number of processes per container whose open files are counted."""
 _FILES_LIMIT = re.compile(r"Max open files +(\d+)")
 _ESTABLISHED = re.compile(r"^Tcp:(?: -?\d+){8} (\d+)", re.MULTILINE)
-"""Matches `tcpCurrEstab` (RFC 4022)."""
+"""Matches the number of established TCP connections in /proc/net/snmp (`tcpCurrEstab` in RFC 4022)."""
 
 
-def read_exit_gauges(folders: Mapping[str, Path]) -> TaskGauges:
-    """Read the cgroup metrics that remain after a container exits. `folders` is keyed by controller."""
+def read_exit_gauges(cgroup_dirs: Mapping[str, Path]) -> TaskGauges:
+    """Read the cgroup metrics that remain after a container exits. `cgroup_dirs` is keyed by controller."""
     values: dict[str, object] = {}
-    if (memory := find_memory_cgroup(folders)) is not None:
+    if (memory := find_memory_cgroup(cgroup_dirs)) is not None:
         events = _read_key_values(memory.folder / memory.names.events)
         values["memory_peak_bytes"] = read_cgroup_int(memory.folder / memory.names.peak)
         values["memory_limit_bytes"] = read_cgroup_int(memory.folder / memory.names.limit)
         # Only cgroup v1 has a separate memory controller. Its counters get the names that v2 uses.
-        if events and "memory" in folders:
+        if events and "memory" in cgroup_dirs:
             events = {
                 "oom_kill": events.get("oom_kill", 0),
                 "max": read_cgroup_int(memory.folder / "memory.failcnt") or 0,
             }
         values["memory_events"] = events
 
-    if (pids := _folder(folders, "pids")) is not None:
-        values["forks_refused"] = _read_key_values(pids / "pids.events").get("max")
-        values["pids_peak"] = read_cgroup_int(pids / "pids.peak")
-        values["pids_limit"] = read_cgroup_int(pids / "pids.max")
+    if (pids_dir := _controller_dir(cgroup_dirs, "pids")) is not None:
+        values["forks_refused"] = _read_key_values(pids_dir / "pids.events").get("max")
+        values["pids_peak"] = read_cgroup_int(pids_dir / "pids.peak")
+        values["pids_limit"] = read_cgroup_int(pids_dir / "pids.max")
 
-    if (cpu := _folder(folders, "cpu")) is not None:
-        periods = _read_key_values(cpu / "cpu.stat")
+    if (cpu_dir := _controller_dir(cgroup_dirs, "cpu")) is not None:
+        periods = _read_key_values(cpu_dir / "cpu.stat")
         values["cpu_periods"] = periods.get("nr_periods")
         values["cpu_periods_throttled"] = periods.get("nr_throttled")
     return TaskGauges.model_validate(values)
@@ -65,23 +65,25 @@ def describe_oom_kill(gauges: TaskGauges) -> str:
     return f"{OUT_OF_MEMORY} ({details})" if details else OUT_OF_MEMORY
 
 
-def read_container_gauges(folders: Mapping[str, Path], pid: int, proc: Path = PROC) -> TaskGauges:
+def read_container_gauges(cgroup_dirs: Mapping[str, Path], pid: int, proc: Path = PROC) -> TaskGauges:
     """Read the resource metrics of a running container whose main process is `pid`."""
     values: dict[str, int | None] = {}
-    if (memory := find_memory_cgroup(folders)) is not None:
+    if (memory := find_memory_cgroup(cgroup_dirs)) is not None:
         with suppress(OSError, ValueError):
             values["memory_bytes"] = memory.used_bytes()
 
-    if (pids := _folder(folders, "pids")) is not None:
-        values["pids"] = read_cgroup_int(pids / "pids.current")
+    if (pids_dir := _controller_dir(cgroup_dirs, "pids")) is not None:
+        values["pids"] = read_cgroup_int(pids_dir / "pids.current")
         # Under systemd, crun puts the processes into a group below the container's own.
-        procs = _read_text_or_empty(pids / "cgroup.procs") or _read_text_or_empty(pids / "container/cgroup.procs")
+        procs = _read_text_or_empty(pids_dir / "cgroup.procs") or _read_text_or_empty(
+            pids_dir / "container/cgroup.procs"
+        )
         member_pids = dict.fromkeys((pid, *map(int, procs.split())))
-        values |= _open_files(member_pids, proc)
+        values |= _read_open_file_usage(member_pids, proc)
 
     if established := _ESTABLISHED.search(_read_text_or_empty(proc / f"{pid}/net/snmp")):
         values["connections"] = int(established[1])
-    return read_exit_gauges(folders).model_copy(update=values)
+    return read_exit_gauges(cgroup_dirs).model_copy(update=values)
 
 
 def read_process_session_gauges(leader: int) -> TaskGauges:
@@ -90,7 +92,7 @@ def read_process_session_gauges(leader: int) -> TaskGauges:
     if not members:
         return TaskGauges()
     memory_bytes = sum(process.memory_pages for process in members) * os.sysconf("SC_PAGE_SIZE")
-    files = _open_files((process.pid for process in members), PROC)
+    files = _read_open_file_usage((process.pid for process in members), PROC)
     return TaskGauges(memory_bytes=memory_bytes, pids=len(members)).model_copy(update=files)
 
 
@@ -99,6 +101,7 @@ def listening_ports(pid: int) -> tuple[str, ...]:
     addresses = []
     for table in ("tcp", "tcp6"):
         with suppress(OSError), (PROC / f"{pid}/net/{table}").open() as rows:
+            # Skip the header line. The kernel lists listening sockets first, so any other state ends the search.
             for row in islice(rows, 1, ITEMS_MAX // 2):
                 _, local, _, state, *_ = row.split()
                 if int(state, 16) != TCP_LISTEN:
@@ -109,12 +112,13 @@ def listening_ports(pid: int) -> tuple[str, ...]:
                 packed = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
                 addresses.append(str(Address(str(ip_address(packed)), int(port, 16))))
 
-    # 127.0.0.11 is the agent's DNS server.
-    own_addresses = {address for address in addresses if not address.startswith("127.0.0.11:")}
-    return tuple(sorted(own_addresses))
+    # 127.0.0.11 is the address of the node's DNS server, not one of the task's own listeners.
+    task_addresses = {address for address in addresses if not address.startswith("127.0.0.11:")}
+    return tuple(sorted(task_addresses))
 
 
-def _open_files(pids: Iterable[int], proc: Path) -> dict[str, int]:
+def _read_open_file_usage(pids: Iterable[int], proc: Path) -> dict[str, int]:
+    """Return the open file count and limit of the process that is closest to its limit, or {} if none is readable."""
     usages = []
     for pid in islice(pids, PROCESSES_MAX):
         if limit := _FILES_LIMIT.search(_read_text_or_empty(proc / f"{pid}/limits")):
@@ -123,13 +127,14 @@ def _open_files(pids: Iterable[int], proc: Path) -> dict[str, int]:
     if not usages:
         return {}
 
-    # Report the process that is closest to its own limit.
+    # Each usage is a pair of the open file count and the limit.
     used, allowed = max(usages, key=lambda usage: usage[0] / max(usage[1], 1))
     return {"open_files": used, "open_files_limit": allowed}
 
 
-def _folder(folders: Mapping[str, Path], controller: str) -> Path | None:
-    return folders.get(controller) or folders.get(UNIFIED)
+def _controller_dir(cgroup_dirs: Mapping[str, Path], controller: str) -> Path | None:
+    """Return a controller's cgroup v1 directory, or else the container's cgroup v2 directory."""
+    return cgroup_dirs.get(controller) or cgroup_dirs.get(UNIFIED)
 
 
 def _read_key_values(file: Path) -> dict[str, int]:

@@ -54,7 +54,7 @@ EXEC_OUTPUT_BYTES_MAX = 64 * 1024
 """`execute` truncates a command's output to this size."""
 
 STOPPED_WITH_HOST = "stopped when its host shut down"
-"""The exit reason of a run whose exit code does not tell whether it finished its work."""
+"""The exit reason of a run that a host shutdown ended. Its exit code does not tell whether it finished its work."""
 
 LEASE_EXPIRED_EXIT_CODE = 75
 """Exit code of an exclusive task's container when its lease has expired (EX_TEMPFAIL)."""
@@ -95,7 +95,10 @@ ENGINE_DEFAULT_NETWORK = ContainerNetwork()
 
 
 class StagedPath(NamedTuple):
-    """A host path that the node has opened without following links."""
+    """A host path that the node has opened without following symbolic links, and mounted at a safe place.
+
+    The engine mounts that place instead of the original path, which a task could replace with a link.
+    """
 
     host_path: str
     source: str
@@ -124,14 +127,14 @@ class ContainerSpec(Struct, frozen=True):
     volume_dirs: Mapping[str, str] = field(default_factory=dict)
     """The directories of the volumes that swarmlet manages, by target. The engine manages the other volume mounts.
 
-    An empty one gets the image's files, owner and mode at its target.
+    An empty directory gets the files, owner and mode that the image has at the target.
     """
     staged_paths: Mapping[str, StagedPath] = field(default_factory=dict)
-    """By target, what to mount in place of a bind mount's source or a volume's `device`."""
+    """By mount target, the staged path that replaces a bind mount's source or a volume's `device` option."""
     files_dir: str = ""
     """Directory with the task's decrypted secrets and configs (`secret_files`), or empty."""
     replica_host_name: str = ""
-    """The default host name of a replica with data (`model.host_names`). Empty for other tasks."""
+    """The stable default host name of a replica that stores data (`model.host_names`). Empty for other tasks."""
 
 
 class Container(Struct, frozen=True):
@@ -175,7 +178,7 @@ RESYNC = ContainerEvent(ContainerId(""), TaskId(""), EventKind.RESYNC)
 
 Stream = Literal["stdout", "stderr"]
 Pause = Callable[[], Awaitable[None]] | None
-"""Awaited instead of the usual delay whenever a followed log file has been read to its end."""
+"""An optional function that a log follower awaits, instead of its usual delay, at the end of the log file."""
 
 
 class LogLine(Struct, frozen=True):
@@ -284,7 +287,7 @@ class HostResourcesExhausted(RuntimeUnavailable):
 
 def raise_if_resources_exhausted(message: str) -> None:
     """Raise `HostResourcesExhausted` if an engine error message indicates that a host resource is exhausted."""
-    if any(lack in message.lower() for lack in RESOURCE_EXHAUSTION_MESSAGES):
+    if any(symptom in message.lower() for symptom in RESOURCE_EXHAUSTION_MESSAGES):
         raise HostResourcesExhausted(message)
 
 
@@ -317,21 +320,24 @@ class VolumeInUse(VolumeUnavailable):
 class FirewallRulesLost(ContainerRuntimeError):
     """The engine's firewall rules for outbound container traffic are missing and cannot be restored."""
 
-    def __init__(self, runtime: str, why: str) -> None:
+    def __init__(self, runtime: str, cause: str) -> None:
         super().__init__(
-            f"the firewall rules for outbound container traffic were removed, and {runtime} can't restore them: {why}"
+            f"the firewall rules for outbound container traffic were removed, and {runtime} can't restore them: {cause}"
         )
 
 
 class Ipv6SetupFailed(ContainerRuntimeError):
     """The host has an IPv6 route, but a container could not be given IPv6."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__(f"tasks can't reach IPv6 destinations: {why}")
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"tasks can't reach IPv6 destinations: {reason}")
 
 
 def program_name(argument: str) -> str:
-    """Return the program in a command's first word. The rest of a command line may hold passwords."""
+    """Return the program's name from a command's first argument, for use in messages.
+
+    The argument may be a whole command line or begin with `NAME=value`. Those parts may hold passwords and are omitted.
+    """
     name = argument.strip().partition(" ")[0]
     if "=" in name:
         return "the command"
@@ -394,8 +400,8 @@ class Runtime(Protocol):
         """Start a created or exited container. Does nothing if it is running.
 
         Args:
-            staged_targets: The targets of the host paths that are staged now. A container that was created with others
-                is removed, and `NoSuchContainer` is raised.
+            staged_targets: The mount targets that now use a `StagedPath`. If the container was created with other
+                staged targets, it is removed, and `NoSuchContainer` is raised.
         """
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
@@ -451,7 +457,8 @@ class Runtime(Protocol):
     def move_fences(self) -> None:
         """Make the kernel cut off each leased task's network when its stored lease ends. Does not block.
 
-        Call this after each renewal, and regularly while there is no lease.
+        A fence is a firewall rule with a deadline, which this call moves to the lease's current expiry. Call this after
+        each renewal, and regularly while there is no lease.
         """
 
     async def close(self) -> None:
@@ -479,7 +486,7 @@ def identity_labels(cluster: str, node: NodeId, spec: ContainerSpec) -> dict[str
         NODE_LABEL: node,
         TASK_LABEL: spec.task,
         SERVICE_LABEL: spec.service,
-        # Set even when empty, so that a service or image cannot forge them.
+        # These labels are set even when empty, so that a service or an image cannot supply forged values.
         DEVICES_LABEL: ",".join(spec.devices),
         HEALTH_LABEL: spec.image_check.model_dump_json(exclude_defaults=True) if spec.image_check else "",
         STAGED_PATHS_LABEL: json.dumps(host_paths) if host_paths else "",
@@ -491,7 +498,8 @@ def staged_paths_from_labels(labels: Mapping[str, str]) -> dict[str, str]:
     try:
         return decode(labels.get(STAGED_PATHS_LABEL) or "{}", type=dict[str, str])
     except DecodeError:
-        return {}  # any container on the host can have the label
+        # Any container on the host can have this label, so its value may be malformed.
+        return {}
 
 
 def devices_from_labels(labels: Mapping[str, str]) -> tuple[str, ...]:

@@ -15,13 +15,13 @@ _DISK_V1 = re.compile(r"^(\d+:\d+) Read (\d+)\n\1 Write (\d+)", re.MULTILINE)
 _DISK_V2 = re.compile(r"(\d+:\d+) rbytes=(\d+) wbytes=(\d+)")
 
 
-def read_container_io(folders: Mapping[str, Path], pid: int, proc: Path) -> ContainerIo:
-    """Read the counters of the container whose main process is `pid`. `folders` has its cgroups by controller."""
+def read_container_io(cgroup_dirs: Mapping[str, Path], pid: int, proc: Path) -> ContainerIo:
+    """Read the counters of the container whose main process is `pid`. `cgroup_dirs` has its cgroups by controller."""
     disk = None
     network = None
     namespace = 0
     with suppress(OSError, KeyError):
-        disk = _read_disk_totals(folders)
+        disk = _read_disk_totals(cgroup_dirs)
     with suppress(OSError, ValueError, IndexError):
         process = proc / str(pid)
         namespace = (process / "ns/net").stat().st_ino
@@ -37,7 +37,7 @@ def read_interfaces(process: Path) -> dict[str, ByteTotals]:
     # After two header lines, each row has a name, eight receive counters and eight transmit counters.
     for line in (process / "net/dev").read_text().splitlines()[2:]:
         fields = line.replace(":", " ").split()
-        totals[fields[0]] = ByteTotals(int(fields[1]), int(fields[9]))
+        totals[fields[0]] = ByteTotals(read=int(fields[1]), written=int(fields[9]))
     return totals
 
 
@@ -47,13 +47,15 @@ def is_physical_disk(device: str) -> bool:
     return os.access(f"/sys/dev/block/{device}/device", os.F_OK)
 
 
-def _read_disk_totals(folders: Mapping[str, Path]) -> ByteTotals | None:
-    if "blkio" in folders:
-        rows = _DISK_V1.findall((folders["blkio"] / "blkio.throttle.io_service_bytes_recursive").read_text())
+def _read_disk_totals(cgroup_dirs: Mapping[str, Path]) -> ByteTotals | None:
+    """Sum a container's I/O over the physical disks, from cgroup v1's `blkio` or else from cgroup v2."""
+    if "blkio" in cgroup_dirs:
+        rows = _DISK_V1.findall((cgroup_dirs["blkio"] / "blkio.throttle.io_service_bytes_recursive").read_text())
         if not rows:
             return None  # recent kernels count only on disks that have an I/O limit
     else:
-        rows = _DISK_V2.findall((folders[""] / "io.stat").read_text())
+        # The empty controller name stands for the cgroup v2 hierarchy.
+        rows = _DISK_V2.findall((cgroup_dirs[""] / "io.stat").read_text())
     return _sum_totals([ByteTotals(int(read), int(written)) for disk, read, written in rows if is_physical_disk(disk)])
 
 

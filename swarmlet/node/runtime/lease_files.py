@@ -24,7 +24,10 @@ def boot_clock_s() -> float:
 
 
 def _read_without_waiting(path: Path) -> bytes | None:
-    """Return a file's content, or None if it is missing or a task has locked it (`F_SETLEASE` in fcntl(2))."""
+    """Return a file's content, or None if it is missing or if opening it would block.
+
+    A task can take a kernel file lease (`F_SETLEASE` in fcntl(2)) on a mounted file, which would stall a blocking open.
+    """
     try:
         with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
             return file.read()
@@ -33,7 +36,10 @@ def _read_without_waiting(path: Path) -> bytes | None:
 
 
 def replace_file(path: Path, content: bytes, mode: int) -> None:
-    """Replace a file atomically if its content differs. There is no fsync: it is rewritten after a power cut."""
+    """Replace a file atomically if its content differs.
+
+    There is no fsync, because callers write these files again after a power cut.
+    """
     if _read_without_waiting(path) == content:
         return
     temporary_path = path.with_name(f"{path.name}.new")
@@ -97,7 +103,8 @@ class LeaseFiles(TaskDirectories):
     def all(self) -> dict[TaskId, float]:
         """Return the expiry of every lease stored since this boot."""
         expiries = {}
+        # With no task excluded, this visits every task that has a directory.
         for task in self.find_other_tasks(()):
-            if until := self.read(task):
-                expiries[task] = until
+            if expires_at := self.read(task):
+                expiries[task] = expires_at
         return expiries

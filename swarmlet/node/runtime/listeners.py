@@ -38,7 +38,7 @@ class ListeningSocket(NamedTuple):
 def listening_sockets() -> list[ListeningSocket]:
     """List this host's listening TCP sockets, or none if the kernel does not expose them. Blocks."""
     with suppress(OSError, NetlinkError):
-        # `DiagSocket` reports a kernel without sock_diag as one without listeners.
+        # On a kernel without sock_diag, `DiagSocket` returns nothing instead of failing. So fall back if it is empty.
         if sockets := [*query_sock_diag(socket.AF_INET), *query_sock_diag(socket.AF_INET6)]:
             return sockets
     return list(read_proc_listeners(TABLES))
@@ -61,33 +61,35 @@ def read_proc_listeners(tables: Iterable[Path], listening_state: int = TCP_LISTE
     """Yield the sockets that are in one state from /proc/net/tcp-style tables."""
     for table in tables:
         with suppress(FileNotFoundError), table.open() as lines:
-            next(lines, None)
+            next(lines, None)  # skip the header line
             for line in lines:
-                _number, local, _remote, state, *others = line.split()
+                _number, local, _remote, state, *later_fields = line.split()
                 if int(state, 16) != listening_state:
                     if listening_state == TCP_LISTEN:
-                        break  # listeners come first
+                        break  # the kernel lists TCP listeners first, so there are no more
                     continue
                 address, _, port = local.partition(":")
                 # The kernel prints an address as 32-bit words in host byte order.
                 words = [int(address[start : start + 8], 16) for start in range(0, len(address), 8)]
                 host = ip_address(struct.pack(f"={len(words)}I", *words))
-                uid = int(others[3])
-                inode = int(others[5])
+                uid = int(later_fields[3])
+                inode = int(later_fields[5])
                 yield ListeningSocket(int(port, 16), inode, host, uid)
 
 
-def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:
-    """Return whether a matching process listens on `port`; True if that cannot be determined. Blocks."""
-    sockets = {f"socket:[{inode}]" for listening_port, inode, *_ in listening_sockets() if listening_port == port}
+def is_listening(port: int, is_container_pid: Callable[[int], bool]) -> bool:
+    """Return whether a process that `is_container_pid` accepts listens on `port`; True if that is unknown. Blocks."""
+    # In /proc/PID/fd, a socket appears as a link to "socket:[INODE]".
+    socket_links = {f"socket:[{inode}]" for listening_port, inode, *_ in listening_sockets() if listening_port == port}
     has_seen_open_files = False
     for process in iter_processes():
-        if is_its_process(process.pid):
-            for socket in _open_files(process.pid):
+        if is_container_pid(process.pid):
+            for link_target in _open_files(process.pid):
                 has_seen_open_files = True
-                if socket in sockets:
+                if link_target in socket_links:
                     return True
-    return not (has_seen_open_files and sockets)
+    # The answer is "no" only if both the listeners and the processes' open files were visible.
+    return not (has_seen_open_files and socket_links)
 
 
 def free_ports(targets: Iterable[int]) -> dict[int, int]:
@@ -105,6 +107,7 @@ def free_ports(targets: Iterable[int]) -> dict[int, int]:
 
 
 def _open_files(pid: int) -> Iterator[str]:
+    """Yield the link target of each file descriptor of a process, skipping those that cannot be read."""
     with suppress(OSError):
         for link in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):

@@ -30,9 +30,16 @@ FILE_TICK_S = time.clock_getres(5)  # CLOCK_REALTIME_COARSE
 """File timestamps lag the clock by up to one kernel tick."""
 ROTATED = "earlier lines are missing: the log reached its size limit and was rotated"
 
-_RECORD = re.compile(rb"\0*+(?:(\d+\.\d+) ([oe])|(\S+) std([oe])(?:ut|rr) ([FP])) (.*)", re.DOTALL)
-"""A power loss can leave zeros at the end of a file, which then precede the next record."""
-_PARTIAL = re.compile(rb"\S+ std(out|err) P ")
+_RECORD = re.compile(
+    rb"\0*+(?:(?P<unix_time>\d+\.\d+) (?P<supervisor_stream>[oe])"
+    rb"|(?P<iso_time>\S+) std(?P<conmon_stream>[oe])(?:ut|rr) (?P<completeness>[FP])) (?P<text>.*)",
+    re.DOTALL,
+)
+"""Matches one record in the process supervisor's format or in conmon's, where F is a full and P a partial line.
+
+Leading zero bytes are skipped: a power loss can leave them at the end of a file, where they precede the next record.
+"""
+_PARTIAL_RECORD = re.compile(rb"\S+ std(out|err) P ")
 _AT_EMPTY_PATH = 0x1000
 _STATX_BTIME = 0x800
 _STATX = struct.Struct("=I76xqI164x")
@@ -41,14 +48,14 @@ _LIBC = ctypes.CDLL(None)
 
 
 async def read_lines(
-    path: Path, tail: int | None, follow: bool, running: Callable[[], bool], pause: Pause = None
+    path: Path, tail: int | None, follow: bool, is_running: Callable[[], bool], pause: Pause = None
 ) -> AsyncGenerator[LogLine, None]:
     """Yield all log lines or the last `tail`, then, with `follow`, new lines while the container runs."""
     parser = _LineParser()
     batches = _read_batches(path, tail, follow, parser)
     while True:
         # Check before reading, so that output written just before the exit is still read.
-        is_last_round = not follow or not running()
+        is_last_round = not follow or not is_running()
         try:
             while lines := await asyncio.to_thread(next, batches):
                 for line in lines:
@@ -66,25 +73,33 @@ class _LineParser:
     """Parser that joins partial records. A line takes its last part's timestamp, so timestamps stay ordered."""
 
     def __init__(self) -> None:
-        self._parts: dict[Stream, bytes] = {}
-        self._at = 0.0
+        self._partial_lines: dict[Stream, bytes] = {}
+        self._last_timestamp = 0.0
 
     def parse(self, records: list[bytes]) -> Iterator[LogLine]:
+        """Yield the lines that these records complete, and keep partial lines for the next call."""
         for fields in filter(None, map(_RECORD.match, records)):
             try:
-                at = float(fields[1]) if fields[1] else datetime.fromisoformat(fields[3].decode()).timestamp()
+                if fields["unix_time"]:
+                    at = float(fields["unix_time"])
+                else:
+                    at = datetime.fromisoformat(fields["iso_time"].decode()).timestamp()
             except ValueError:
-                continue  # torn by a full disk
-            stream: Stream = "stdout" if (fields[2] or fields[4]) == b"o" else "stderr"
-            text = self._parts.pop(stream, b"") + fields[6]
-            self._at = at
-            if fields[5] == b"P" and len(text) <= LOG_LINE_CHARS_MAX:
-                self._parts[stream] = text
+                continue  # a full disk has cut this record off
+            stream: Stream = "stdout" if (fields["supervisor_stream"] or fields["conmon_stream"]) == b"o" else "stderr"
+            text = self._partial_lines.pop(stream, b"") + fields["text"]
+            self._last_timestamp = at
+            if fields["completeness"] == b"P" and len(text) <= LOG_LINE_CHARS_MAX:
+                self._partial_lines[stream] = text
             else:
                 yield LogLine(at, stream, text.decode(errors="replace"))
 
     def unfinished(self) -> list[LogLine]:
-        return [LogLine(self._at, stream, text.decode(errors="replace")) for stream, text in self._parts.items()]
+        """Return the partial lines whose last part never arrived."""
+        return [
+            LogLine(self._last_timestamp, stream, text.decode(errors="replace"))
+            for stream, text in self._partial_lines.items()
+        ]
 
 
 def _read_batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) -> Iterator[list[LogLine]]:
@@ -98,6 +113,7 @@ def _read_batches(path: Path, tail: int | None, follow: bool, parser: _LineParse
                 yield []
                 continue
 
+            # The tail limit applies only to the first files opened. A gap can precede only the start of a file.
             is_at_file_start = tail is None or not _seek_tail(files, tail)
             tail = None
             for file in files:
@@ -112,32 +128,36 @@ def _read_batches(path: Path, tail: int | None, follow: bool, parser: _LineParse
             yield []
 
 
-def _open_unread_files(paths: tuple[Path, Path], left: os.stat_result | None, stack: ExitStack) -> list[BinaryIO]:
-    """Open the unread log files, oldest first. `left` is the last file read."""
+def _open_unread_files(
+    paths: tuple[Path, Path], previous_file: os.stat_result | None, stack: ExitStack
+) -> list[BinaryIO]:
+    """Open the unread log files, oldest first. `previous_file` is the status of the last file that was read."""
     files: dict[int, BinaryIO] = {}
     for path in reversed(paths):  # in this order a concurrent rotation can show a file twice but never hides one
         with suppress(FileNotFoundError):
             file = stack.enter_context(path.open("rb"))
             file_stat = os.fstat(file.fileno())
-            if left is None or not left.st_nlink or file_stat.st_ino != left.st_ino:
+            # Skip the file that was just read. If that file was deleted, a new file may have reused its inode number.
+            if previous_file is None or not previous_file.st_nlink or file_stat.st_ino != previous_file.st_ino:
                 files[file_stat.st_ino] = file
     return list(reversed(files.values()))
 
 
-def _seek_tail(files: list[BinaryIO], lines: int) -> bool:
-    """Position the files before their last `lines` lines. Return False if they have fewer."""
-    is_last = True
+def _seek_tail(files: list[BinaryIO], lines_wanted: int) -> bool:
+    """Position the files before their last `lines_wanted` lines. Return False if they have fewer lines."""
+    is_last_record = True
     for file in reversed(files):
         start = 0
         for end, record in _records_in_reverse(file):
-            if is_last or not _PARTIAL.match(record):
-                if not lines:
+            # A partial record belongs to the line that a later record completes, so it is not counted.
+            if is_last_record or not _PARTIAL_RECORD.match(record):
+                if not lines_wanted:
                     start = end
                     break
-                lines -= 1
-            is_last = False
+                lines_wanted -= 1
+            is_last_record = False
         file.seek(start)
-    return not lines
+    return not lines_wanted
 
 
 def _records_in_reverse(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
@@ -160,43 +180,53 @@ def _records_in_reverse(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
 
 
 def _read_until_rotated(path: Path, file: BinaryIO, end: float, parser: _LineParser) -> Iterator[list[LogLine]]:
-    unfinished = b""
+    """Yield batches of lines from one file until the offset `end`, or until it is rotated and fully read.
+
+    An empty batch means that the file has no new data at the moment.
+    """
+    incomplete_record = b""
     while file.tell() < end:
         # Check before reading, so that output written just before the rotation is still read.
-        has_successor = _has_successor(path, file)
+        was_rotated = _was_rotated(path, file)
         data = file.read(READ_BYTES)
-        *records, unfinished = (unfinished + data).split(b"\n")
+        *records, incomplete_record = (incomplete_record + data).split(b"\n")
         if lines := list(parser.parse(records)):
             yield lines
         elif not data:
-            if has_successor:
+            if was_rotated:
                 return
             yield []
 
 
-def _has_successor(path: Path, file: BinaryIO) -> bool:
+def _was_rotated(path: Path, file: BinaryIO) -> bool:
+    """Return whether `path` now names another file than the open one."""
     try:
         return path.stat().st_ino != os.fstat(file.fileno()).st_ino
     except FileNotFoundError:
         return False
 
 
-def _follows_gap(file: BinaryIO, first: LogLine, left: os.stat_result | None, files: int) -> bool:
-    """Return whether rotation dropped unread lines before this file. `files` is the number of unread files."""
-    born_ns = _creation_time_ns(file)
-    if born_ns is None:
+def _follows_gap(
+    file: BinaryIO, first_line: LogLine, previous_file: os.stat_result | None, unread_file_count: int
+) -> bool:
+    """Return whether rotation deleted unread lines between the previously read file and `file`."""
+    created_ns = _creation_time_ns(file)
+    if created_ns is None:
         return False
-    if left is not None and files > 1:
-        # The direct successor was already full when the last file was dropped.
-        return os.fstat(file.fileno()).st_mtime_ns > left.st_ctime_ns
-    if left is not None:
-        # a direct successor is created before it replaces the last file
-        return not left.st_nlink and born_ns > left.st_ctime_ns
+    if previous_file is not None and unread_file_count > 1:
+        # With two unread files, `file` is the older one. If it directly followed the previous file, its last write
+        # happened before the previous file was deleted (which set that file's ctime).
+        return os.fstat(file.fileno()).st_mtime_ns > previous_file.st_ctime_ns
+    if previous_file is not None:
+        # A file that directly follows the previous file is created before it replaces that file. A later creation time
+        # means that another file came and went in between.
+        return not previous_file.st_nlink and created_ns > previous_file.st_ctime_ns
 
-    # Rotation creates a file for a line that is already waiting, whereas conmon creates the first file long before any
-    # output.
-    is_conmon_file = b"T" in os.pread(file.fileno(), 11, 0)
-    return (is_conmon_file or files > 1) and first.at <= born_ns / 1e9 + FILE_TICK_S
+    # This is the first file read, so find out whether a rotation created it. Rotation creates a file for a line that is
+    # already waiting, so that line is older than the file. conmon creates its first file long before any output.
+    # Only conmon's records begin with an ISO 8601 timestamp.
+    is_conmon_file = b"T" in os.pread(file.fileno(), len("YYYY-MM-DDT"), 0)
+    return (is_conmon_file or unread_file_count > 1) and first_line.at <= created_ns / 1e9 + FILE_TICK_S
 
 
 def _creation_time_ns(file: BinaryIO) -> int | None:

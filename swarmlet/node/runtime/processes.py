@@ -35,10 +35,10 @@ class ProcessStat(NamedTuple):
     parent: int
     session: int
     cpu_ticks: int
-    """Includes reaped children."""
+    """CPU time in clock ticks, including that of reaped children."""
     memory_pages: int
     is_zombie: bool
-    """Whether it is a zombie."""
+    """Whether it has exited, but its parent has not reaped it yet."""
 
 
 def iter_processes(sessions: Container[int] | None = None) -> Iterator[ProcessStat]:
@@ -51,57 +51,64 @@ def iter_processes(sessions: Container[int] | None = None) -> Iterator[ProcessSt
                 pid_and_name, _, rest = Path("/proc", name, "stat").read_text(errors="replace").rpartition(")")
             except OSError:
                 continue  # it exited during the scan
-            state, parent, _, session, *others = rest.split()
+            state, parent, _, session, *later_fields = rest.split()
             yield ProcessStat(
                 pid=int(name),
                 name=pid_and_name.partition("(")[2],
                 parent=int(parent),
                 session=int(session),
-                cpu_ticks=sum(map(int, others[7:11])),  # utime, stime, cutime and cstime
-                memory_pages=int(others[17]),  # rss
+                cpu_ticks=sum(map(int, later_fields[7:11])),  # utime, stime, cutime and cstime
+                memory_pages=int(later_fields[17]),  # rss
                 is_zombie=state == "Z",
             )
 
 
 def kill_tagged_processes(
-    command: str, is_candidate: Callable[[int], bool] = lambda _: True, leaders: Iterable[int] = ()
+    tag: str, is_candidate: Callable[[int], bool] = lambda _: True, initial_pids: Iterable[int] = ()
 ) -> None:
-    """Kill all processes tagged with `command`, and their descendants. Blocks for up to half a second.
+    """Kill all processes tagged with `tag`, and their descendants. Blocks for up to half a second.
 
-    `leaders` are pids already known to belong to the command.
+    `initial_pids` are pids already known to belong to the command.
     """
-    known = set(leaders)
+    known_pids = set(initial_pids)
     for scan in range(SCANS_MAX):
         candidates = [process for process in iter_processes() if not process.is_zombie and is_candidate(process.pid)]
-        matching = _find_tagged_tree(candidates, f"{EXEC_TAG_VARIABLE}={command}".encode(), known)
-        if known and not matching:
+        matching_pids = _find_tagged_tree(candidates, f"{EXEC_TAG_VARIABLE}={tag}".encode(), known_pids)
+        # Stop once the command's processes have been seen and are all gone. Otherwise they may be yet to start.
+        if known_pids and not matching_pids:
             return
-        known |= matching
+        known_pids |= matching_pids
 
         # The first scans spare the parents, so that children are killed first.
-        parents: set[int] = set()
+        spared_parents: set[int] = set()
         if scan < CHILDREN_FIRST_SCANS:
-            parents = {process.parent for process in candidates if process.pid in matching}
-        for pid in matching - parents:
+            spared_parents = {process.parent for process in candidates if process.pid in matching_pids}
+        for pid in matching_pids - spared_parents:
             with suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(RESCAN_DELAY_S)
 
 
-def _find_tagged_tree(candidates: list[ProcessStat], mark: bytes, known: set[int]) -> set[int]:
-    """Return the tagged processes and those whose parent or session leader is, or was, one of them."""
-    matching = {process.pid for process in candidates if process.pid in known or _has_tag(process.pid, mark)}
+def _find_tagged_tree(candidates: list[ProcessStat], tag_assignment: bytes, known_pids: set[int]) -> set[int]:
+    """Return the pids of the tagged and known processes, and of all their descendants.
+
+    A process counts as a descendant if its parent or session leader matches, or is in `known_pids` but has since
+    exited.
+    """
+    matching_pids = {
+        process.pid for process in candidates if process.pid in known_pids or _has_tag(process.pid, tag_assignment)
+    }
     while True:
-        ancestors = matching | known
+        ancestors = matching_pids | known_pids
         descendants = {process.pid for process in candidates if {process.parent, process.session} & ancestors}
-        if descendants <= matching:
-            return matching
-        matching |= descendants
+        if descendants <= matching_pids:
+            return matching_pids
+        matching_pids |= descendants
 
 
-def _has_tag(pid: int, mark: bytes) -> bool:
+def _has_tag(pid: int, tag_assignment: bytes) -> bool:
     try:
-        return mark in Path(f"/proc/{pid}/environ").read_bytes()
+        return tag_assignment in Path(f"/proc/{pid}/environ").read_bytes()
     except OSError:
         return False  # it exited, or we lack permission
 
@@ -128,32 +135,32 @@ class ProcessExitWatcher:
 
     def __init__(self, on_exit: Callable[[str], None]) -> None:
         self._on_exit = on_exit
-        self._fds: dict[str, int] = {}
+        self._pidfds: dict[str, int] = {}
 
     def add(self, name: str, pid: int) -> bool:
         """Start watching a process. Return False if it is already watched or gone, or pidfds are unavailable."""
-        if name in self._fds:
+        if name in self._pidfds:
             return False
         try:
             fd = os.pidfd_open(pid)
         except OSError:
             return False
-        self._fds[name] = fd
-        asyncio.get_running_loop().add_reader(fd, self._ended, name)
+        self._pidfds[name] = fd
+        asyncio.get_running_loop().add_reader(fd, self._handle_exit, name)
         return True
 
     def drop(self, name: str) -> None:
         """Stop watching a process."""
-        fd = self._fds.pop(name, None)
+        fd = self._pidfds.pop(name, None)
         if fd is not None:
             asyncio.get_running_loop().remove_reader(fd)
             os.close(fd)
 
     def close(self) -> None:
         """Stop watching all processes."""
-        for name in list(self._fds):
+        for name in list(self._pidfds):
             self.drop(name)
 
-    def _ended(self, name: str) -> None:
+    def _handle_exit(self, name: str) -> None:
         self.drop(name)
         self._on_exit(name)

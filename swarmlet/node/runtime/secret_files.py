@@ -1,7 +1,8 @@
 """Store tasks' secrets and configs as files on a tmpfs. They survive an agent restart but not a reboot.
 
 - Files are at `FOLDER/TASK/files/TARGET`. `FOLDER/TASK/versions` lists their versions and is written last.
-- A relative path is on disk (`features.volumes.bundle_cache`). The task has a link to it, `FOLDER/TASK/VALUE`.
+- A bundle, which is a file or directory that a Compose file mounts by a relative path, is unpacked on disk
+  (`features.volumes.bundle_cache`). The task has a symbolic link to it, `FOLDER/TASK/VALUE`.
 - Nothing is written without a tmpfs.
 - For containers, only the agent's user can enter FOLDER, and each file has its in-container owner and mode. For plain
   processes, which open the host path themselves, each file is accessible only to the task's user.
@@ -27,7 +28,8 @@ from swarmlet.node.runtime.lease_files import TaskDirectories, replace_file
 from swarmlet.node.runtime.process.command import resolve_uid_gid
 
 TMPFS_RESERVE_BYTES = 16 << 20
-"""Podman and the host's own services need the same tmpfs."""
+"""Space that is left free on the tmpfs, because Podman and the host's own services use it too."""
+_READ_WRITE_BY_OTHERS = stat.S_IRGRP | stat.S_IWGRP | stat.S_IROTH | stat.S_IWOTH
 MOUNTS = Path("/proc/self/mounts")
 SHARED_MEMORY = Path("/dev/shm")  # nosec B108 # `_ensure_directory` takes no folder that somebody else has made
 
@@ -50,6 +52,7 @@ def secrets_tmpfs_dir(node: NodeId, for_processes: bool) -> Path:
 
 def is_on_tmpfs(path: Path) -> bool:
     """Return whether a path is on a tmpfs or ramfs."""
+    # Each line is "SOURCE MOUNT_POINT TYPE ...". The nearest mount point above the path decides.
     type_by_mount_point = dict(line.split(" ")[1:3] for line in MOUNTS.read_text(errors="replace").splitlines())
     real_path = path.resolve()
     for directory in (real_path, *real_path.parents):
@@ -59,11 +62,12 @@ def is_on_tmpfs(path: Path) -> bool:
 
 
 def secret_file_path(folder: Path, file: FileMount) -> Path:
-    """Return the host path of a mounted file within `folder`."""
+    """Return the host path of a mounted file within `folder`, or of the link to it if it is a bundle (`file.path`)."""
     return folder.parent / file.value if file.path else _path_of_target(folder, file.target)
 
 
 def _path_of_target(folder: Path, target: str) -> Path:
+    """Map a path in the container to a path below `folder`. Normalizing keeps `..` from leaving the folder."""
     return folder / normpath("/" + target).lstrip("/")
 
 
@@ -80,12 +84,16 @@ class SecretFiles(TaskDirectories):
 
     def tasks(self) -> set[TaskId]:
         """Return the tasks that have files."""
-        return self.find_other_tasks(()) if self._is_own() else set()
+        return self.find_other_tasks(()) if self._is_folder_private() else set()
 
     def versions(self, task: TaskId) -> dict[str, int] | None:
         """Return a task's file versions by value id, or None unless all its files were written."""
         try:
-            return dict(json.loads((self.directory_for(task) / "versions").read_bytes())) if self._is_own() else None
+            return (
+                dict(json.loads((self.directory_for(task) / "versions").read_bytes()))
+                if self._is_folder_private()
+                else None
+            )
         except FileNotFoundError:
             return None
 
@@ -101,21 +109,25 @@ class SecretFiles(TaskDirectories):
         if not strict_paths.exists(path) and shutil.disk_usage(path.parent).free < TMPFS_RESERVE_BYTES:
             raise OSError(f"{self._folder.parent} is nearly full")
 
+        # Only root can overwrite a read-only file, so any other agent must make it writable first.
         if strict_paths.exists(path) and os.geteuid() != 0:
             path.chmod(mode | stat.S_IWUSR)
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        with os.fdopen(fd, "wb") as opened:
-            opened.write(content)
-            opened.truncate()
+        with os.fdopen(fd, "wb") as stream:
+            stream.write(content)
+            stream.truncate()
             if owner is not None:
                 os.fchown(fd, *owner)
             os.fchmod(fd, mode)
 
     def link_bundles(self, task: TaskId, sources: Iterable[tuple[FileMount, Path]]) -> None:
-        """Link a task to its unpacked relative paths, after its other files have been written. Raises like `write`."""
+        """Link a task to its unpacked bundles (mounts of relative paths). Call this after writing its other files.
+
+        `sources` pairs each mount with the bundle's location on disk. Raises the same errors as `write`.
+        """
         folder = self.files_dir_for(task)
         self._ensure_directory(folder)
-        # Inner mounts come first, so that nothing is created through a link.
+        # Longer targets come first, so that a nested mount is never created through the link of an outer mount.
         for file, source in sorted(sources, key=lambda pair: len(pair[0].target), reverse=True):
             link = _path_of_target(folder, file.target) if self._for_processes else secret_file_path(folder, file)
             self._ensure_directory(link.parent)
@@ -127,11 +139,13 @@ class SecretFiles(TaskDirectories):
 
     def remove(self, task: TaskId) -> None:
         """Delete a task's files, if it has any."""
-        if task and self._is_own():
+        if task and self._is_folder_private():
             remove_tree(self.directory_for(task))
 
     def _owner_and_mode(self, user: str, file: FileMount) -> tuple[tuple[int, int] | None, int]:
+        """Return the (uid, gid) and permissions for a file. An owner of None means the agent's own user."""
         if self._for_processes:
+            # A plain process opens the file on the host, so only the task's user may read or execute it.
             return resolve_uid_gid(user), stat.S_IRUSR | file.mode & stat.S_IXUSR
         if os.geteuid() != 0 and (file.uid, file.gid) != (0, 0):
             raise ContainerFailed(
@@ -141,7 +155,8 @@ class SecretFiles(TaskDirectories):
         return owner, file.mode & 0o777
 
     def _ensure_directory(self, folder: Path) -> None:
-        if not self._is_own():
+        """Create a directory and its missing parents. Raises `OSError` unless the base folder is on a tmpfs."""
+        if not self._is_folder_private():
             if not is_on_tmpfs(self._folder):
                 raise OSError(f"{self._folder.parent} is not a tmpfs: mount one there")
             if not strict_paths.exists(self._folder.parent):
@@ -151,13 +166,13 @@ class SecretFiles(TaskDirectories):
             if not strict_paths.exists(directory):
                 _new_folder(directory, 0o711)
 
-    def _is_own(self) -> bool:
+    def _is_folder_private(self) -> bool:
         """Return whether the directory is ours and private. Any user could create this name in /dev/shm."""
         try:
             info = self._folder.lstat()
         except OSError:
             return False
-        return stat.S_ISDIR(info.st_mode) and info.st_uid == os.geteuid() and not info.st_mode & 0o066
+        return stat.S_ISDIR(info.st_mode) and info.st_uid == os.geteuid() and not info.st_mode & _READ_WRITE_BY_OTHERS
 
 
 def _new_folder(path: Path, mode: int) -> None:

@@ -19,10 +19,12 @@ from swarmlet.node.tasks.health import ProbeVerdict
 
 
 class Restriction(Enum):
-    """What a node may do for a task while no leader has confirmed its state. It creates and removes no container."""
+    """A limit on a task while no leader has confirmed the node's state. No container is created or removed."""
 
     RESTART_ONLY = auto()
+    """The task's existing container may be started again."""
     NO_START = auto()
+    """The task's container may keep running, but may not be started."""
 
 
 class TaskAssigned(Struct, frozen=True):
@@ -30,9 +32,12 @@ class TaskAssigned(Struct, frozen=True):
 
     task: Task | None
     is_proven: bool = False
-    """The same workload has served before, so it needs no monitor period."""
+    """Whether the same workload has served before, so that the task needs no observation window."""
     observation_s: float = 0.0
-    """The length of the task's observation window. Only the first assignment counts."""
+    """How long the new task must stay ready before its rollout may succeed.
+
+    Only the first assignment's value is used.
+    """
     restriction: Restriction | None = None
 
 
@@ -74,7 +79,8 @@ class OperationFailed(Struct, frozen=True):
     kind: type[ContainerRuntimeError]
     """The error type.
 
-    The outcome is unknown until the next listing, unless an image, volume or container was unavailable or refused.
+    If an image or volume was unavailable, or the engine refused the request, the operation had no effect. After any
+    other error, its outcome is unknown until the next listing.
     """
     message: str
 
@@ -93,7 +99,7 @@ class ProbeFinished(Struct, frozen=True):
 
 
 class LeaseExtended(Struct, frozen=True):
-    """Event: the leader allows this exclusive task to run until the given time, on the machine's clock."""
+    """Event: the leader allows this exclusive task to run until the given time, on the state machine's clock."""
 
     until: float
 
@@ -105,7 +111,7 @@ class HostPortBlocked(Struct, frozen=True):
 
 
 class VolumesChanged(Struct, frozen=True):
-    """Event: something has changed that may have kept the task from mounting its volumes."""
+    """Event: a volume that the task could not mount may have become available."""
 
 
 class RetryRequested(Struct, frozen=True):
@@ -197,7 +203,7 @@ class RunProbe(Struct, frozen=True):
 
 
 class PublishStatus(Struct, frozen=True):
-    """Effect: publish the task's status, or withdraw it if None. The runner's side sets `changed_at`."""
+    """Effect: publish the task's status, or withdraw it if None. The node loop sets `changed_at`."""
 
     status: TaskStatus | None
 

@@ -27,7 +27,7 @@ START_INTERVAL_S_MAX = 5.0
 
 Probing starts faster, to detect quick tasks early, and slows to this so that it does not take CPU from slow ones.
 """
-_SLOWDOWN = 10
+_START_INTERVAL_DIVISOR = 10
 """The next probe waits for a tenth of the time that the task has been starting."""
 
 
@@ -55,7 +55,7 @@ def effective_health_check(
     return check
 
 
-def _first_probe_s(check: HealthCheck) -> float:
+def _docker_first_probe_delay_s(check: HealthCheck) -> float:
     """Return how long after the start Docker would first run a check."""
     if check.start_interval_s != START_INTERVAL_S:  # set explicitly by the user
         return min(check.start_interval_s, check.interval_s)
@@ -70,8 +70,9 @@ def _waiting_for_port(check: ImplicitTcpCheck) -> str:
 class HealthTracker:
     """The health or readiness of one run of a container, from start or adoption to exit.
 
-    Readiness is counted the same way but never causes a restart. `called` names the check in messages. `adopted` means
-    that the run began at an unknown time before `now`.
+    Readiness is counted the same way but never causes a restart. `check_name` names the check in messages. `adopted`
+    means that the run began at an unknown time before `now`. `is_proven` means that the workload has run steadily
+    before, so that a run without a check is healthy at once.
     """
 
     def __init__(
@@ -79,12 +80,12 @@ class HealthTracker:
         check: HealthCheck | None,
         settings: NodeSettings,
         now: float,
-        proven: bool = False,
-        called: str = "health check",
+        is_proven: bool = False,
+        check_name: str = "health check",
         adopted: bool = False,
     ) -> None:
         self.check = check
-        self._check_name = called
+        self._check_name = check_name
         self.probe_at: float | None = None
         """When the next probe is due. None while one is in flight or if no more are needed."""
         self.steady_at: float | None = None
@@ -93,30 +94,34 @@ class HealthTracker:
         self.message = ""
         self.healthy_since: float | None = None
         self.is_early = False
-        """The command has passed, but only before Docker would have run it."""
+        """Whether the check's command has passed only before Docker would first have run it, which may be too soon."""
         self._settings = settings
         self._attempts = 0
         self._failures = 0
         self._ever_passed = False
-        self._began_at = self._count_from = self._early_until = now
+        self._began_at = now
+        self._count_failures_from = now
+        """Until the first success, a failure before this time does not count towards `retries`."""
+        self._provisional_until = now
+        """When Docker would first run the check. A success before this time sets `is_early`."""
 
         if check is not None:
-            self._begin(check, now)
+            self._schedule_first_probe(check, now)
             if isinstance(check.probe, CommandProbe) and not adopted:
-                self._early_until += _first_probe_s(check)
-        elif proven or adopted:
+                self._provisional_until += _docker_first_probe_delay_s(check)
+        elif is_proven or adopted:
             self._record_success(now)
         else:
             self.steady_at = now + settings.steady_s
             self.message = f"waiting for it to have run for {settings.steady_s:g} s"
 
-    def _begin(self, check: HealthCheck, now: float) -> None:
+    def _schedule_first_probe(self, check: HealthCheck, now: float) -> None:
         self.probe_at = now
         if isinstance(check, ImplicitTcpCheck):
             self.message = _waiting_for_port(check)
         else:
             self.message = f"waiting for its {self._check_name} to succeed"
-            self._count_from = now + max(check.start_period_s, check.interval_s)
+            self._count_failures_from = now + max(check.start_period_s, check.interval_s)
 
     def mark_healthy_without_probe(self, now: float) -> None:
         """Mark a task without probes as healthy, once it has run for `steady_s`."""
@@ -128,7 +133,8 @@ class HealthTracker:
     def needs_restart(self) -> bool:
         """Whether the run has turned unhealthy after being healthy.
 
-        A run that is still starting may be migrating or recovering a database, which a restart would begin again.
+        A run that has never been healthy is not restarted. It may be migrating or recovering a database, and a restart
+        would begin that work again.
         """
         return self.health is Health.UNHEALTHY and self._ever_passed
 
@@ -152,14 +158,16 @@ class HealthTracker:
     def _record_success(self, now: float) -> None:
         self._failures = 0
         self._ever_passed = True
-        self.is_early = now < self._early_until
+        self.is_early = now < self._provisional_until
         self.message = ""
         if self.health is not Health.HEALTHY:
             self.health = Health.HEALTHY
             self.healthy_since = now
 
     def _record_failure(self, check: HealthCheck, message: str, now: float) -> None:
+        """Count a failed probe, and mark the run unhealthy after `retries` failures in a row."""
         if isinstance(check, ImplicitTcpCheck):
+            # The implicit TCP check only waits for the port to open, and never makes a task unhealthy.
             self.message = _waiting_for_port(check)  # replaces the message of an inconclusive probe
             return
         if self._failure_counts(check, now):
@@ -172,17 +180,25 @@ class HealthTracker:
             self.message = f"{self._check_name} failed: {message}"
 
     def _failure_counts(self, check: HealthCheck, now: float) -> bool:
+        """Return whether a failure counts towards `retries`.
+
+        Before the first success, none counts in the start period and at most one counts per `interval_s`. Otherwise the
+        fast probing of a starting task would fail it sooner than Docker would.
+        """
         if self._ever_passed:
             return True
-        if now < self._count_from:
+        if now < self._count_failures_from:
             return False
-        self._count_from = now + check.interval_s
+        self._count_failures_from = now + check.interval_s
         return True
 
     def _next_probe_at(self, check: HealthCheck, now: float) -> float | None:
+        """Return when the next probe is due, or None if no more probes are needed."""
         if isinstance(check, ImplicitTcpCheck):
             return None if self._ever_passed else now + self._settings.readiness.delay_s(self._attempts)
         if self._ever_passed:
-            return self._early_until if now < self._early_until else now + check.interval_s
-        slowed_interval_s = min((now - self._began_at) / _SLOWDOWN, START_INTERVAL_S_MAX)
+            # After an early success, run the check again at the time when Docker would first have run it.
+            return self._provisional_until if now < self._provisional_until else now + check.interval_s
+        # The longer a task has been starting, the less often it is probed.
+        slowed_interval_s = min((now - self._began_at) / _START_INTERVAL_DIVISOR, START_INTERVAL_S_MAX)
         return now + min(max(check.start_interval_s, slowed_interval_s), check.interval_s)

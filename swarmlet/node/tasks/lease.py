@@ -10,19 +10,19 @@ class TaskLease:
         self.until = float("-inf")
         """The task may run until this time."""
         self.is_stopping_task = False
-        """The task is being stopped because the lease expires."""
-        self._had_gap = False
-        """The lease expired during the current run, however briefly."""
+        """Whether the task is being stopped because its lease is expiring."""
+        self._has_expired_during_run = False
+        """Whether the lease has expired during the current run, even if it was extended right afterwards."""
 
     def extend(self, until: float, now: float) -> None:
         """Extend the lease, noting whether it had already expired."""
-        self._had_gap |= self.until <= now
+        self._has_expired_during_run |= self.until <= now
         self.until = max(self.until, until)
 
     def begin_run(self) -> None:
         """Forget earlier expiries at the start of a new run."""
-        self._had_gap = False
+        self._has_expired_during_run = False
 
     def may_have_expired(self, now: float) -> bool:
         """Return whether the container's init script may have seen the lease expire during the current run."""
-        return self._had_gap or self.until <= now + STOP_AHEAD_S
+        return self._has_expired_during_run or self.until <= now + STOP_AHEAD_S

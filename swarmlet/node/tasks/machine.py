@@ -16,8 +16,8 @@ clients reach by name.
 6. A container without a task is an orphan: it is stopped and removed, and no status is published.
 7. A host-network container starts only after the one that it replaces has exited. Both need the same port, and a probe
 could otherwise reach the old one.
-8. A task that needs a lease starts only while it has one, and is stopped before it expires and the guard kills the task
-(see `model.exclusive`).
+8. A task that needs a lease starts only while it has one, and is stopped before it expires and the lease guard, a
+process that enforces the expiry, kills the task (see `model.exclusive`).
 9. A task whose volumes cannot be mounted stays pending. That uses no attempt of its restart policy.
 10. While the host shuts down, a task is drained and stopped, and nothing starts. It is then pending, not exited, since
 its exit code does not tell whether it finished its work.
@@ -50,23 +50,25 @@ class TaskStateMachine:
         self.finished = False
         """The task is fully removed from this node; no more events are accepted."""
         self.settings = settings
-        self.known = LocalTaskState(task_id, settings, absent)
-        self._lease_expiring = False
-        self._serving = False
-        self._was_ready = False
+        self.task_state = LocalTaskState(task_id, settings, absent)
+        self._is_lease_expiring = False
+        self._is_serving = False
+        """Whether the last published status lets clients reach the task, through endpoints or DNS."""
+        self._was_ready_before_stop = False
         """Whether the task was ready just before it was told to stop."""
-        # An adopted container may have served under the previous agent.
+        # Only a task without a container is known never to have served. An adopted container may have served under the
+        # previous agent.
         self._never_served = absent
-        self._withdrawn_at: float | None = None
+        self._endpoints_withdrawn_at: float | None = None
         """When endpoints were last withdrawn from the published status."""
-        self._published: TaskStatus | None = None
+        self._published_status: TaskStatus | None = None
         self._effects: list[events.Effect] = []
 
     def step(self, event: events.Event, now: float) -> list[events.Effect]:
         """Feed one event to the task's state machine, and return the actions to perform."""
         assert not self.finished, f"task {self.task_id} got {event} after its end"
         self._effects = []
-        self.known.apply_event(event, now)
+        self.task_state.apply_event(event, now)
         self._advance(now)
         self._publish(now)
         return self._effects
@@ -74,149 +76,170 @@ class TaskStateMachine:
     # Choosing the next operation
 
     def _advance(self, now: float) -> None:
-        state = self.known
+        """Begin the next operation and probes if they are due, and work out when the timer must fire next."""
+        state = self.task_state
         self.wake_at = None
-        self._lease_expiring = self._has_no_lease(now)
+        self._is_lease_expiring = self._is_lease_missing_or_expiring(now)
 
         # Only a pull can be abandoned, because its outcome does not affect the container.
-        if isinstance(state.busy, events.EnsureImage) and not state.wants_to_run:
+        if isinstance(state.pending_operation, events.EnsureImage) and not state.wants_to_run:
             self._effects.append(events.CancelOperation())
-            state.busy = None
-        if state.busy is None and not self._waits_until(state.retries.due_at, now):
+            state.pending_operation = None
+        if state.pending_operation is None and not self._wait_if_before(state.retries.due_at, now):
             state.retries.due_at = None
             self._choose_operation(now)
 
         self._advance_probes(now)
-        self._advance_observation(now)
+        self._advance_observation_window(now)
 
     def _choose_operation(self, now: float) -> None:
-        state = self.known
-        is_running = state.state is ContainerState.RUNNING
-        stops_without_inspection = is_running and not state.wants_to_run and not state.stop_returned
+        """Begin the one operation that brings the container closer to the task's desired state, if any is needed."""
+        state = self.task_state
+        is_running = state.container_state is ContainerState.RUNNING
+        # Uncertain state is normally inspected first. A running container that must stop can be stopped right away.
+        stops_without_inspection = is_running and not state.wants_to_run and not state.has_stop_call_returned
         if state.needs_inspection and not stops_without_inspection:
-            self._begin(events.InspectContainer())
+            self._begin_operation(events.InspectContainer())
         elif state.awaits_quorum or (state.restriction is not None and state.desired is DesiredLocalTask.GONE):
+            # No leader has confirmed this node's state, which may be too old to start or delete the task on.
             return
-        elif is_running and (not state.wants_to_run or self._must_pause() or self._must_be_restarted()):
+        elif is_running and (not state.wants_to_run or self._must_stop_temporarily() or self._must_be_restarted()):
             self._stop_after_drain(now)
         elif state.wants_to_run and not is_running:
             self._advance_start(now)
         elif state.desired is DesiredLocalTask.GONE and state.container is not None:
-            self._begin(events.RemoveContainer(state.container))
+            self._begin_operation(events.RemoveContainer(state.container))
         elif state.desired is DesiredLocalTask.GONE:
             self.finished = True
 
     def _advance_start(self, now: float) -> None:
-        state = self.known
-        task = self.known.task
+        """Begin the next step towards a running container: pull the image, create the container, or start it."""
+        state = self.task_state
+        task = self.task_state.task
         assert task is not None
-        if state.is_host_stopping or state.has_ended or self._waits_until(state.restarts.due_at, now):
+        if state.is_host_stopping or state.has_ended or self._wait_if_before(state.restarts.due_at, now):
             return
-        # Only the start has to wait. Pulling and creating do not run the task, so they go ahead.
-        if state.state is not None and (self._lease_expiring or state.blocked_by is not None):
+        # An existing container must wait for its lease and its host ports. Pulling and creating do not run the task, so
+        # those steps go ahead.
+        if state.container_state is not None and (self._is_lease_expiring or state.blocked_by is not None):
             return
 
         if state.container is not None and state.needs_recreation:
-            self._begin(events.RemoveContainer(state.container))
+            self._begin_operation(events.RemoveContainer(state.container))
             return
 
         state.restarts.record_start()
-        if state.state is None and not state.image.is_present:
+        if state.container_state is None and not state.image.is_present:
             template = task.template
-            self._begin(events.EnsureImage(template.image, template.pull_policy, task.image_digest, template.signed_by))
-        elif state.state is None:
-            self._begin(events.CreateContainer(task))
+            self._begin_operation(
+                events.EnsureImage(template.image, template.pull_policy, task.image_digest, template.signed_by)
+            )
+        elif state.container_state is None:
+            self._begin_operation(events.CreateContainer(task))
         else:
             assert state.container is not None
-            # Set before the call: if that times out, the container may be running all the same.
-            state.start_uncertain = True
-            self._begin(events.StartContainer(state.container))
+            # Set this before the call, because the container may be running even if the call times out.
+            state.is_start_outcome_unknown = True
+            self._begin_operation(events.StartContainer(state.container))
 
-    def _has_no_lease(self, now: float) -> bool:
+    def _is_lease_missing_or_expiring(self, now: float) -> bool:
         """Return whether a task should run but its lease is missing or about to expire."""
-        state = self.known
+        state = self.task_state
         if not state.wants_to_run or state.task is None or not state.task.template.needs_lease:
             return False
-        return not self._waits_until(state.lease.until - STOP_AHEAD_S, now)
+        return not self._wait_if_before(state.lease.until - STOP_AHEAD_S, now)
 
-    def _must_pause(self) -> bool:
-        return self._lease_expiring or self.known.is_host_stopping
+    def _must_stop_temporarily(self) -> bool:
+        """Return whether a desired task must stop for now, because its lease is expiring or its host shuts down."""
+        return self._is_lease_expiring or self.task_state.is_host_stopping
 
     def _must_be_restarted(self) -> bool:
-        state = self.known
+        """Return whether the task has turned unhealthy and its restart policy allows a restart."""
+        state = self.task_state
         assert state.task is not None
         unhealthy = state.run.health is not None and state.run.health.needs_restart
-        # If no restart would follow, an unhealthy task is better than none.
+        # If no restart would follow, the task keeps running, since an unhealthy task is better than none.
         return unhealthy and state.restarts.can_restart(state.task.template.restart)
 
     def _stop_after_drain(self, now: float) -> None:
-        state = self.known
+        """Stop the running container once its connections have had time to drain."""
+        state = self.task_state
 
         # Give the proxies time to drop the task. Only a planned stop waits for the service's own drain time.
-        withdrawn_at = now if self._serving else self._withdrawn_at
-        is_planned = state.desired is DesiredLocalTask.STOP or (state.is_host_stopping and not self._lease_expiring)
+        withdrawn_at = now if self._is_serving else self._endpoints_withdrawn_at
+        is_planned = state.desired is DesiredLocalTask.STOP or (state.is_host_stopping and not self._is_lease_expiring)
         service_drain_s = state.task.template.drain_s if state.task and is_planned else 0.0
         drain_s = service_drain_s or self.settings.drain_s
-        if withdrawn_at is not None and self._waits_until(withdrawn_at + drain_s, now):
+        if withdrawn_at is not None and self._wait_if_before(withdrawn_at + drain_s, now):
             return
 
         assert state.container is not None
-        state.lease.is_stopping_task = self._lease_expiring
-        state.run.is_stopping_unhealthy = state.wants_to_run and not self._must_pause()
+        # Record why the container is stopped, so that its exit is attributed correctly.
+        state.lease.is_stopping_task = self._is_lease_expiring
+        state.run.is_stopping_unhealthy = state.wants_to_run and not self._must_stop_temporarily()
         state.run.is_stopping_with_host = state.wants_to_run and state.is_host_stopping
 
         grace_s = state.task.template.stop_grace_period_s if state.task else self.settings.orphan_grace_s
-        # The stop must finish before the guard kills the task, whatever the service's grace period.
-        if self._lease_expiring:
+        # The stop must finish before the lease guard kills the task, whatever the service's grace period.
+        if self._is_lease_expiring:
             grace_s = min(grace_s, EXPIRY_GRACE_S)
-        self._begin(events.StopContainer(state.container, grace_s))
+        self._begin_operation(events.StopContainer(state.container, grace_s))
 
     def _advance_probes(self, now: float) -> None:
-        state = self.known
+        """Apply the health changes that depend only on time, and begin the probes that are due."""
+        state = self.task_state
         health = state.run.health
         readiness = state.run.readiness
         if health is None or not state.wants_to_run:
             return
 
-        if health.steady_at is not None and not self._waits_until(health.steady_at, now):
+        # A task without probes becomes healthy once it has run for a short time.
+        if health.steady_at is not None and not self._wait_if_before(health.steady_at, now):
             health.mark_healthy_without_probe(now)
+
+        # A crash loop is over once the task is still healthy at `crash_loop_until`.
         crash_loop_until = state.restarts.crash_loop_until
-        if (
-            crash_loop_until is not None
-            and health.health is Health.HEALTHY
-            and not self._waits_until(crash_loop_until, now)
-        ):
+        is_healthy_in_crash_loop = crash_loop_until is not None and health.health is Health.HEALTHY
+        if is_healthy_in_crash_loop and not self._wait_if_before(crash_loop_until, now):
             state.restarts.leave_crash_loop()
 
         self._advance_probe(health, now)
         if readiness is not None:
             self._advance_probe(readiness, now)
 
-    def _advance_observation(self, now: float) -> None:
-        state = self.known
-        window = self.known.observation
-        window.record_readiness(state.wants_to_run and state.run.is_ready and not self._must_pause(), now)
-        if window.ends_at is None or self._waits_until(window.ends_at, now):
+    def _advance_observation_window(self, now: float) -> None:
+        """Track how long a new task has been ready, which its rollout waits for."""
+        state = self.task_state
+        observation_window = self.task_state.observation
+        observation_window.record_readiness(
+            state.wants_to_run and state.run.is_ready and not self._must_stop_temporarily(), now
+        )
+        if observation_window.ends_at is None or self._wait_if_before(observation_window.ends_at, now):
             return
-        if state.busy is None and state.retries.due_at is None:
-            window.begin_confirmation()
-            self._begin(events.InspectContainer())
+        # The time is up. Inspect the container to confirm that it has not exited unnoticed.
+        if state.pending_operation is None and state.retries.due_at is None:
+            observation_window.begin_confirmation()
+            self._begin_operation(events.InspectContainer())
 
     def _advance_probe(self, tracker: HealthTracker, now: float) -> None:
-        state = self.known
+        """Begin the tracker's health or readiness probe if it is due."""
+        state = self.task_state
         if tracker.check is None or tracker.probe_at is None:
             return
 
         check = tracker.check
+        # An HTTP or TCP probe needs the container's address for its port.
         endpoint = None
         sends_proxy_header = False
         if not isinstance(check.probe, CommandProbe):
             port = check.probe.port
             sends_proxy_header = state.task is not None and port in state.task.template.proxy_protocol
             endpoint = next((candidate for candidate in state.endpoints if candidate.target_port == port), None)
-            if endpoint is None and (state.needs_inspection or isinstance(state.busy, events.InspectContainer)):
+            if endpoint is None and (
+                state.needs_inspection or isinstance(state.pending_operation, events.InspectContainer)
+            ):
                 return  # wait for the pending address lookup
-        if state.run.is_stopping_unhealthy or self._waits_until(tracker.probe_at, now):
+        if state.run.is_stopping_unhealthy or self._wait_if_before(tracker.probe_at, now):
             return
 
         assert state.container is not None
@@ -234,13 +257,15 @@ class TaskStateMachine:
             )
         )
 
-    def _begin(self, operation: events.OperationEffect) -> None:
-        state = self.known
-        assert state.busy is None
-        state.busy = operation
+    def _begin_operation(self, operation: events.OperationEffect) -> None:
+        """Emit an operation as an effect, and record it as the one operation in flight."""
+        state = self.task_state
+        assert state.pending_operation is None
+        state.pending_operation = operation
         self._effects.append(operation)
 
-    def _waits_until(self, at: float | None, now: float) -> bool:
+    def _wait_if_before(self, at: float | None, now: float) -> bool:
+        """Return whether `now` is before the time `at`. If so, also set the timer to fire no later than `at`."""
         if at is None or at <= now:
             return False
         self.wake_at = at if self.wake_at is None else min(self.wake_at, at)
@@ -249,33 +274,36 @@ class TaskStateMachine:
     # Publishing the status
 
     def _publish(self, now: float) -> None:
-        status = None if self.finished else self._status()
-        is_found_by_name = self.settings.has_names and status is not None and status.ready and status.address != ""
-        is_serving = is_found_by_name or (status is not None and bool(status.endpoints))
-        if self._serving and not is_serving:
-            self._withdrawn_at = now
-        self._serving = is_serving
+        """Emit the task's status if it has changed, and note when the task stops being reachable by clients."""
+        status = None if self.finished else self._build_status()
+        is_resolvable_by_dns = self.settings.has_names and status is not None and status.ready and status.address != ""
+        is_serving = is_resolvable_by_dns or (status is not None and bool(status.endpoints))
+        if self._is_serving and not is_serving:
+            self._endpoints_withdrawn_at = now
+        self._is_serving = is_serving
 
         if status is not None and status.phase not in (Phase.STOPPING, Phase.STOPPED):
-            self._was_ready = status.ready
-        if status != self._published:
-            self._published = status
-            # publish first, so that proxies drop the task before it stops
+            self._was_ready_before_stop = status.ready
+        if status != self._published_status:
+            self._published_status = status
+            # The status goes before all other effects, so that proxies drop the task before its container stops.
             self._effects.insert(0, events.PublishStatus(status))
 
-    def _status(self) -> TaskStatus | None:
-        state = self.known
+    def _build_status(self) -> TaskStatus | None:
+        """Build the task's public status from its state. A container without a task has no status."""
+        state = self.task_state
         if state.task is None:
             return None
 
-        phase = self._phase()
-        reports_health = phase is Phase.RUNNING and not self._must_pause()
+        phase = self._derive_phase()
+        reports_health = phase is Phase.RUNNING and not self._must_stop_temporarily()
         health = state.run.health.health if reports_health and state.run.health else Health.UNKNOWN
         readiness = state.run.readiness.health if state.run.readiness else Health.HEALTHY
         unready = phase is Phase.RUNNING and readiness is not Health.HEALTHY
         is_serving = health is Health.HEALTHY and not unready
         if is_serving:
             self._never_served = False
+        # A task is blocked while it waits for another task to release a volume or a host port.
         is_blocked = state.retries.has_failed_with(VolumeInUse) if state.retries.reason else bool(state.blocked_by)
 
         return TaskStatus(
@@ -288,7 +316,7 @@ class TaskStateMachine:
             unready=unready,
             endpoints=state.endpoints if is_serving else (),
             address=state.address if phase in (Phase.RUNNING, Phase.STOPPING) else "",
-            message=" ".join(self._message(phase).split())[:MESSAGE_CHARS_MAX],
+            message=" ".join(self._build_message(phase).split())[:MESSAGE_CHARS_MAX],
             is_blocked=is_blocked and phase is Phase.PENDING,
             is_image_unavailable=state.retries.has_failed_with(ImageUnavailable),
             restarts=state.restarts.count,
@@ -304,22 +332,27 @@ class TaskStateMachine:
             is_unobserved=phase is Phase.PENDING and state.needs_inspection and not self._never_served,
         )
 
-    def _phase(self) -> Phase:
-        state = self.known
-        is_running = state.state is ContainerState.RUNNING
+    def _derive_phase(self) -> Phase:
+        """Derive the task's phase from its desired state, its container and the operation in flight."""
+        state = self.task_state
+        is_running = state.container_state is ContainerState.RUNNING
         if not state.wants_to_run:
-            # STOPPED allows the leader to start a successor, so any doubt must be reported as STOPPING.
-            may_change_container = not isinstance(state.busy, events.RemoveContainer | None)
+            # STOPPED allows the leader to start a replacement, so the phase is STOPPING while the container may still
+            # run.
+            may_change_container = not isinstance(state.pending_operation, events.RemoveContainer | None)
             may_be_running = is_running or state.needs_inspection or may_change_container
             return Phase.STOPPING if may_be_running else Phase.STOPPED
 
         if is_running:
             return Phase.RUNNING
-        if isinstance(state.busy, events.EnsureImage):
+        if isinstance(state.pending_operation, events.EnsureImage):
             return Phase.PULLING
         if state.retries.volume_failures:
             return Phase.PENDING  # also during a retry, so that the status does not flap
-        if isinstance(state.busy, events.CreateContainer | events.StartContainer) or state.start_uncertain:
+        if (
+            isinstance(state.pending_operation, events.CreateContainer | events.StartContainer)
+            or state.is_start_outcome_unknown
+        ):
             return Phase.STARTING
         if state.has_ended:
             return Phase.EXITED
@@ -327,17 +360,18 @@ class TaskStateMachine:
             return Phase.BACKOFF
         return Phase.PENDING
 
-    def _message(self, phase: Phase) -> str:
-        state = self.known
+    def _build_message(self, phase: Phase) -> str:
+        """Return the most important explanation of the task's phase for its status, or "" if there is none."""
+        state = self.task_state
         if state.retries.reason:
             return state.retries.reason
 
-        # The task is held back.
+        # Something prevents the task from running.
         if state.is_host_stopping and phase in (Phase.PENDING, Phase.RUNNING):
             return "its host is shutting down"
-        if state.awaits_quorum and not self._lease_expiring:
+        if state.awaits_quorum and not self._is_lease_expiring:
             return "waiting for a quorum: no leader has confirmed that it should start"
-        if self._lease_expiring and phase in (Phase.PENDING, Phase.RUNNING):
+        if self._is_lease_expiring and phase in (Phase.PENDING, Phase.RUNNING):
             return "waiting for its lease: no leader has confirmed that it may run here"
         if state.blocked_by is not None and phase is Phase.PENDING:
             return f"waiting for task {state.blocked_by} to stop and release its host port"
@@ -346,10 +380,10 @@ class TaskStateMachine:
         if phase in (Phase.STOPPING, Phase.STOPPED):
             reason = (state.task.stop_reason if state.task else "") or "no longer assigned to this node"
             # For a task that had failed, the failure matters more than the stop reason.
-            failure = "" if self._was_ready else state.restarts.failure
+            failure = "" if self._was_ready_before_stop else state.restarts.failure
             return f"{failure}; {reason}" if failure else reason
         if phase is Phase.EXITED and state.task is not None and state.task.final_exit_code == 0:
-            return describe_exit(0)  # the engine may have lost the status since
+            return describe_exit(0)  # use the stored exit code, which the engine may have lost
         if phase in (Phase.BACKOFF, Phase.EXITED):
             return state.restarts.message
 

@@ -13,10 +13,11 @@ class ObservationWindow:
         self.ends_at: float | None = None
         """When the task will have been ready for long enough. None while it is not ready, and after the window."""
         self.crashes = 0
-        """Runs that became ready but ended before the window did."""
+        """The number of runs that became ready but ended before the window did."""
         self._duration_s = duration_s
         self._was_ready = False
         self._is_confirming = False
+        """Whether the time is up and the inspection that confirms the run is in flight."""
 
     def record_readiness(self, is_ready: bool, now: float) -> None:
         """Start the clock when the task becomes ready, and reset it when the task stops being ready."""

@@ -21,7 +21,7 @@ from swarmlet.node.runtime.interface import Container, ContainerEvent, ImageUnav
 from swarmlet.node.tasks import events
 
 VALUES_MAX = 500
-"""The output of a task with more values than this is not quoted at all."""
+"""The limit on values to redact. If a task has more, none of its output is quoted."""
 
 _PASSWORD_OPTION = re.compile(r"(?:^|,)(?:pass|password2?|secret)=([^,]+)")
 _ARGUMENT = re.compile(r"""[^\s"'`\\]+""")
@@ -35,7 +35,7 @@ class TaskOutputFilter:
     def __init__(
         self, environment: Mapping[str, str], secrets: Iterable[bytes] | None, arguments: Iterable[str] = ()
     ) -> None:
-        """`secrets` holds their contents, or is None if the node can no longer read some of them."""
+        """`secrets` holds the contents of the task's secrets, or is None if the node can no longer read all of them."""
         labels = {text: "${argument}" for text in arguments if len(text) >= SECRET_CHARS_MIN}
         labels |= label_variables(environment.items())
         labels |= label_variables(("secret", content.decode(errors="replace")) for content in secrets or ())
@@ -78,9 +78,10 @@ def redact_message(text: str, task: Task, template: TaskTemplate, secrets: Itera
     Args:
         template: The task's template, decrypted as far as possible.
     """
-    # Replacing 'postgres' in 'volume shop_postgres' would garble the message and reveal that password.
-    public = " ".join((task.service, template.image, *(mount.source for mount in template.mounts)))
-    environment = {name: value for name, value in template.environment.items() if value not in public}
+    # Values that also occur in public names are not redacted. If a password is 'postgres', replacing it in 'volume
+    # shop_postgres' would garble the message and reveal the password.
+    public_names = " ".join((task.service, template.image, *(mount.source for mount in template.mounts)))
+    environment = {name: value for name, value in template.environment.items() if value not in public_names}
     redact = TaskOutputFilter(environment, secrets, find_private_arguments(template))
     is_complete = redact.is_complete and not get_field_ciphertexts(template)
     return redact(text) if is_complete else _QUOTED.sub('"…"', redact(text))

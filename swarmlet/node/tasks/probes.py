@@ -30,6 +30,7 @@ from swarmlet.node.tasks.events import ProbeFinished, RunProbe
 from swarmlet.node.tasks.health import ProbeVerdict
 
 LOCAL_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
+"""Errors that mean that this node is out of resources, and say nothing about the task."""
 LOOP_LAG_MAX_S = 0.5
 """If the timeout fires this late, the agent stalled and the task is not at fault."""
 STATUS_LINE_BYTES_MAX = 4096
@@ -73,13 +74,14 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
 async def _probe_command(
     request: RunProbe, probe: CommandProbe, runtime: Runtime, margin_s: float, output: list[str]
 ) -> tuple[ProbeVerdict, str, int | None]:
+    """Run a command probe, and return its verdict, message and exit code. Its output is appended to `output`."""
     try:
         async with asyncio.timeout(request.timeout_s + margin_s):
             result = await runtime.execute(request.container, probe.argv, request.timeout_s)
-    except (ExecTimedOut, ContainerFailed) as refused:
-        return ProbeVerdict.FAILED, str(refused), None
-    except (ContainerRuntimeError, TimeoutError) as unavailable:
-        return ProbeVerdict.INCONCLUSIVE, str(unavailable), None
+    except (ExecTimedOut, ContainerFailed) as error:
+        return ProbeVerdict.FAILED, str(error), None
+    except (ContainerRuntimeError, TimeoutError) as error:
+        return ProbeVerdict.INCONCLUSIVE, str(error), None
     output.append(result.output[:QUOTED_CHARS_MAX])
     if result.exit_code == 0:
         return ProbeVerdict.PASSED, "", 0
@@ -90,20 +92,21 @@ async def _probe_command(
 async def _probe_endpoint(
     request: RunProbe, probe: HttpProbe | TcpProbe, output: list[str]
 ) -> tuple[ProbeVerdict, str]:
+    """Run an HTTP or TCP probe, and return its verdict and message. The HTTP response is appended to `output`."""
     if request.endpoint is None:
         return ProbeVerdict.FAILED, f"port {probe.port} has no address yet"
     try:
         async with asyncio.timeout(request.timeout_s):
             if isinstance(probe, HttpProbe):
-                greeting = LOCAL_HEADER if request.sends_proxy_header else b""
-                return await _get(request.endpoint, probe.path, greeting, output)
-            return await _connect(request.endpoint)
+                proxy_header = LOCAL_HEADER if request.sends_proxy_header else b""
+                return await _http_get(request.endpoint, probe.path, proxy_header, output)
+            return await _tcp_connect(request.endpoint)
     except TimeoutError:
         return ProbeVerdict.FAILED, f"no response on port {probe.port} within {request.timeout_s:g} s"
-    except OSError as refused:
-        if refused.errno in LOCAL_ERRNOS:
-            return ProbeVerdict.INCONCLUSIVE, f"this node can't probe: {refused.strerror}"
-        return ProbeVerdict.FAILED, f"port {probe.port}: {refused.strerror or refused}"
+    except OSError as error:
+        if error.errno in LOCAL_ERRNOS:
+            return ProbeVerdict.INCONCLUSIVE, f"this node can't probe: {error.strerror}"
+        return ProbeVerdict.FAILED, f"port {probe.port}: {error.strerror or error}"
 
 
 async def _container_owns_port(request: RunProbe, runtime: Runtime) -> bool:
@@ -114,26 +117,28 @@ async def _container_owns_port(request: RunProbe, runtime: Runtime) -> bool:
     return await runtime.is_listening_on_port(request.container, endpoint.port)
 
 
-async def _connect(endpoint: Endpoint) -> tuple[ProbeVerdict, str]:
+async def _tcp_connect(endpoint: Endpoint) -> tuple[ProbeVerdict, str]:
     _, writer = await asyncio.open_connection(endpoint.host, endpoint.port)
     writer.transport.abort()
     return ProbeVerdict.PASSED, ""
 
 
-async def _get(endpoint: Endpoint, path: str, greeting: bytes, output: list[str]) -> tuple[ProbeVerdict, str]:
+async def _http_get(endpoint: Endpoint, path: str, proxy_header: bytes, output: list[str]) -> tuple[ProbeVerdict, str]:
+    """Send a GET request and judge its status code. The status line and an error's body are appended to `output`."""
     reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, limit=STATUS_LINE_BYTES_MAX)
     try:
         head = f"GET {path} HTTP/1.1\r\nHost: {Address(endpoint.host, endpoint.port)}\r\n"
-        writer.write(greeting + f"{head}User-Agent: swarmlet-probe\r\nConnection: close\r\n\r\n".encode())
+        writer.write(proxy_header + f"{head}User-Agent: swarmlet-probe\r\nConnection: close\r\n\r\n".encode())
         status_line = await reader.readuntil(b"\n")
         output.append(status_line.decode("latin-1").strip())
         if status_line.partition(b" ")[2].startswith((b"4", b"5")):
-            output.append(await _body(reader))
+            output.append(await _read_body_start(reader))
     except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
         return ProbeVerdict.FAILED, f"no HTTP response from port {endpoint.target_port}"
     finally:
         writer.transport.abort()
 
+    # The status line looks like "HTTP/1.1 200 OK".
     version, _, rest = status_line.decode("latin-1").strip().partition(" ")
     status = rest[:3]
     if not version.startswith("HTTP/") or not status.isdecimal():
@@ -144,9 +149,9 @@ async def _get(endpoint: Endpoint, path: str, greeting: bytes, output: list[str]
     return ProbeVerdict.FAILED, message.strip()
 
 
-async def _body(reader: asyncio.StreamReader) -> str:
+async def _read_body_start(reader: asyncio.StreamReader) -> str:
     """Read the start of the body, if it arrives promptly. Headers are skipped because they may hold cookies."""
-    # The status line has been read. With its line break put back, an empty header section is found like any other.
+    # Put back the status line's line break, so that a blank line ends the headers even if there are none.
     response = b"\r\n"
     with suppress(OSError):
         async with asyncio.timeout(BODY_TIMEOUT_S):

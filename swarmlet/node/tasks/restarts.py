@@ -40,7 +40,7 @@ class RestartTracker:
     def __init__(self, settings: NodeSettings, task: TaskId) -> None:
         self.count = 0
         """Restarts since this node started or adopted the task."""
-        self.given_up = False
+        self.has_given_up = False
         """The container has exited and the policy allows no restart."""
         self.due_at: float | None = None
         """The earliest time of a pending restart."""
@@ -51,10 +51,10 @@ class RestartTracker:
         """Why the last run failed. Cleared once the task has been healthy long enough."""
         self.crash_loop_until: float | None = None
         """Set during a crash loop, which ends when the task is healthy at or after this time."""
-        self._crashes = 0
+        self._crash_count = 0
         self._settings = settings
         self._task = task
-        self._in_a_row = 0
+        self._attempts_in_a_row = 0
         self._failed_in_a_row = 0
         self._unrunnable_in_a_row = 0
         self._parked_in_a_row = 0
@@ -65,7 +65,7 @@ class RestartTracker:
         """Return whether a failure now would be followed by a restart."""
         if policy.condition is RestartCondition.NEVER:
             return False
-        return policy.attempts_max == 0 or self._in_a_row < policy.attempts_max
+        return policy.attempts_max == 0 or self._attempts_in_a_row < policy.attempts_max
 
     def record_exit(
         self,
@@ -96,31 +96,39 @@ class RestartTracker:
         elif not self.can_restart(policy):
             self._give_up(f"{why}; all {policy.attempts_max} attempts of its restart policy are used up")
         else:
-            self._in_a_row += 1
-            self._schedule_restart(why, now, pages=policy.on_crash_loop is CrashLoopAction.PAGE)
+            self._attempts_in_a_row += 1
+            self._schedule_restart(why, now, never_parks=policy.on_crash_loop is CrashLoopAction.PAGE)
             self._count_crash(failed, healthy_for_s)
 
     def _count_crash(self, failed: bool, healthy_for_s: float) -> None:
+        """Count an exit towards a crash loop. A successful run that lasted long enough ends the loop instead."""
         settings = self._settings
         assert self.due_at is not None
-        self._crashes += 1
+        self._crash_count += 1
         if not failed and healthy_for_s >= settings.brief_run_s:
             self.leave_crash_loop()
-        elif self._crashes >= settings.crash_loop_after:
-            # Twice the last run, so that a task that crashes at long intervals does not seem to recover in between.
+        elif self._crash_count >= settings.crash_loop_after:
+            # To leave the loop, the task must stay healthy for twice as long as last time. Otherwise a task that
+            # crashes at long intervals would seem to recover in between.
             self.crash_loop_until = self.due_at + max(settings.crash_loop_over_s, 2 * healthy_for_s)
 
     def leave_crash_loop(self) -> None:
         """Clear the crash loop state."""
-        self._crashes = 0
+        self._crash_count = 0
         self.crash_loop_until = None
 
-    def _schedule_restart(self, why: str, now: float, *, pages: bool) -> None:
+    def _schedule_restart(self, exit_description: str, now: float, *, never_parks: bool) -> None:
+        """Set the time and message of the next restart.
+
+        A task that has failed too often is parked, which means that it is retried only at long intervals. `never_parks`
+        is set for `on_crash_loop: page`, which keeps restarting the task and raises an alert instead.
+        """
         settings = self._settings
+        # Map the jitter from the range 0 to 1 onto a factor of 1 plus or minus `restart_jitter`.
         jitter_factor = 1 + settings.restart_jitter * (2 * self._jitter() - 1)
         has_failed_too_often = self._failed_in_a_row >= settings.park_after
         is_unrunnable = self._unrunnable_in_a_row >= settings.park_unrunnable_after
-        self.parked = not pages and (has_failed_too_often or is_unrunnable)
+        self.parked = not never_parks and (has_failed_too_often or is_unrunnable)
 
         if self.parked:
             self._parked_in_a_row += 1
@@ -128,22 +136,23 @@ class RestartTracker:
             outcome = f"parked after {self._failed_in_a_row} failures in a row, for {format_duration(delay_s)}"
         else:
             self._parked_in_a_row = 0
-            delay_s_max = settings.paged_delay_s_max if pages else inf
-            delay_s = min(settings.restart.delay_s(self._in_a_row), delay_s_max) * jitter_factor
+            delay_s_max = settings.paged_delay_s_max if never_parks else inf
+            delay_s = min(settings.restart.delay_s(self._attempts_in_a_row), delay_s_max) * jitter_factor
             outcome = f"restarting in {delay_s:.3g} s"
-            if pages:
+            if never_parks:
                 outcome += " (on_crash_loop: page)"
         self.due_at = now + delay_s
-        self.message = f"{why}; {outcome}"
+        self.message = f"{exit_description}; {outcome}"
 
     def _jitter(self) -> float:
         """Return a deterministic jitter value from 0 to 1 for this task and attempt."""
-        return crc32(f"{self._task}/{self._in_a_row}".encode()) / 0xFFFFFFFF
+        return crc32(f"{self._task}/{self._attempts_in_a_row}".encode()) / 0xFFFFFFFF
 
     def record_start(self) -> None:
         """Record that a start has begun, counting it as a restart if it follows a run."""
         if self.due_at is not None:
-            self.count += self._has_run
+            if self._has_run:
+                self.count += 1
             self.due_at = None
 
     def retry(self, now: float) -> None:
@@ -156,17 +165,20 @@ class RestartTracker:
     def cancel_pending_restart(self) -> None:
         """Cancel the pending restart, because the container is running."""
         self.due_at = None
-        self.given_up = False
+        self.has_given_up = False
         self.parked = False
         self.message = ""
 
     def _forget_failures(self) -> None:
         self.leave_crash_loop()
         self.failure = ""
-        self._in_a_row = self._failed_in_a_row = self._unrunnable_in_a_row = self._parked_in_a_row = 0
+        self._attempts_in_a_row = 0
+        self._failed_in_a_row = 0
+        self._unrunnable_in_a_row = 0
+        self._parked_in_a_row = 0
 
     def _give_up(self, message: str) -> None:
-        self.given_up = True
+        self.has_given_up = True
         self.leave_crash_loop()
         self.message = message
         self.due_at = None

@@ -17,7 +17,9 @@ class OperationRetries:
         """The number of consecutive attempts that ended because a volume could not be mounted."""
         self._have_volumes_changed = False
         self._settings = settings
-        self._image_failures = self._call_failures = self._resource_failures = 0
+        self._image_failures = 0
+        self._call_failures = 0
+        self._resource_failures = 0
 
     @property
     def missing_image(self) -> bool:
@@ -47,14 +49,17 @@ class OperationRetries:
         self._resource_failures = 0
 
     def record_volume_failure(self, now: float) -> None:
-        """Record that a volume could not be mounted. Retry at once if that may have changed during the attempt."""
+        """Record that a volume could not be mounted. Skip the backoff if the volumes changed during the attempt."""
         self.volume_failures = self.volume_failures + 1
         self._call_failures = 0
         self.due_at = None if self._have_volumes_changed else now + self._settings.volume.delay_s(self.volume_failures)
         self._have_volumes_changed = False
 
     def record_volume_change(self) -> None:
-        """End a wait for a volume, or prevent the one that the attempt in flight would begin."""
+        """Record that a volume may have become available.
+
+        This ends the current backoff for a volume. If an attempt is in flight instead, it will be retried at once.
+        """
         if self.volume_failures and self.due_at is not None:
             self.due_at = None
         else:
@@ -80,4 +85,5 @@ class OperationRetries:
     def retry_now(self) -> None:
         """Cancel the backoff and reset the image and call failure counts."""
         self.due_at = None
-        self._image_failures = self._call_failures = 0
+        self._image_failures = 0
+        self._call_failures = 0

@@ -22,7 +22,7 @@ class CurrentRun:
         self.is_stopping_with_host = False
         """The container is being stopped because the host is shutting down."""
         self.is_proven = False
-        """The previous run, or another task's, lasted long enough for the next one to be trusted from its start."""
+        """Whether the workload has run steadily before, so that a run without a health check is healthy at once."""
         self._settings = settings
 
     @property
@@ -40,12 +40,16 @@ class CurrentRun:
             readiness = template.readiness
             check = effective_health_check(template, settings, image_check)
             self.health = HealthTracker(check, settings, now, self.is_proven, adopted=adopted)
-            self.readiness = HealthTracker(readiness, settings, now, called="readiness check") if readiness else None
+            self.readiness = (
+                HealthTracker(readiness, settings, now, check_name="readiness check") if readiness else None
+            )
 
     def end(self, now: float) -> float:
         """End the run, and return for how many seconds it was healthy."""
         healthy_for_s = self.health.healthy_for_s(now) if self.health else 0.0
         self.is_proven = self.health is not None and now - self.started_at >= self._settings.steady_s
-        self.health = self.readiness = None
-        self.is_stopping_unhealthy = self.is_stopping_with_host = False
+        self.health = None
+        self.readiness = None
+        self.is_stopping_unhealthy = False
+        self.is_stopping_with_host = False
         return healthy_for_s

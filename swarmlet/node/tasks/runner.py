@@ -46,10 +46,10 @@ from swarmlet.node.tasks.private_values import redact_event
 from swarmlet.node.tasks.probes import run_probe
 from swarmlet.node.tasks.state import LocalTaskState
 
-REDACTED_TEXTS_MAX = 8
+REDACTION_CACHE_ENTRIES_MAX = 8
 
-FROZEN_SHARE_MAX = 0.1
-"""A failed probe does not count if the container was frozen for more of its time."""
+FROZEN_FRACTION_MAX = 0.1
+"""A failed probe does not count if the container was frozen (for a snapshot) for more than this fraction of it."""
 
 log = structlog.get_logger()
 
@@ -64,7 +64,10 @@ class TaskVolumes(Protocol):
         """Check the volumes of a container that is about to be started."""
 
     def stage_host_paths(self, task: Task) -> AbstractAsyncContextManager[Mapping[str, StagedPath]]:
-        """Stage a task's confined host paths while its container is created or started, and yield them by target."""
+        """Mount a task's restricted host paths at safe places for the engine, and yield them by mount target.
+
+        The mounts exist only during the block, in which the container is created or started.
+        """
 
 
 class TaskHooks(Struct, frozen=True):
@@ -80,7 +83,7 @@ class TaskHooks(Struct, frozen=True):
     provide_template: Callable[[Task], Awaitable[TaskTemplate]]
     """Returns a task's template with its encrypted fields decrypted."""
     provide_probe: Callable[[Task, Probe], Awaitable[Probe]]
-    """Returns a task's probe with its texts decrypted."""
+    """Returns a task's probe with its encrypted fields decrypted."""
     provide_files: Callable[[Task], Awaitable[str]]
     """Writes a task's secrets and configs and returns their directory."""
     redact: Callable[[str, Task], str]
@@ -104,8 +107,9 @@ class RunnerContext(Struct, frozen=True):
     clock: Callable[[], float]
     group: asyncio.TaskGroup
     publish: Callable[[TaskId, TaskStatus | None], None]
-    """Must not feed a runner from inside the call."""
+    """Publishes or withdraws a task's status. It must not send an event to a runner during the call."""
     finished: Callable[[TaskId], None]
+    """Called when a task has been fully removed from this node."""
     unreadable: Callable[[TaskId], str]
     """Returns the part of a task, written by a newer agent, that this version cannot read, or ""."""
     hooks: TaskHooks
@@ -114,33 +118,38 @@ class RunnerContext(Struct, frozen=True):
 class TaskRunner:
     """Executor of one task's state machine against the container runtime."""
 
-    def __init__(self, task_id: TaskId, around: RunnerContext, absent: bool) -> None:
+    def __init__(self, task_id: TaskId, context: RunnerContext, absent: bool) -> None:
         self.task: Task | None = None
-        self.frozen_time = Stopwatch(around.clock)
+        self.frozen_time = Stopwatch(context.clock)
         """Runs while the task's container is frozen for a snapshot."""
-        self._context = around
-        self._machine = TaskStateMachine(task_id, around.settings, absent)
-        self._faults = 0
+        self._context = context
+        self._machine = TaskStateMachine(task_id, context.settings, absent)
+        self._internal_error_count = 0
         self._restriction: events.Restriction | None = None
-        self._blocked = events.HostPortBlocked(None)
+        self._last_port_event = events.HostPortBlocked(None)
         self._resumes_at: float | None = None
         """When a new machine replaces one that raised an exception."""
-        self._lease: events.LeaseExtended | None = None
-        self._published: TaskStatus | None = None
-        self._image = ""
+        self._last_lease_event: events.LeaseExtended | None = None
+        self._published_status: TaskStatus | None = None
+        self._local_image_name = ""
         """The name under which the image was made available."""
         self._operation: asyncio.Task[None] | None = None
         self._probes: dict[bool, asyncio.Task[None]] = {}
         """Probes in flight, keyed by whether they check readiness."""
-        self._redacted: dict[str, str] = {}
-        """Recent texts. Listings repeat an exit's reason after the task's secrets have left the node."""
-        self._stepping = False
+        self._redaction_cache: dict[str, str] = {}
+        """The redacted form of recent texts.
+
+        Listings keep repeating an exit reason after the task's secrets have left the node, when it could no longer be
+        redacted.
+        """
+        self._is_stepping = False
         self._stepped = asyncio.Event()
+        """Set after each step, so that `run` reads the state machine's timer again."""
 
     @property
     def task_state(self) -> LocalTaskState:
         """The task's desired and observed state."""
-        return self._machine.known
+        return self._machine.task_state
 
     @property
     def hooks(self) -> TaskHooks:
@@ -148,18 +157,20 @@ class TaskRunner:
         return self._context.hooks
 
     def set_context(self, context: RunnerContext) -> None:
-        """Continue with other settings."""
+        """Replace the shared dependencies, after the node's settings have changed."""
         self._context = context
         self._machine.settings = context.settings
 
     def assign(self, task: Task | None, restriction: events.Restriction | None) -> None:
         """Set the task's desired state, or None if the task was deleted."""
+        # The identity test skips the costly comparison when the record is the same object.
         if (task is not self.task and task != self.task) or restriction is not self._restriction:
             self.task = task
             self._restriction = restriction
-            self._feed_assigned()
+            self._send_assignment()
 
-    def _feed_assigned(self) -> None:
+    def _send_assignment(self) -> None:
+        """Send the task's current record and restriction to the state machine."""
         task = self.task
         context = self._context
         if task is None:
@@ -171,19 +182,19 @@ class TaskRunner:
 
     def set_blocked_by(self, by: TaskId | None) -> None:
         """Make the task wait for another task to release a host port, or unblock it with None."""
-        if by != self._blocked.by:
-            self._blocked = events.HostPortBlocked(by)
-            self.handle_event(self._blocked)
+        if by != self._last_port_event.by:
+            self._last_port_event = events.HostPortBlocked(by)
+            self.handle_event(self._last_port_event)
 
     def handle_event(self, event: events.Event) -> None:
         """Step the state machine with an event and execute the resulting effects."""
         if isinstance(event, events.LeaseExtended):
-            self._lease = event
+            self._last_lease_event = event
         if self._machine.finished or self._resumes_at is not None:
             return  # the task is gone, or the next machine will rediscover the state
 
-        assert not self._stepping, "fed from inside an effect"
-        self._stepping = True
+        assert not self._is_stepping, "fed from inside an effect"
+        self._is_stepping = True
         try:
             event = redact_event(event, self._redact)
             effects = self._machine.step(event, self._context.clock())
@@ -194,11 +205,11 @@ class TaskRunner:
                 for probe in self._probes.values():
                     probe.cancel()
                 self._context.finished(self._machine.task_id)
-        except Exception as fault:
+        except Exception as error:
             log.exception("task_internal_error", task=self._machine.task_id, trigger=type(event).__name__)
-            self._pause(fault)
+            self._pause_after_error(error)
         finally:
-            self._stepping = False
+            self._is_stepping = False
         self._stepped.set()
 
     async def run(self) -> None:
@@ -214,19 +225,21 @@ class TaskRunner:
                 if self._resumes_at is None:
                     self.handle_event(events.TimerFired())
                 else:
-                    self._resume()
+                    self._resume_with_new_machine()
 
     def _redact(self, text: str) -> str:
+        """Remove the task's secrets and environment values from a text, using the cache."""
         task = self.task_state.task or self.task
-        if task is not None and text not in self._redacted:
-            if len(self._redacted) >= REDACTED_TEXTS_MAX:
-                self._redacted.clear()
-            self._redacted[text] = self._context.hooks.redact(text, task)
-        return self._redacted.get(text, text)
+        if task is not None and text not in self._redaction_cache:
+            if len(self._redaction_cache) >= REDACTION_CACHE_ENTRIES_MAX:
+                self._redaction_cache.clear()
+            self._redaction_cache[text] = self._context.hooks.redact(text, task)
+        return self._redaction_cache.get(text, text)
 
-    def _pause(self, fault: Exception) -> None:
-        self._faults += 1
-        delay_s = self._context.settings.engine.delay_s(self._faults)
+    def _pause_after_error(self, error: Exception) -> None:
+        """Cancel all work after an internal error, report the error, and schedule a new state machine."""
+        self._internal_error_count += 1
+        delay_s = self._context.settings.engine.delay_s(self._internal_error_count)
         self._resumes_at = self._context.clock() + delay_s
 
         for pending in (self._operation, *self._probes.values()):
@@ -237,39 +250,41 @@ class TaskRunner:
         if self.task is None:
             return
 
-        # Show the fault in the task's status.
-        status = self._published or TaskStatus(
+        # Keep the last status, and show the error as its message.
+        status = self._published_status or TaskStatus(
             task=self.task.id, service=self.task.service, revision=self.task.revision, phase=Phase.PENDING
         )
-        cause = type(fault).__name__
+        cause = type(error).__name__
         with log_and_suppress_errors("task_error_not_redacted"):
-            cause += f": {self._redact(str(fault))}"
+            cause += f": {self._redact(str(error))}"
         message = f"internal error in this node's agent, {cause}; retrying in {delay_s:g} s"
-        self._published = status.model_copy(update={"message": message[:MESSAGE_CHARS_MAX]})
+        self._published_status = status.model_copy(update={"message": message[:MESSAGE_CHARS_MAX]})
         with log_and_suppress_errors("task_error_not_published"):  # publishing may be what has failed
-            self._context.publish(self.task.id, self._published)
+            self._context.publish(self.task.id, self._published_status)
 
-    def _resume(self) -> None:
+    def _resume_with_new_machine(self) -> None:
+        """Replace the state machine that raised an exception with a new one, which rediscovers the container."""
         self._resumes_at = None
-        if self.task is None and self._published is not None:
+        if self.task is None and self._published_status is not None:
             # The task was deleted meanwhile. The new machine has published nothing, so withdraw the status here.
-            self._published = None
+            self._published_status = None
             with log_and_suppress_errors("task_status_not_withdrawn"):
                 self._context.publish(self._machine.task_id, None)
 
         # The new machine knows nothing, so repeat the events that it would not receive again.
         self._machine = TaskStateMachine(self._machine.task_id, self._context.settings)
-        self._feed_assigned()
-        self.handle_event(self._blocked)
-        if self._lease is not None:
-            self.handle_event(self._lease)
+        self._send_assignment()
+        self.handle_event(self._last_port_event)
+        if self._last_lease_event is not None:
+            self.handle_event(self._last_lease_event)
 
     def _execute_effect(self, effect: events.Effect) -> None:
+        """Carry out one effect of the state machine. Probes and operations continue as background tasks."""
         task_id = self._machine.task_id
         group = self._context.group
         match effect:
             case events.PublishStatus():
-                self._published = effect.status
+                self._published_status = effect.status
                 self._context.publish(task_id, effect.status)
             case events.RunProbe():
                 if (previous_probe := self._probes.get(effect.readiness)) is not None:
@@ -280,60 +295,65 @@ class TaskRunner:
                 self._operation.cancel()
                 self._operation = None
             case _:
-                self._operation = group.create_task(self._perform(effect))
+                self._operation = group.create_task(self._run_operation_and_report(effect))
 
     async def _run_probe(self, request: events.RunProbe) -> None:
+        """Run a probe and send its result to the state machine. An error of the agent makes the result inconclusive."""
         started_at = self._context.clock()
         frozen_before_s = self.frozen_time.total_s
         try:
             if self.task is not None:
                 request = replace(request, probe=await self._context.hooks.provide_probe(self.task, request.probe))
             result = await run_probe(request, self._context.runtime, self._context.settings.query_timeout_s)
-            # Not every overlap excuses a failure, or a service that is frozen every few seconds could hang unnoticed.
+            # A failure is excused only if the container was frozen for a notable part of the probe. If any overlap
+            # excused it, a service that is frozen for snapshots every few seconds could hang unnoticed.
             frozen_s = self.frozen_time.total_s - frozen_before_s
             took_s = self._context.clock() - started_at
-            if result.verdict is ProbeVerdict.FAILED and frozen_s > FROZEN_SHARE_MAX * took_s:
+            if result.verdict is ProbeVerdict.FAILED and frozen_s > FROZEN_FRACTION_MAX * took_s:
                 message = "it was frozen for a snapshot"
                 result = events.ProbeFinished(request.run, ProbeVerdict.INCONCLUSIVE, message, request.readiness)
         except SwarmletError as error:
             result = events.ProbeFinished(request.run, ProbeVerdict.INCONCLUSIVE, str(error), request.readiness)
-        except Exception as fault:
+        except Exception as error:
             log.exception("probe_internal_error", task=self._machine.task_id)
             result = events.ProbeFinished(
-                request.run, ProbeVerdict.INCONCLUSIVE, f"{type(fault).__name__}: {fault}", request.readiness
+                request.run, ProbeVerdict.INCONCLUSIVE, f"{type(error).__name__}: {error}", request.readiness
             )
 
+        # Drop the result if a newer probe of the same kind has replaced this one.
         if self._probes.get(request.readiness) is asyncio.current_task():
             del self._probes[request.readiness]
             self.handle_event(result)
 
-    async def _perform(self, operation: events.OperationEffect) -> None:
+    async def _run_operation_and_report(self, operation: events.OperationEffect) -> None:
         result = await self._run_operation(operation)
         if self._operation is asyncio.current_task():  # not cancelled meanwhile
             self._operation = None
             self.handle_event(result)
 
     async def _run_operation(self, operation: events.OperationEffect) -> events.Event:
-        limit_s = self._timeout_s(operation)
+        """Run an operation with its timeout, and return its result event. Every error becomes `OperationFailed`."""
+        timeout_s = self._timeout_s(operation)
         try:
-            async with asyncio.timeout(limit_s):
-                return await self._call(operation)
-        except ContainerRuntimeError as failed:
-            if isinstance(failed, ImageUnavailable):
-                self._context.images.invalidate(failed.image)
-            return events.OperationFailed(type(failed), str(failed))
+            async with asyncio.timeout(timeout_s):
+                return await self._call_runtime(operation)
+        except ContainerRuntimeError as error:
+            if isinstance(error, ImageUnavailable):
+                self._context.images.invalidate(error.image)
+            return events.OperationFailed(type(error), str(error))
         except TimeoutError:
             name = _call_name(operation)
-            log.warning("runtime_call_timed_out", call=name, task=self._machine.task_id, timeout_s=limit_s)
-            limit = f"within {limit_s:g} s" if limit_s else "in time"
+            log.warning("runtime_call_timed_out", call=name, task=self._machine.task_id, timeout_s=timeout_s)
+            limit = f"within {timeout_s:g} s" if timeout_s else "in time"
             message = f"{self._context.runtime.name} did not respond {limit} ({name})"
-        except Exception as unforeseen:
+        except Exception as error:
             # A bug in the runtime must not affect other tasks.
             log.exception("runtime_call_failed", call=_call_name(operation), task=self._machine.task_id)
-            message = f"{type(unforeseen).__name__}: {unforeseen}"
+            message = f"{type(error).__name__}: {error}"
         return events.OperationFailed(ContainerRuntimeError, message)
 
-    async def _call(self, operation: events.OperationEffect) -> events.Event:
+    async def _call_runtime(self, operation: events.OperationEffect) -> events.Event:
+        """Make the runtime calls for one operation, and return the event that reports its success."""
         runtime = self._context.runtime
         match operation:
             case events.EnsureImage(image, policy, digest, signed_by):
@@ -342,7 +362,7 @@ class TaskRunner:
                 local_image = await self._context.images.ensure_present(
                     image, policy, digest, revision, signed_by, stack
                 )
-                self._image = local_image.name
+                self._local_image_name = local_image.name
                 return events.ImageReady(local_image.digest)
             case events.CreateContainer():
                 if (problem := self._context.unreadable(operation.task.id)) != "":
@@ -370,18 +390,21 @@ class TaskRunner:
         return events.OperationSucceeded()
 
     async def _create(self, task: Task) -> events.ContainerCreated:
+        """Build the task's container spec, prepare its files and volumes, and create the container."""
         context = self._context
-        image = self._image or task.template.image
+        image = self._local_image_name or task.template.image
         template = await context.hooks.provide_template(task)
         image_details = await context.images.describe(image, task.revision, context.settings.call_timeout_s)
         uses_image_check = template.health_check is None and template.image_health_check.enabled
-        check = image_details.health_check if uses_image_check else None
+        image_check = image_details.health_check if uses_image_check else None
 
-        variables = build_task_variables(task.id, task.service, task.slot, context.node_id, context.node_name)
+        # The task's identity is passed as environment variables, and fills placeholders in its environment and host
+        # name.
+        task_variables = build_task_variables(task.id, task.service, task.slot, context.node_id, context.node_name)
         if task.run:
-            variables |= {"SWARMLET_RUN": task.run}
-        environment = {name: expand_placeholders(value, variables) for name, value in template.environment.items()}
-        hostname = expand_placeholders(template.options.hostname, variables)
+            task_variables |= {"SWARMLET_RUN": task.run}
+        environment = {name: expand_placeholders(value, task_variables) for name, value in template.environment.items()}
+        hostname = expand_placeholders(template.options.hostname, task_variables)
         options = template.options.model_copy(update={"hostname": hostname})
 
         spec = ContainerSpec(
@@ -390,14 +413,16 @@ class TaskRunner:
             name=f"swarmlet-{task.service}-{task.id}",
             template=template.model_copy(update={"image": image, "environment": environment, "options": options}),
             pod=_pod_name(task),
-            environment=variables,
-            image_check=check,
+            environment=task_variables,
+            image_check=image_check,
             network=context.hooks.network(task.service),
             files_dir=await context.hooks.provide_files(task),
         )
-        # Tasks without data may overlap with their successors, and so must not share a name with them.
+        # Only a replica that stores data gets a stable host name. A task without data may run at the same time as its
+        # replacement, so the two must not share a name. Tasks of a job run (`task.run`) get none either.
         if (template.writes_data or image_details.volumes) and not task.run:
-            name = replica_host_name(task.service.partition(".")[2], task.slot, context.node_name)
+            _stack, _, service_name = task.service.partition(".")
+            name = replica_host_name(service_name, task.slot, context.node_name)
             spec = replace(spec, replica_host_name=name)
 
         if context.hooks.volumes is not None:
@@ -405,7 +430,7 @@ class TaskRunner:
         async with self._stage_host_paths(task) as staged_paths:
             spec = replace(spec, staged_paths=staged_paths)
             container = await context.devices.create(spec, task.devices)
-        return events.ContainerCreated(container, check)
+        return events.ContainerCreated(container, image_check)
 
     def _stage_host_paths(self, task: Task | None) -> AbstractAsyncContextManager[Mapping[str, StagedPath]]:
         if task is None or self._context.hooks.volumes is None:
@@ -418,7 +443,8 @@ class TaskRunner:
             case events.EnsureImage():
                 return None  # the runtime ends a pull that makes no progress
             case events.InspectContainer():
-                return 3 * settings.query_timeout_s  # the listing in progress, our own, and a margin
+                # One timeout for a listing that is already in progress, one for our own listing, and one as a margin.
+                return 3 * settings.query_timeout_s
             case events.StopContainer():
                 return operation.grace_s + settings.call_timeout_s
             case _:
@@ -432,4 +458,5 @@ def _pod_name(task: Task) -> str:
 
 
 def _call_name(operation: events.OperationEffect) -> str:
+    """Return an operation's short name for logs and messages, such as "Start" for `StartContainer`."""
     return type(operation).__name__.removesuffix("Container")

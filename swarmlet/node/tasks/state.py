@@ -55,12 +55,13 @@ class DesiredLocalTask(StrEnum):
 
 
 class RunOutcome(Struct, frozen=True):
-    """How a run, or an attempt to start one, ended."""
+    """When and how a run of a container, or an attempt to start it, ended."""
 
     at: float
     why: str
+    """A description of the outcome for users."""
     by: TerminationCause | None
-    """None if the agent did not cause it."""
+    """The agent's reason for ending or not starting the run. None if the agent did not cause the end."""
     exit_code: int | None = None
     is_image_unavailable: bool = False
 
@@ -88,12 +89,16 @@ class LocalTaskState:
     def __init__(self, task_id: TaskId, settings: NodeSettings, absent: bool) -> None:
         self.task_id = task_id
         self.task: Task | None = None
-        """The last version seen, kept after deletion. None if the container is an orphan."""
+        """The task's last known record, kept after its deletion.
+
+        None for an orphan, a container whose task is unknown.
+        """
         self.desired = DesiredLocalTask.GONE
         self.restriction: events.Restriction | None = None
+        """What the task may do while no leader has confirmed this node's state. None once a leader has."""
 
         self.container: ContainerId | None = None
-        self.state: ContainerState | None = None
+        self.container_state: ContainerState | None = None
         """None if no container is known."""
         self.endpoints: tuple[Endpoint, ...] = ()
         self.address = ""
@@ -101,18 +106,18 @@ class LocalTaskState:
         self.last_end: RunOutcome | None = None
         self.image = TaskImage()
         self.needs_inspection = not absent
-        """`container` and `state` must be verified by a listing before they are acted on."""
+        """Whether `container` and `container_state` must be verified by a listing before they are acted on."""
 
-        self.busy: events.OperationEffect | None = None
+        self.pending_operation: events.OperationEffect | None = None
         """The operation in flight."""
         self.retries = OperationRetries(settings)
-        self.start_uncertain = False
+        self.is_start_outcome_unknown = False
         """A start was requested and its outcome is not yet known."""
         self._starts_refused = 0
         """Consecutive refused starts of this container."""
         self._has_never_run = False
         """The container has never run, so it is safe to recreate."""
-        self.stop_returned = False
+        self.has_stop_call_returned = False
         """A stop call succeeded but the exit has not been observed yet."""
         self.lease = TaskLease()
         self.is_host_stopping = False
@@ -124,8 +129,10 @@ class LocalTaskState:
         self.observation = ObservationWindow()
 
         self._settings = settings
-        self._settled_at = float("-inf")
-        self._exit_during_operation = False
+        self._last_change_at = float("-inf")
+        """When an operation or engine event last affected the container. A listing that began earlier may be stale."""
+        self._saw_exit_during_operation = False
+        """Whether an exit event arrived during the start or inspection in flight, whose result may thus be stale."""
 
     @property
     def wants_to_run(self) -> bool:
@@ -134,14 +141,15 @@ class LocalTaskState:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the task must not start again. The stored exit code outlasts the container and the engine's state."""
-        return self.restarts.given_up or (self.task is not None and self.task.final_exit_code is not None)
+        """Whether the task must not start again: its restart policy has given up, or its final exit code is stored."""
+        return self.restarts.has_given_up or (self.task is not None and self.task.final_exit_code is not None)
 
     @property
     def awaits_quorum(self) -> bool:
         """Whether the task should run, but cannot start until a leader has confirmed the node's state."""
         if self.restriction is None or not self.wants_to_run or self.has_ended or self.is_active:
             return False
+        # Even a task that may be restarted cannot have a new container created.
         return self.restriction is events.Restriction.NO_START or self.container is None
 
     @property
@@ -154,15 +162,20 @@ class LocalTaskState:
     @property
     def is_active(self) -> bool:
         """Whether the container runs, may be running, or is being created or started."""
-        may_run = self.needs_inspection or self.start_uncertain or self.state is ContainerState.RUNNING
-        return may_run or isinstance(self.busy, events.CreateContainer)
+        may_run = (
+            self.needs_inspection or self.is_start_outcome_unknown or self.container_state is ContainerState.RUNNING
+        )
+        return may_run or isinstance(self.pending_operation, events.CreateContainer)
 
     @property
     def held_ports(self) -> frozenset[int]:
         """The host ports that the container holds or may hold."""
         if self.task is not None:
-            may_run = self.needs_inspection or self.start_uncertain or self.state is ContainerState.RUNNING
+            may_run = (
+                self.needs_inspection or self.is_start_outcome_unknown or self.container_state is ContainerState.RUNNING
+            )
             return frozenset(self.task.template.host_ports) if may_run else frozenset()
+        # An orphan has no template. Its endpoints on the loopback address are the ports that it holds on the host.
         return frozenset(endpoint.port for endpoint in self.endpoints if endpoint.host == LOOPBACK)
 
     def apply_event(self, event: events.Event, now: float) -> None:
@@ -176,15 +189,15 @@ class LocalTaskState:
                 self.retries.record_volume_change()
             case events.ContainerListed():
                 # A listing that overlaps an operation or an event may show the container as it was before.
-                if self.busy is None and event.asked_at > self._settled_at:
+                if self.pending_operation is None and event.asked_at > self._last_change_at:
                     self.retries.engine_responded()
                     self._apply_listing(event.container, now)
             case events.ContainerInspected():
                 self._on_inspected(event, now)
             case ContainerEvent(kind=EventKind.EXITED):
-                self._exit_seen(event, now)
+                self._on_exit_event(event, now)
             case ContainerEvent():
-                self._start_seen(event, now)
+                self._on_start_event(event, now)
             case events.ProbeFinished():
                 self._on_probe_finished(event, now)
             case events.OperationFailed():
@@ -212,6 +225,7 @@ class LocalTaskState:
                 self.restarts.retry(now)
 
     def _on_assigned(self, event: events.TaskAssigned) -> None:
+        """Adopt the task's new record and desired state."""
         previously_desired = self.desired
         self.restriction = event.restriction
         if event.task is None:
@@ -219,6 +233,7 @@ class LocalTaskState:
         else:
             assert event.task.id == self.task_id
             if self.task is None:
+                # On the first assignment, open the observation window unless the workload has served before.
                 self.run.is_proven |= event.is_proven
                 self.observation = ObservationWindow(0.0 if event.is_proven else event.observation_s)
             self.task = event.task
@@ -226,16 +241,19 @@ class LocalTaskState:
 
         if self.desired is not previously_desired:
             self.retries.volume_failures = 0
-            self.retries.due_at = None  # the backoff applied to the previous goal
+            # The backoff and its reason belonged to the previous desired state.
+            self.retries.due_at = None
             self.retries.reason = self.retries.reason if self.needs_inspection else ""
 
     def _on_probe_finished(self, event: events.ProbeFinished, now: float) -> None:
+        """Record a probe's result in the current run's health or readiness."""
         tracker = self.run.readiness if event.readiness else self.run.health
         # A probe can finish after a restart, and says nothing about the new run.
         if event.run != self.run.number or tracker is None:
             return
         tracker.record_probe_result(event.verdict, event.message, now)
         check = tracker.check
+        # A network probe that failed without endpoints may only lack the container's address, so look that up.
         needs_address = check is not None and not isinstance(check.probe, CommandProbe)
         if needs_address and event.verdict is ProbeVerdict.FAILED and not self.endpoints:
             self.needs_inspection = True
@@ -243,10 +261,12 @@ class LocalTaskState:
     def _on_operation_succeeded(
         self, event: events.ImageReady | events.ContainerCreated | events.OperationSucceeded, now: float
     ) -> None:
-        operation, self.busy = self.busy, None
+        """End the operation in flight, and record its effect on the image or container."""
+        operation = self.pending_operation
+        self.pending_operation = None
         assert operation is not None, f"{event} matches no pending operation"
         self.retries.record_engine_call_success()
-        self._settled_at = now
+        self._last_change_at = now
 
         match event, operation:
             case events.ImageReady(), _:
@@ -255,7 +275,7 @@ class LocalTaskState:
                 self.retries.record_pull_success()
             case events.ContainerCreated(), _:
                 self.container = event.container
-                self.state = ContainerState.CREATED
+                self.container_state = ContainerState.CREATED
                 self.image.check = event.image_check
                 self.image.id = ""
                 self._starts_refused = 0
@@ -265,26 +285,30 @@ class LocalTaskState:
                 self._begin_run(now)
             case _, events.StopContainer():
                 # The exit event has usually arrived by now; otherwise inspect to get the exit code.
-                self.stop_returned = True
-                self.needs_inspection = self.needs_inspection or self.state is ContainerState.RUNNING
+                self.has_stop_call_returned = True
+                self.needs_inspection = self.needs_inspection or self.container_state is ContainerState.RUNNING
             case _, events.RemoveContainer():
                 self.container = None
-                self.state = None
+                self.container_state = None
 
     def _on_operation_failed(self, event: events.OperationFailed, now: float) -> None:
-        operation, self.busy = self.busy, None
+        """End the operation in flight, and schedule its retry according to the kind of error."""
+        operation = self.pending_operation
+        self.pending_operation = None
         assert operation is not None, f"{event} matches no pending operation"
-        self._settled_at = now
+        self._last_change_at = now
         self.retries.reason = event.message
         self.retries.error_type = event.kind
-        saw_exit, self._exit_during_operation = self._exit_during_operation, False
+        saw_exit = self._saw_exit_during_operation
+        self._saw_exit_during_operation = False
 
         if issubclass(event.kind, VolumeUnavailable):  # nothing was started, so this is not a crash
-            self.start_uncertain = False
+            self.is_start_outcome_unknown = False
             self.retries.record_volume_failure(now)
             return
         self.retries.volume_failures = 0
 
+        # Record a definite failure to pull, create or start as the outcome of an attempt that never ran.
         is_create_or_start = isinstance(operation, events.CreateContainer | events.StartContainer)
         is_start_step = is_create_or_start or isinstance(operation, events.EnsureImage)
         if is_start_step and issubclass(event.kind, ImageUnavailable | HostResourcesExhausted | ContainerFailed):
@@ -300,42 +324,46 @@ class LocalTaskState:
             self.image.is_present = False
             self.retries.record_pull_failure(now)
         elif issubclass(event.kind, HostResourcesExhausted) and is_create_or_start:
-            self.start_uncertain = False
+            self.is_start_outcome_unknown = False
             self.retries.record_resource_shortage(now)
         elif issubclass(event.kind, ContainerFailed) and is_create_or_start:
             assert isinstance(operation, events.CreateContainer | events.StartContainer)
-            self._start_refused(operation, event.message, now)
+            self._on_start_refused(operation, event.message, now)
         elif issubclass(event.kind, NoSuchContainer) and isinstance(operation, events.StartContainer):
             self.retries.reason = ""
-            self._forget_container()  # it never ran, so recreate it without delay
+            # The container is gone and the task did not run, so a new container is created without backoff.
+            self._forget_container()
         else:
             self.retries.record_engine_call_failure(now)
             # The call may have taken effect despite the error. Only a pull cannot have changed the container.
             self.needs_inspection = self.needs_inspection or saw_exit or not isinstance(operation, events.EnsureImage)
 
-    def _start_refused(
+    def _on_start_refused(
         self, operation: events.CreateContainer | events.StartContainer, message: str, now: float
     ) -> None:
-        self.start_uncertain = False
+        """Count the engine's refusal to create or start the container as a failed attempt of the restart policy."""
+        self.is_start_outcome_unknown = False
         self.retries.reason = ""
         if isinstance(operation, events.CreateContainer):
             self.needs_inspection = True  # an earlier call that timed out may have created a container with this name
         else:
-            self.state = ContainerState.EXITED
+            self.container_state = ContainerState.EXITED
             self._starts_refused += 1
         self._record_run_end(failed=True, why=message, now=now, refused=True)
 
     def _on_inspected(self, event: events.ContainerInspected, now: float) -> None:
-        assert isinstance(self.busy, events.InspectContainer), f"{event} matches no pending operation"
-        self.busy = None
+        """Apply the result of a requested inspection, unless an exit during the inspection has made it stale."""
+        assert isinstance(self.pending_operation, events.InspectContainer), f"{event} matches no pending operation"
+        self.pending_operation = None
         self.retries.reason = ""
-        if self._exit_during_operation:  # an event arrived during the listing, which may therefore be stale
-            self._exit_during_operation = False
+        if self._saw_exit_during_operation:
+            self._saw_exit_during_operation = False
         else:
             self._apply_listing(event.container, now)
             self.observation.record_inspection()
 
     def _apply_listing(self, container: Container | None, now: float) -> None:
+        """Replace the known state of the container with what a listing reports. None means that it does not exist."""
         self.needs_inspection = False
         if container is None:
             self._on_container_missing(now)
@@ -344,59 +372,71 @@ class LocalTaskState:
         self.container = container.id
         self.image.check = container.image_check
         self.image.id = container.image_id
+        may_have_missed_exit = self.container_state is not ContainerState.EXITED or self.is_start_outcome_unknown
         match container.state:
             case ContainerState.CREATED:
-                self.state = ContainerState.CREATED
+                self.container_state = ContainerState.CREATED
                 self._has_never_run = True
-                self.start_uncertain = False
+                self.is_start_outcome_unknown = False
             case ContainerState.RUNNING:
                 self._on_listed_running(container, now)
-            case ContainerState.EXITED if self.state is not ContainerState.EXITED or self.start_uncertain:
+            case ContainerState.EXITED if may_have_missed_exit:
+                # Either an exit event was missed, or a start with an unknown outcome has already ended.
                 self._on_exited(container.exit_code, container.exit_reason, now)
             case ContainerState.EXITED if self.exit_code is None:
                 self.exit_code = container.exit_code
 
     def _on_listed_running(self, container: Container, now: float) -> None:
-        if self.state is not ContainerState.RUNNING:
+        """Record that a listing shows the container running, and take its addresses."""
+        if self.container_state is not ContainerState.RUNNING:
             self._begin_run(now)
             self.needs_inspection = False
-        elif self.stop_returned:  # the engine is inconsistent: stop the container again, with backoff
-            self.stop_returned = False
+        elif self.has_stop_call_returned:
+            # The engine is inconsistent. Stop the container again, with backoff.
+            self.has_stop_call_returned = False
             self.retries.reason = "the engine reported it as stopped, but it is still running"
             self.retries.error_type = Exception
             self.retries.record_engine_call_failure(now)
         self.endpoints = container.endpoints
         self.address = container.address
 
-    def _start_seen(self, event: ContainerEvent, now: float) -> None:
-        if event.container_id == self.container and self.busy is None and self.state is not ContainerState.RUNNING:
-            self._settled_at = now
+    def _on_start_event(self, event: ContainerEvent, now: float) -> None:
+        """Request an inspection if the container has started without a start call in flight."""
+        if (
+            event.container_id == self.container
+            and self.pending_operation is None
+            and self.container_state is not ContainerState.RUNNING
+        ):
+            self._last_change_at = now
             self.needs_inspection = True
 
-    def _exit_seen(self, event: ContainerEvent, now: float) -> None:
-        if isinstance(self.busy, events.InspectContainer):
-            self._exit_during_operation = True  # even if the container's id is not known yet
+    def _on_exit_event(self, event: ContainerEvent, now: float) -> None:
+        """Apply an exit event, or request an inspection if the event may belong to an earlier run."""
+        if isinstance(self.pending_operation, events.InspectContainer):
+            self._saw_exit_during_operation = True  # even if the container's id is not known yet
         if event.container_id != self.container:
             return
 
-        self._settled_at = now
-        if isinstance(self.busy, events.StartContainer | events.InspectContainer):
-            self._exit_during_operation = True
-        elif self.state is ContainerState.RUNNING:
-            is_stopping = isinstance(self.busy, events.StopContainer)
+        self._last_change_at = now
+        if isinstance(self.pending_operation, events.StartContainer | events.InspectContainer):
+            self._saw_exit_during_operation = True
+        elif self.container_state is ContainerState.RUNNING:
+            is_stopping = isinstance(self.pending_operation, events.StopContainer)
+            # An exit event just after a start may be a late report of the previous run's exit.
             if is_stopping or now - self.run.started_at >= self._settings.exit_doubt_s:
                 self._on_exited(event.exit_code, event.exit_reason, now)
             else:
                 self.needs_inspection = True
-        elif self.state is ContainerState.EXITED and self.exit_code is None:
+        elif self.container_state is ContainerState.EXITED and self.exit_code is None:
             self.exit_code = event.exit_code
 
     def _begin_run(self, now: float) -> None:
         """Record that a run has started or was adopted."""
-        is_adopted = not self.start_uncertain
-        self.state = ContainerState.RUNNING
-        self.start_uncertain = False
-        self.stop_returned = False
+        # A run that this state machine did not start is adopted, for example after a restart of the agent.
+        is_adopted = not self.is_start_outcome_unknown
+        self.container_state = ContainerState.RUNNING
+        self.is_start_outcome_unknown = False
+        self.has_stop_call_returned = False
         self._starts_refused = 0
         self.retries.clear_resource_shortage()
         self._has_never_run = False
@@ -404,7 +444,9 @@ class LocalTaskState:
         self.lease.begin_run()
         self.endpoints = ()
         self.address = ""
-        self.needs_inspection, self._exit_during_operation = self._exit_during_operation, False
+        # An exit event that arrived during the start call may belong to this run or to the previous one.
+        self.needs_inspection = self._saw_exit_during_operation
+        self._saw_exit_during_operation = False
 
         template = self.task.template if self.task is not None else None
         self.run.begin(template, self.image.check, now, is_adopted)
@@ -412,26 +454,29 @@ class LocalTaskState:
             self.needs_inspection = True  # addresses change with each start
 
     def _on_exited(self, exit_code: int | None, reason: str, now: float) -> None:
-        self.state = ContainerState.EXITED
+        """Record the container's exit with its cause, and apply the restart policy."""
+        self.container_state = ContainerState.EXITED
         self._has_never_run = False
         self.exit_code = exit_code
-        self.start_uncertain = False
+        self.is_start_outcome_unknown = False
 
-        # The program may use the guard's exit code itself, so the code alone does not excuse the exit.
+        # The lease guard (the container's init) exits with this code when the lease expires. The program may use the
+        # same code, so the exit is attributed to the lease only if the lease may really have expired.
         if exit_code == LEASE_EXPIRED_EXIT_CODE and self.lease.may_have_expired(now):
             self.lease.is_stopping_task = self.task is not None and self.task.template.needs_lease
         if self.run.is_stopping_with_host:
             reason = STOPPED_WITH_HOST
 
         if self.run.is_stopping_unhealthy and self.run.health is not None:
-            why = self.run.health.message
+            description = self.run.health.message
         else:
-            why = describe_exit(exit_code, reason)
-        self.last_end = RunOutcome(now, why, self._stop_cause(reason), exit_code)
+            description = describe_exit(exit_code, reason)
+        self.last_end = RunOutcome(now, description, self._stop_cause(reason), exit_code)
         has_failed = self.run.is_stopping_unhealthy or exit_code != 0
-        self._record_run_end(failed=has_failed, why=why, now=now, unrunnable=exit_code in UNRUNNABLE_EXIT_CODES)
+        self._record_run_end(failed=has_failed, why=description, now=now, unrunnable=exit_code in UNRUNNABLE_EXIT_CODES)
 
     def _stop_cause(self, reason: str = "") -> TerminationCause | None:
+        """Return why the agent stopped the container, or None if the container exited by itself."""
         if reason == STOPPED_WITH_HOST:
             return TerminationCause.STOP
         if self.lease.is_stopping_task:
@@ -441,25 +486,31 @@ class LocalTaskState:
         return None if self.wants_to_run else TerminationCause.STOP
 
     def _on_container_missing(self, now: float) -> None:
-        had_run = self.state is ContainerState.RUNNING or self.start_uncertain
+        """Record that the container does not exist. If it may have been running, that counts as a failed run."""
+        had_run = self.container_state is ContainerState.RUNNING or self.is_start_outcome_unknown
         self._forget_container()
         if had_run:
             self.last_end = RunOutcome(now, "its container is gone", self._stop_cause())
             self._record_run_end(failed=True, why=self.last_end.why, now=now)
 
     def _forget_container(self) -> None:
-        self.state = None
+        self.container_state = None
         self.container = None
         self.image.is_present = False
-        self.start_uncertain = False
+        self.is_start_outcome_unknown = False
 
     def _record_run_end(
         self, failed: bool, why: str, now: float, *, unrunnable: bool = False, refused: bool = False
     ) -> None:
+        """End the current run, and pass it to the restart policy unless the agent stopped it on purpose.
+
+        `unrunnable` means that the program could not be executed, and `refused` that the engine refused to start it.
+        """
         stopped_with_host = self.run.is_stopping_with_host
         healthy_for_s = self.run.end(now)
-        lost_lease, self.lease.is_stopping_task = self.lease.is_stopping_task, False
-        self.stop_returned = False
+        lost_lease = self.lease.is_stopping_task
+        self.lease.is_stopping_task = False
+        self.has_stop_call_returned = False
         self.endpoints = ()
         self.address = ""
 
@@ -468,4 +519,4 @@ class LocalTaskState:
         if is_unplanned and self.task is not None:
             policy = self.task.template.restart
             self.restarts.record_exit(policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused)
-        self.observation.record_run_end(is_crash=is_unplanned and (failed or not self.restarts.given_up))
+        self.observation.record_run_end(is_crash=is_unplanned and (failed or not self.restarts.has_given_up))

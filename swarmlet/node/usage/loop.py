@@ -30,21 +30,21 @@ class UsageLoop:
         self,
         runtime: Runtime,
         statuses: Callable[[], Mapping[TaskId, TaskStatus]],
-        watched: Callable[[], AutoscaledTasks],
+        autoscaled: Callable[[], AutoscaledTasks],
         nodes: Callable[[], int],
         publish: Callable[[NodeUsage], None],
         texts: TextSource,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._runtime = runtime
-        self._statuses = statuses
-        self._watched = watched
-        self._nodes = nodes
+        self._get_statuses = statuses
+        self._get_autoscaled_tasks = autoscaled
+        self._get_node_count = nodes
         self._publish = publish
         self._clock = clock
-        self._texts = texts
-        self._meter = UsageMeter()
-        self._metrics = MetricMeter()
+        self._decryptor = texts
+        self._usage_meter = UsageMeter()
+        self._metric_meter = MetricMeter()
         self._throttle = UsagePublishThrottle()
 
     async def run(self) -> None:
@@ -52,35 +52,37 @@ class UsageLoop:
         sampled_at = self._clock()
         while True:
             started_at = self._clock()
-            watched = self._watched()
-            if watched or started_at >= sampled_at + SLOW_INTERVAL_S:
+            autoscaled = self._get_autoscaled_tasks()
+            # Sample in every round while a task is autoscaled, and otherwise only at the slow interval.
+            if autoscaled or started_at >= sampled_at + SLOW_INTERVAL_S:
                 sampled_at = started_at
-                await self.sample_and_publish(watched)
+                await self.sample_and_publish(autoscaled)
             await asyncio.sleep(max(0.0, started_at + FAST_INTERVAL_S - self._clock()))
 
-    async def sample_and_publish(self, watched: AutoscaledTasks) -> None:
+    async def sample_and_publish(self, autoscaled: AutoscaledTasks) -> None:
         """Take one sample and publish it if it changed significantly."""
         with log_and_suppress_errors("usage_not_measured"):
-            usage = await self._measure(watched)
-            if self._throttle.should_publish(usage, watched.keys(), self._nodes(), self._clock()):
+            usage = await self._measure(autoscaled)
+            if self._throttle.should_publish(usage, autoscaled.keys(), self._get_node_count(), self._clock()):
                 self._publish(usage)
 
-    async def _measure(self, watched: AutoscaledTasks) -> NodeUsage:
+    async def _measure(self, autoscaled: AutoscaledTasks) -> NodeUsage:
         """Collect usage and scraped metrics. The runtime is not called if there are no tasks."""
-        statuses = self._statuses()
+        statuses = self._get_statuses()
         ready = {task: status for task, status in statuses.items() if status.ready}
-        self._meter.record_sample(await self._runtime.usage() if statuses else {}, ready.keys(), self._clock())
-        usage = self._meter.current_usage()
+        self._usage_meter.record_sample(await self._runtime.usage() if statuses else {}, ready.keys(), self._clock())
+        usage = self._usage_meter.current_usage()
 
+        # Scrape the Prometheus metrics on which the ready tasks are autoscaled.
         targets = []
-        for task, watched_metrics in watched.items():
+        for task, task_metrics in autoscaled.items():
             if task in ready:
                 stack = ready[task].service.partition(".")[0]
-                targets.append(ScrapeTarget(task, ready[task].endpoints, watched_metrics, stack, self._texts))
+                targets.append(ScrapeTarget(task, ready[task].endpoints, task_metrics, stack, self._decryptor))
         scraped = await scrape(targets)
 
         metrics: dict[TaskId, dict[str, float]] = {}
-        for (task, key), value in self._metrics.record_scrape(scraped.readings, self._clock()).items():
+        for (task, key), value in self._metric_meter.record_scrape(scraped.readings, self._clock()).items():
             metrics.setdefault(task, {})[key] = value
         return NodeUsage(
             tasks=usage,

@@ -28,6 +28,7 @@ class MetricReading(Struct, frozen=True):
     """The series of one metric in one scrape of a task."""
 
     counter: bool
+    """Whether the metric is cumulative, so that its rate is used instead of its value."""
     series: Mapping[Labels, float]
 
 
@@ -65,22 +66,23 @@ class UsageMeter:
     def __init__(self, window_s: float = WINDOW_S) -> None:
         self._window_s = window_s
         self._rates: dict[TaskId, CounterRate] = {}
-        self._used: Mapping[TaskId, ContainerUsage] = {}
-        self._ready: Set[TaskId] = frozenset()
+        self._last_usage: Mapping[TaskId, ContainerUsage] = {}
+        self._ready_tasks: Set[TaskId] = frozenset()
 
-    def record_sample(self, used: Mapping[TaskId, ContainerUsage], ready: Set[TaskId], now: float) -> None:
+    def record_sample(self, usage_by_task: Mapping[TaskId, ContainerUsage], ready: Set[TaskId], now: float) -> None:
         """Record a sample of all running tasks, and forget tasks that are not in it."""
         rates: dict[TaskId, CounterRate] = {}
-        for task, usage in used.items():
-            # The rate starts anew after a restart, which resets the counter, and when the task becomes ready.
-            previous = self._used.get(task)
+        for task, usage in usage_by_task.items():
+            # The rate starts anew after a restart, which resets the CPU time. It also starts anew when the task becomes
+            # ready, so that startup work is not taken for load.
+            previous = self._last_usage.get(task)
             is_same_run = previous is not None and usage.cpu_s >= previous.cpu_s
-            has_become_ready = task in ready and task not in self._ready
+            has_become_ready = task in ready and task not in self._ready_tasks
             rates[task] = self._rates[task] if is_same_run and not has_become_ready else CounterRate(self._window_s)
             rates[task].add(now, usage.cpu_s)
         self._rates = rates
-        self._used = used
-        self._ready = frozenset(ready)
+        self._last_usage = usage_by_task
+        self._ready_tasks = frozenset(ready)
 
     def current_usage(self) -> dict[TaskId, tuple[int, int]]:
         """Return (millicores, KiB) for each task that has enough samples."""
@@ -88,7 +90,7 @@ class UsageMeter:
         for task, rate in sorted(self._rates.items()):
             cores = rate.per_s()
             if cores is not None:
-                usage[task] = (round(cores * 1000), self._used[task].memory_bytes // 1024)
+                usage[task] = (round(cores * 1000), self._last_usage[task].memory_bytes // 1024)
         return usage
 
 
@@ -97,30 +99,31 @@ class MetricMeter:
 
     def __init__(self, window_s: float = WINDOW_S) -> None:
         self._window_s = window_s
-        self._grown: dict[TaskMetricKey, CounterRate] = {}
+        self._growth_rates: dict[TaskMetricKey, CounterRate] = {}
         """For each counter, the total growth of all its series since it was first scraped."""
-        self._read: Mapping[TaskMetricKey, MetricReading] = {}
+        self._last_readings: Mapping[TaskMetricKey, MetricReading] = {}
 
     def record_scrape(self, readings: Mapping[TaskMetricKey, MetricReading], now: float) -> dict[TaskMetricKey, float]:
         """Record a scrape and return gauge values and counter rates. Metrics missing from it are forgotten."""
-        values = {name: math.fsum(reading.series.values()) for name, reading in readings.items() if not reading.counter}
+        values = {key: math.fsum(reading.series.values()) for key, reading in readings.items() if not reading.counter}
         rates: dict[TaskMetricKey, CounterRate] = {}
-        for name, reading in readings.items():
+        for key, reading in readings.items():
             if not reading.counter:
                 continue
-            rate = self._grown.get(name) or CounterRate(self._window_s)
-            rates[name] = rate
+            rate = self._growth_rates.get(key) or CounterRate(self._window_s)
+            rates[key] = rate
             # A counter's first reading is its baseline, and shows no growth.
-            previous_series = self._read[name].series if name in self._grown else reading.series
+            previous_series = self._last_readings[key].series if key in self._growth_rates else reading.series
             rate.add(now, (rate.total or 0.0) + _growth(previous_series, reading.series))
             if (per_s := rate.per_s()) is not None:
-                values[name] = per_s
-        self._grown = rates
-        self._read = readings
+                values[key] = per_s
+        self._growth_rates = rates
+        self._last_readings = readings
         return values
 
 
 def _growth(before: Mapping[Labels, float], series: Mapping[Labels, float]) -> float:
+    """Return the total increase of a counter's series between two scrapes. A new series contributes nothing."""
     pairs = ((value, before.get(labels, value)) for labels, value in series.items())
     # A counter that has fallen was reset, so all of its value is growth.
     return sum(value - last if value >= last else value for value, last in pairs)

@@ -1,6 +1,6 @@
 """Scrape Prometheus metrics from local tasks, with a timeout, a size limit and no redirects or cookies.
 
-A page with several wanted metrics is fetched once. A failure gives a problem message and no value.
+A page with several requested metrics is fetched once. A failure gives a problem message and no value.
 
 Tasks are untrusted. prometheus_client parses in a thread and gets only the wanted metric's lines, whose number and
 length are limited. No task can spoil or hold up the readings of another stack. Problems are gossiped, so they quote
@@ -23,7 +23,7 @@ from swarmlet.model.quantities import format_size
 from swarmlet.model.service.autoscale import PrometheusMetric
 from swarmlet.node.usage.meter import MetricReading, TaskMetricKey
 
-DEADLINE_S = 2.0
+REQUEST_TIMEOUT_S = 2.0
 PAGE_BYTES_MAX = 1 << 20
 SERIES_MAX = 1_000
 LINE_CHARS_MAX = 4_096
@@ -33,7 +33,7 @@ VALUE_MAX = 1e30
 CONCURRENCY_MAX = 16
 """Concurrent requests per stack."""
 SCRAPE_DEADLINE_S = 4.0
-"""The limit for all tasks together, which ends before the next sample."""
+"""The time limit for scraping all tasks. It is shorter than the interval between samples."""
 PROBLEM_CHARS_MAX = 100
 """Problem messages are gossiped with the metrics, so they are kept short."""
 HEADERS = {"Accept": "text/plain;version=0.0.4", "Accept-Encoding": "identity", "User-Agent": "swarmlet"}
@@ -57,8 +57,8 @@ class ScrapeTarget(Struct, frozen=True):
     endpoints: Sequence[Endpoint]
     metrics: Sequence[PrometheusMetric]
     stack: str = ""
-    texts: TextSource | None = None
-    """Decrypts the paths, whose queries may hold tokens."""
+    decryptor: TextSource | None = None
+    """Decrypts the metrics' URL paths, which are stored encrypted because their query strings may hold tokens."""
 
 
 async def scrape(targets: Sequence[ScrapeTarget]) -> ScrapeResult:
@@ -68,7 +68,7 @@ async def scrape(targets: Sequence[ScrapeTarget]) -> ScrapeResult:
         slots = {target.stack: asyncio.Semaphore(CONCURRENCY_MAX) for target in targets}
         async with aiohttp.ClientSession(
             headers=HEADERS,
-            timeout=aiohttp.ClientTimeout(total=DEADLINE_S),
+            timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S),
             cookie_jar=aiohttp.DummyCookieJar(),
             connector=aiohttp.TCPConnector(force_close=True, limit=0),
             auto_decompress=False,
@@ -82,6 +82,7 @@ async def scrape(targets: Sequence[ScrapeTarget]) -> ScrapeResult:
 async def _scrape_isolated(
     target: ScrapeTarget, session: aiohttp.ClientSession, slots: asyncio.Semaphore, result: ScrapeResult
 ) -> None:
+    """Scrape one task, and record any failure as that task's problem so that other tasks are unaffected."""
     try:
         async with asyncio.timeout(SCRAPE_DEADLINE_S):
             await _scrape_target(target, session, slots, result)
@@ -94,6 +95,7 @@ async def _scrape_isolated(
 async def _scrape_target(
     target: ScrapeTarget, session: aiohttp.ClientSession, slots: asyncio.Semaphore, result: ScrapeResult
 ) -> None:
+    """Fetch each of a task's metrics pages once, and add the readings and the first problem to `result`."""
     metrics_by_page: dict[tuple[int, str], list[PrometheusMetric]] = {}
     for metric in target.metrics:
         metrics_by_page.setdefault((metric.port, metric.path), []).append(metric)
@@ -104,7 +106,7 @@ async def _scrape_target(
             async with slots:
                 page = await _fetch_page(session, target.endpoints, port, plain_path)
             # Parse in a thread, since a large page is slow.
-            readings, problem = await asyncio.to_thread(_read, page, metrics)
+            readings, problem = await asyncio.to_thread(_read_metrics, page, metrics)
         except MetricUnreadable as error:
             readings = {}
             problem = str(error)
@@ -114,17 +116,19 @@ async def _scrape_target(
 
 
 async def _decrypt_path(target: ScrapeTarget, path: str) -> str:
+    """Return a metric's URL path in plaintext. An encrypted path is decrypted only for the stack that it belongs to."""
     if not is_encrypted_text(path):
         return path
-    if target.texts is not None and is_encrypted_text(path, target.stack):
+    if target.decryptor is not None and is_encrypted_text(path, target.stack):
         with suppress(SwarmletError):
-            await target.texts.fetch([path])
-        if plaintext := target.texts.find(path):
+            await target.decryptor.fetch([path])
+        if plaintext := target.decryptor.find(path):
             return plaintext
     raise MetricUnreadable("no voter has decrypted the metric's path")
 
 
 async def _fetch_page(session: aiohttp.ClientSession, endpoints: Sequence[Endpoint], port: int, path: str) -> str:
+    """Return the text of a task's metrics page. Raises `MetricUnreadable`."""
     endpoint = next((candidate for candidate in endpoints if candidate.target_port == port), None)
     if endpoint is None:
         raise MetricUnreadable(f"port {port} has no address yet")
@@ -134,16 +138,17 @@ async def _fetch_page(session: aiohttp.ClientSession, endpoints: Sequence[Endpoi
         async with session.get(url, allow_redirects=False) as response:
             if response.status != 200:
                 raise MetricUnreadable(f"GET {path_without_query} on port {port} returned {response.status}")
-            return (await _content(response, path_without_query)).decode(errors="replace")
+            return (await _read_limited_body(response, path_without_query)).decode(errors="replace")
     except TimeoutError:
-        raise MetricUnreadable(f"no response on port {port} within {DEADLINE_S:g} s") from None
+        raise MetricUnreadable(f"no response on port {port} within {REQUEST_TIMEOUT_S:g} s") from None
     except aiohttp.ClientConnectorError as error:
         raise MetricUnreadable(f"port {port}: {error}") from None
-    except (aiohttp.ClientError, OSError, ValueError) as error:  # the text would quote the URL and the response
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        # Only the error's type is shown, because its text would quote the URL and the response.
         raise MetricUnreadable(f"port {port}: no valid HTTP response ({type(error).__name__})") from None
 
 
-async def _content(response: aiohttp.ClientResponse, path: str) -> bytes:
+async def _read_limited_body(response: aiohttp.ClientResponse, path: str) -> bytes:
     content = bytearray()
     async for chunk in response.content.iter_any():
         content += chunk
@@ -152,7 +157,8 @@ async def _content(response: aiohttp.ClientResponse, path: str) -> bytes:
     return bytes(content)
 
 
-def _read(page: str, metrics: Sequence[PrometheusMetric]) -> tuple[Mapping[str, MetricReading], str]:
+def _read_metrics(page: str, metrics: Sequence[PrometheusMetric]) -> tuple[Mapping[str, MetricReading], str]:
+    """Parse metrics from a page, and return the readings by metric key and the first problem, or ""."""
     readings: dict[str, MetricReading] = {}
     problem = ""
     for metric in metrics:
@@ -173,7 +179,9 @@ def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
 
     name = metric.name
     try:
-        families = [parsed for parsed in text_string_to_metric_families(_lines_of(name, page)) if parsed.samples]
+        families = [
+            parsed for parsed in text_string_to_metric_families(_select_metric_lines(name, page)) if parsed.samples
+        ]
         series = {}
         for family in families:
             for sample in family.samples:
@@ -185,6 +193,7 @@ def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
         raise MetricUnreadable(f"there is no {name}{' with these labels' if families else ''}")
     if any(abs(value) > VALUE_MAX for value in series.values()):
         raise MetricUnreadable(f"{name} is infinite or above {VALUE_MAX:g}")
+    # Decide from the metric's declared type and its name whether it is cumulative.
     is_counter = {
         "counter": True,
         "histogram": name.endswith(CUMULATIVE_SUFFIXES),
@@ -194,11 +203,12 @@ def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
     return MetricReading(is_counter, series)
 
 
-def _lines_of(name: str, page: str) -> str:
+def _select_metric_lines(name: str, page: str) -> str:
     """Return the metric's sample and TYPE lines, so that other metrics cost no time and cause no errors."""
     family = name.rpartition("_")[0] if name.endswith(CUMULATIVE_SUFFIXES) else name
-    starts = (f"{name}{{", f"{name} ", f"{name}\t", f"# TYPE {name} ", f"# TYPE {family} ")
-    lines = [line for line in page.split("\n") if line.startswith(starts)]
+    line_prefixes = (f"{name}{{", f"{name} ", f"{name}\t", f"# TYPE {name} ", f"# TYPE {family} ")
+    lines = [line for line in page.split("\n") if line.startswith(line_prefixes)]
+    # A TYPE line does not count as a series.
     if len(lines) > SERIES_MAX + any(line.startswith("#") for line in lines):
         raise MetricUnreadable(f"{name} has more than {SERIES_MAX} series")
     if any(len(line) > LINE_CHARS_MAX for line in lines):

@@ -17,17 +17,20 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import NodeUsage
 
 BUDGET_BYTES_S = 1_000.0
-"""Per node, out of gossip's total budget of 5 kB/s."""
+"""The bytes per second that usage updates may cost each node, out of gossip's total budget of 5 kB/s."""
 BURST_S = 10.0
 """Burst size, in seconds of budget."""
 COARSE_S = 60.0
+"""The minimum time between updates that concern only tasks that are not autoscaled."""
 OVERHEAD_BYTES = 60
 """Size of a gossip record without its value."""
 SENDS_PER_DIGIT = 4
 """Gossip retransmissions of an update per decimal digit of the node count (`GossipSettings`)."""
-FINE = 0.05
-COARSE = 0.25
-FLOORS = (10, 1_024)
+AUTOSCALED_CHANGE_MIN = 0.05
+"""The relative change in an autoscaled task's usage that is worth publishing."""
+DEFAULT_CHANGE_MIN = 0.25
+"""The relative change in any other task's usage that is worth publishing."""
+ABSOLUTE_CHANGES_MIN = (10, 1_024)
 """Changes below 10 millicores or 1 MiB are ignored."""
 
 
@@ -40,14 +43,14 @@ class GossipBudget:
 
     def has_capacity(self, now: float) -> bool:
         """Refill the bucket and return whether an update may be sent."""
-        earned = 0.0 if self._counted_at is None else (now - self._counted_at) * BUDGET_BYTES_S
-        self._allowance_bytes = min(self._allowance_bytes + earned, BUDGET_BYTES_S * BURST_S)
+        refill_bytes = 0.0 if self._counted_at is None else (now - self._counted_at) * BUDGET_BYTES_S
+        self._allowance_bytes = min(self._allowance_bytes + refill_bytes, BUDGET_BYTES_S * BURST_S)
         self._counted_at = now
         return self._allowance_bytes > 0
 
-    def spend(self, record: FrozenModel, nodes: int) -> None:
-        """Deduct the cost of gossiping a record to a cluster of `nodes` nodes."""
-        self._allowance_bytes -= (len(encode(record)) + OVERHEAD_BYTES) * nodes * _retransmissions(nodes)
+    def spend(self, record: FrozenModel, node_count: int) -> None:
+        """Deduct the cost of gossiping a record to a cluster of `node_count` nodes."""
+        self._allowance_bytes -= (len(encode(record)) + OVERHEAD_BYTES) * node_count * _retransmissions(node_count)
 
 
 class UsagePublishThrottle:
@@ -58,38 +61,47 @@ class UsagePublishThrottle:
         self._published_at = -math.inf
         self._budget = GossipBudget()
 
-    def should_publish(self, usage: NodeUsage, scaled: Set[TaskId], nodes: int, now: float) -> bool:
+    def should_publish(self, usage: NodeUsage, autoscaled_tasks: Set[TaskId], nodes: int, now: float) -> bool:
         """Return whether to publish this usage, and if so record it as published. `nodes` is the cluster size."""
-        if not self._budget.has_capacity(now) or not self._is_significant(usage, scaled, now):
+        if not self._budget.has_capacity(now) or not self._is_significant(usage, autoscaled_tasks, now):
             return False
         self._budget.spend(usage, nodes)
         self._published = usage
         self._published_at = now
         return True
 
-    def _is_significant(self, usage: NodeUsage, scaled: Set[TaskId], now: float) -> bool:
+    def _is_significant(self, usage: NodeUsage, autoscaled_tasks: Set[TaskId], now: float) -> bool:
+        """Return whether the usage differs enough from the last published usage to be worth gossiping."""
         published = self._published or NodeUsage()
         if usage == published:
             return False
 
-        # Autoscaling depends on its tasks' usage, so smaller changes count for them.
+        # The autoscaler depends on the usage of autoscaled tasks, so even a small change in one is published at once.
         tasks = usage.tasks.keys() | published.tasks.keys()
-        if any(_differs(published, usage, task, FINE) for task in tasks if task in scaled):
+        if any(
+            _has_task_changed(published, usage, task, AUTOSCALED_CHANGE_MIN)
+            for task in tasks
+            if task in autoscaled_tasks
+        ):
             return True
 
+        # Changes of other tasks wait for the minimum interval, unless a new task has appeared.
         was_published_recently = self._published is not None and now < self._published_at + COARSE_S
         has_new_tasks = not usage.tasks.keys() <= published.tasks.keys()
         if was_published_recently and not has_new_tasks:
             return False
-        return any(_differs(published, usage, task, COARSE) for task in tasks)
+        return any(_has_task_changed(published, usage, task, DEFAULT_CHANGE_MIN) for task in tasks)
 
 
-def _differs(published: NodeUsage, usage: NodeUsage, task: TaskId, share: float) -> bool:
+def _has_task_changed(published: NodeUsage, usage: NodeUsage, task: TaskId, relative_change_min: float) -> bool:
+    """Return whether a task has appeared or disappeared, or its usage, metrics or problem have changed enough."""
     before = published.tasks.get(task)
     after = usage.tasks.get(task)
     if before is None or after is None:
         return before is not after
-    if any(_moved(*pair, share) for pair in zip(before, after, FLOORS, strict=True)):
+    # Compare CPU and memory, each with its own absolute minimum.
+    resources = zip(before, after, ABSOLUTE_CHANGES_MIN, strict=True)
+    if any(_has_changed_enough(old, new, minimum, relative_change_min) for old, new, minimum in resources):
         return True
     if published.problems.get(task) != usage.problems.get(task):
         return True
@@ -97,12 +109,13 @@ def _differs(published: NodeUsage, usage: NodeUsage, task: TaskId, share: float)
     new_metrics = usage.metrics.get(task, {})
     if old_metrics.keys() != new_metrics.keys():
         return True
-    return any(_moved(old_metrics[key], new_metrics[key], 0.0, share) for key in old_metrics)
+    return any(_has_changed_enough(old_metrics[key], new_metrics[key], 0.0, relative_change_min) for key in old_metrics)
 
 
-def _moved(before: float, after: float, floor: float, share: float) -> bool:
-    return abs(after - before) > max(floor, abs(before) * share)
+def _has_changed_enough(before: float, after: float, absolute_change_min: float, relative_change_min: float) -> bool:
+    return abs(after - before) > max(absolute_change_min, abs(before) * relative_change_min)
 
 
-def _retransmissions(nodes: int) -> int:
-    return SENDS_PER_DIGIT * math.ceil(math.log10(nodes + 1))
+def _retransmissions(node_count: int) -> int:
+    """Return how many times each node sends one gossip update in a cluster of this size."""
+    return SENDS_PER_DIGIT * math.ceil(math.log10(node_count + 1))

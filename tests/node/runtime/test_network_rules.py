@@ -58,7 +58,7 @@ async def test_rule_repair_gives_up_after_repeated_failures(
     async def ruleset() -> str:
         return next(rulesets)
 
-    monkeypatch.setattr(network_rules, "_ruleset", ruleset)
+    monkeypatch.setattr(network_rules, "_read_ruleset", ruleset)
     podman: Any = SimpleNamespace(temporary_pod=nullcontext)
     rules = FirewallRuleRepairer(podman, podman, lambda: ["10.88.0.2"])
     rules._subnets_by_network = {"podman": ("10.88.0.0/16",)}

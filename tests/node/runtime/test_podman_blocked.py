@@ -20,7 +20,7 @@ PIPES = "for f in passwd group; do busybox rm -f /etc/$f; busybox mkfifo /etc/$f
 async def test_containers_that_block_podman_are_named_and_others_still_restart(
     podman: RuntimeHarness, podman_engine: PodmanService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module, name in ((client_pool, "SLOW_S"), (listing, "PATIENCE_S"), (runtime, "BLOCKED_S")):
+    for module, name in ((client_pool, "SLOW_S"), (listing, "LIST_TIMEOUT_S"), (runtime, "BLOCKED_S")):
         monkeypatch.setattr(module, name, 0.5)
     victim = await create_and_start(podman, a_spec(podman, "exec sleep 600"))
     await podman.runtime.list()

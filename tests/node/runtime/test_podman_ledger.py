@@ -110,8 +110,8 @@ def test_podman_states_map_to_container_states() -> None:
     assert parse_container_state("stopping") is ContainerState.RUNNING
     assert parse_container_state("configured") is ContainerState.CREATED
     assert parse_container_state("stopped") is ContainerState.EXITED
-    assert parse_container_state("hibernating", is_there=True) is ContainerState.RUNNING
-    assert parse_container_state("vaporised", is_there=False) is ContainerState.EXITED
+    assert parse_container_state("hibernating", has_process=True) is ContainerState.RUNNING
+    assert parse_container_state("vaporised", has_process=False) is ContainerState.EXITED
 
 
 def an_inspection(status: str, started: float, finished: float, exit_code: int = 0) -> ContainerInspection:

@@ -253,11 +253,11 @@ async def test_a_pull_ends_only_if_it_makes_no_progress(
             await asyncio.sleep(pause_s)
 
     monkeypatch.setattr(source, "_read", trickle)
-    monkeypatch.setattr(pulls, "SILENCE_S_MAX", 4.0)
+    monkeypatch.setattr(pulls, "STALL_TIMEOUT_S", 4.0)
     pause_s = 0.5
     await runtime.ensure_image(f"{WEB}@{source.add()}")
 
     pause_s = 600.0
-    monkeypatch.setattr(pulls, "SILENCE_S_MAX", 0.5)
+    monkeypatch.setattr(pulls, "STALL_TIMEOUT_S", 0.5)
     with pytest.raises(ImageUnavailable, match="no progress"):
         await runtime.ensure_image(f"{WEB}@{source.add()}")

@@ -298,7 +298,7 @@ async def test_log_size_is_bounded_and_the_newest_lines_are_kept(tmp_path: Path)
     for number in range(1_000):
         log.write(b"o", b"line %d" % number)
 
-    lines = [line.text async for line in read_lines(tmp_path / "log", None, follow=False, running=lambda: False)]
+    lines = [line.text async for line in read_lines(tmp_path / "log", None, follow=False, is_running=lambda: False)]
 
     assert _bytes_in(tmp_path) <= 4_000
     assert lines[-1] == "line 999"

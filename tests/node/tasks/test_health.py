@@ -37,7 +37,7 @@ def test_task_without_a_probe_is_healthy_after_the_steady_period() -> None:
 
 
 def test_proven_task_without_a_probe_is_healthy_immediately() -> None:
-    assert HealthTracker(None, NodeSettings(), now=5.0, proven=True).health is Health.HEALTHY
+    assert HealthTracker(None, NodeSettings(), now=5.0, is_proven=True).health is Health.HEALTHY
 
 
 def test_default_tcp_probe_backs_off_until_the_port_connects() -> None:

@@ -32,7 +32,7 @@ def test_task_is_drained_and_stopped_by_its_own_rules_and_does_not_count_as_exit
     bench.settle(60)
     assert not bench.engine_runs
     assert (bench.status.phase, bench.status.message) == (Phase.PENDING, "its host is shutting down")
-    end = bench.machine.known.last_end
+    end = bench.machine.task_state.last_end
     assert end is not None and end.by is TerminationCause.STOP
 
 

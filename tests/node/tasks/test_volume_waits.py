@@ -23,7 +23,7 @@ def test_waiting_is_no_crash_and_the_status_does_not_flap() -> None:
         bench.refuse(VolumeUnavailable, "volume data is missing")
 
     assert (bench.status.phase, bench.status.message) == (Phase.PENDING, "volume data is missing")
-    assert len(bench.statuses) == published and bench.machine.known.last_end is None
+    assert len(bench.statuses) == published and bench.machine.task_state.last_end is None
     bench.settle(10)
     assert (bench.status.phase, bench.status.restarts, bench.status.message) == (Phase.RUNNING, 0, "")
 

@@ -114,7 +114,7 @@ async def test_bad_response_is_reported_as_a_problem(served: Served, handler: Ha
 
 
 async def test_endless_response_is_cut_off_at_the_deadline(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scraper, "DEADLINE_S", 0.05)
+    monkeypatch.setattr(scraper, "REQUEST_TIMEOUT_S", 0.05)
 
     async def never(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()

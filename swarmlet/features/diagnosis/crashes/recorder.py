@@ -114,9 +114,9 @@ class CrashRecorder:
         return status.model_copy(update={"last_crash": watched.last_crash}) if watched.last_crash else status
 
     def _note(self, journal: TaskRunHistory, knowledge: LocalTaskState, event: events.Event) -> None:
-        if isinstance(knowledge.busy, events.StartContainer) and journal.asked_at is None:
+        if isinstance(knowledge.pending_operation, events.StartContainer) and journal.asked_at is None:
             journal.asked_at = time.time()
-        if knowledge.state is not ContainerState.RUNNING:
+        if knowledge.container_state is not ContainerState.RUNNING:
             return
         journal.address = knowledge.address or journal.address
         if journal.sample_at is None:
@@ -124,8 +124,12 @@ class CrashRecorder:
             self._run_began.set()
         if isinstance(event, events.ProbeFinished) and event.run == knowledge.run.number:
             journal.record_probe(event, time.time())
-        if isinstance(knowledge.busy, events.StopContainer) and knowledge.busy.grace_s and journal.kill_at is None:
-            journal.kill_at = time.monotonic() + knowledge.busy.grace_s
+        if (
+            isinstance(knowledge.pending_operation, events.StopContainer)
+            and knowledge.pending_operation.grace_s
+            and journal.kill_at is None
+        ):
+            journal.kill_at = time.monotonic() + knowledge.pending_operation.grace_s
 
     async def _load_earlier_records(self, watched: _WatchedTask, task: Task) -> None:
         await self._loaded.wait()

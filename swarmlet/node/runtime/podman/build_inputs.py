@@ -20,7 +20,10 @@ class BuildInputs:
         self._puller = puller
 
     async def ensure_network(self) -> str:
-        """Return the network that the egress rules know by its bridge, or "" for rootless Podman, which has none."""
+        """Create the network for builds if needed, and return its name. Return "" for rootless Podman.
+
+        The firewall rules that restrict a build's outbound traffic recognize this network by the name of its bridge.
+        """
         if os.geteuid() != 0:
             return ""
         if not await self._engine.has_network(BUILD_NETWORK):
@@ -29,6 +32,7 @@ class BuildInputs:
 
     async def ensure_base(self, image: str, *, checks_for_newer: bool) -> str:
         """Pull an image through the agent if needed, and return its id."""
-        is_refreshed = is_pushed(image) or (checks_for_newer and not image.startswith(LOCAL))
-        name, _ = await self._puller.ensure_present(image, PullPolicy.ALWAYS if is_refreshed else PullPolicy.MISSING)
+        # A base image in the cluster's own registry is always pulled again. Other images are only on request.
+        must_pull = is_pushed(image) or (checks_for_newer and not image.startswith(LOCAL))
+        name, _ = await self._puller.ensure_present(image, PullPolicy.ALWAYS if must_pull else PullPolicy.MISSING)
         return (await self._engine.inspect_image(name)).id

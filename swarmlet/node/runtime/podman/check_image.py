@@ -23,6 +23,7 @@ def pack_busybox() -> bytes:
         )
         with tarfile.open(fileobj=content, mode="w", dereference=True) as archive:
             archive.add(busybox, "busybox")
+            # `ldd` prints each library as "NAME => PATH (0xADDRESS)".
             for library in re.findall(r"(/\S+) \(0x", ldd_result.stdout):
                 archive.add(library)
     except (OSError, subprocess.SubprocessError) as error:

@@ -3,8 +3,8 @@
 Invariants:
 - A request continues when its caller is cancelled, because Podman abandons an operation halfway if the client
   disconnects. Pings are the exception: abandoned ones would pile up while Podman hangs.
-- Each lane has its own slots. Otherwise, with a hundred starts queued, the first container could be inspected only
-  after the last one had started.
+- Each lane (reads, writes, pings) has its own slots, which limit its concurrent requests. Otherwise, with a hundred
+  starts queued, the first container could be inspected only after the last container had started.
 - A task can make Podman hold its container's lock forever, for example by replacing its /etc/passwd with a pipe. So a
   container has one request in flight, and a request gives up its slot after `SLOW_S`. Until Podman responds about
   that container again, its requests take no slot.
@@ -30,12 +30,16 @@ from swarmlet.node.runtime.podman.responses import UnexpectedResponse
 
 CALLS_WAITING_MAX = 2_000
 READERS_MAX = 2
-"""One read may wait for a container that Podman has locked while starting it."""
+"""Concurrent read requests. There are two, since one may be waiting for a container that Podman has locked."""
 REUSE_WITHIN_S = 1.0
-"""Podman closes a connection after twice its `--time` of idleness. A request sent at that instant would be lost."""
+"""An idle connection older than this is closed rather than reused.
+
+Podman closes a connection that has been idle for twice its `--time`, and a request sent at that instant would be lost.
+"""
 SLOW_S = 5.0
-SLOW_CALLS_MAX = 256
-"""Requests that may run without a slot: one for each address of a node's subnet."""
+"""A request that takes longer than this releases its slot, so that it does not block other requests."""
+SLOTLESS_CALLS_MAX = 256
+"""The number of slow requests that may run without a slot: one for each address of a node's subnet."""
 
 T = TypeVar("T")
 
@@ -58,6 +62,7 @@ class _Worker:
         self._used_at = time.monotonic()
 
     def send(self, request: Callable[[PodmanClient], T], timeout_s: float, container: str) -> T:
+        """Run a request and translate podman-py's exceptions into the runtime's. Blocks; runs in `self.thread`."""
         if time.monotonic() - self._used_at > REUSE_WITHIN_S:
             self._client.api.close()  # it reconnects on the next request
         self._client.api.timeout = timeout_s
@@ -77,7 +82,8 @@ class _Worker:
         finally:
             self._used_at = time.monotonic()
 
-    def retire(self) -> None:
+    def shut_down(self) -> None:
+        """Close the client and end the thread once its current request has finished. Does not block."""
         self.thread.submit(self._client.api.close)
         self.thread.shutdown(wait=False)
 
@@ -92,13 +98,13 @@ class PodmanClientPool:
             RequestConcurrencyClass.PING: 1,
         }
         self._socket_path = socket_path
-        self._slots = {lane: asyncio.Semaphore(limit) for lane, limit in limits.items()}
-        self._idle: list[_Worker] = []
-        self._idle_max = sum(limits.values())
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._slow_calls = 0
-        self._silent_since: dict[str, float] = {}
-        """When Podman was first asked, for each container about which it is slow to respond."""
+        self._slots_by_lane = {lane: asyncio.Semaphore(limit) for lane, limit in limits.items()}
+        self._idle_workers: list[_Worker] = []
+        self._idle_workers_max = sum(limits.values())
+        self._container_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._slotless_call_count = 0
+        self._unresponsive_since: dict[str, float] = {}
+        """For each container about which Podman is slow to respond, when the first unanswered request was sent."""
         self._calls: set[asyncio.Task[Any]] = set()
         self.is_closed = False
 
@@ -129,7 +135,8 @@ class PodmanClientPool:
             raise RuntimeUnavailable(RUNTIME_NAME, f"{CALLS_WAITING_MAX} requests are already queued")
         call = asyncio.create_task(self._run(lane, action, request, timeout_s, container))
         self._calls.add(call)
-        call.add_done_callback(self._forget)
+        call.add_done_callback(self._forget_call)
+        # The shield lets a request finish if its caller is cancelled, because Podman would abandon it halfway.
         return await (call if lane is RequestConcurrencyClass.PING else asyncio.shield(call))
 
     async def close(self) -> None:
@@ -137,12 +144,12 @@ class PodmanClientPool:
         self.is_closed = True
         if self._calls:
             await asyncio.wait(self._calls)
-        while self._idle:
-            self._idle.pop().retire()
+        while self._idle_workers:
+            self._idle_workers.pop().shut_down()
 
-    def silent_s(self, container: str) -> float:
+    def unresponsive_s(self, container: str) -> float:
         """Return for how long Podman has not responded about a container, or 0 if that is less than `SLOW_S`."""
-        return time.monotonic() - self._silent_since[container] if container in self._silent_since else 0.0
+        return time.monotonic() - self._unresponsive_since[container] if container in self._unresponsive_since else 0.0
 
     async def _run(
         self,
@@ -152,16 +159,19 @@ class PodmanClientPool:
         timeout_s: float,
         container: str,
     ) -> T:
+        """Wait for the container's lock and for a slot in the lane, then send the request."""
         try:
-            async with AsyncExitStack() as turn, AsyncExitStack() as slot:
-                # Requests about one container take turns.
+            async with AsyncExitStack() as container_lock, AsyncExitStack() as slot:
+                # Only one request about a container is in flight at a time.
                 if container:
                     async with asyncio.timeout(timeout_s):
-                        await turn.enter_async_context(self._turns.setdefault(container, asyncio.Lock()))
+                        await container_lock.enter_async_context(
+                            self._container_locks.setdefault(container, asyncio.Lock())
+                        )
                 # A request about a container on which Podman hangs must not occupy a slot of its lane.
-                runs_without_slot = container in self._silent_since and self._count_as_slow(slot)
+                runs_without_slot = container in self._unresponsive_since and self._count_as_slotless(slot)
                 if not runs_without_slot:
-                    await slot.enter_async_context(self._slots[lane])
+                    await slot.enter_async_context(self._slots_by_lane[lane])
                 if self.is_closed:
                     raise RuntimeUnavailable(RUNTIME_NAME, "this agent is stopping")
                 return await self._send(request, timeout_s, container, slot)
@@ -171,43 +181,47 @@ class PodmanClientPool:
     async def _send(
         self, request: Callable[[PodmanClient], T], timeout_s: float, container: str, slot: AsyncExitStack
     ) -> T:
-        worker = self._idle.pop() if self._idle else _Worker(self._socket_path, timeout_s)
+        """Run a request in a worker thread until its deadline, and release its `slot` early if it is slow."""
+        worker = self._idle_workers.pop() if self._idle_workers else _Worker(self._socket_path, timeout_s)
         sent_at = time.monotonic()
-        sending = asyncio.get_running_loop().run_in_executor(worker.thread, worker.send, request, timeout_s, container)
+        response = asyncio.get_running_loop().run_in_executor(worker.thread, worker.send, request, timeout_s, container)
         try:
-            # The socket's timeout frees the thread. It restarts with each read, so it is no deadline.
+            # The socket's own timeout restarts with each read, so it cannot serve as the overall deadline.
             async with asyncio.timeout(timeout_s):
-                finished, _ = await asyncio.wait([sending], timeout=SLOW_S)
+                finished, _ = await asyncio.wait([response], timeout=SLOW_S)
+                # Podman is slow. Mark the container as unresponsive, and let another request use the slot.
                 if not finished:
                     if container:
-                        self._silent_since.setdefault(container, sent_at)
-                    if self._slow_calls < SLOW_CALLS_MAX:
+                        self._unresponsive_since.setdefault(container, sent_at)
+                    if self._slotless_call_count < SLOTLESS_CALLS_MAX:
                         await slot.aclose()
-                        self._count_as_slow(slot)
-                return await sending
+                        self._count_as_slotless(slot)
+                return await response
         finally:
-            sending.cancel()
-            has_responded = not sending.cancelled() and not isinstance(sending.exception(), TimeoutError)
+            response.cancel()
+            has_responded = not response.cancelled() and not isinstance(response.exception(), TimeoutError)
             if has_responded:
-                self._silent_since.pop(container, None)
-            if has_responded and len(self._idle) < self._idle_max:
-                self._idle.append(worker)
+                self._unresponsive_since.pop(container, None)
+            # A worker that got no response may still be blocked in its request, so it is not reused.
+            if has_responded and len(self._idle_workers) < self._idle_workers_max:
+                self._idle_workers.append(worker)
             else:
-                worker.retire()
+                worker.shut_down()
 
-    def _count_as_slow(self, until_exit: AsyncExitStack) -> bool:
-        """Count a request as running without a slot, unless too many do."""
+    def _count_as_slotless(self, exit_stack: AsyncExitStack) -> bool:
+        """Count a request as running without a slot until `exit_stack` closes. Return False at the limit."""
 
-        def uncount() -> None:
-            self._slow_calls -= 1
+        def decrement_count() -> None:
+            self._slotless_call_count -= 1
 
-        if self._slow_calls >= SLOW_CALLS_MAX:
+        if self._slotless_call_count >= SLOTLESS_CALLS_MAX:
             return False
-        self._slow_calls += 1
-        until_exit.callback(uncount)
+        self._slotless_call_count += 1
+        exit_stack.callback(decrement_count)
         return True
 
-    def _forget(self, call: asyncio.Task[Any]) -> None:
+    def _forget_call(self, call: asyncio.Task[Any]) -> None:
         self._calls.discard(call)
         if not call.cancelled():
-            call.exception()  # a cancelled caller never retrieves it
+            # Retrieve the exception, or asyncio would log it when the caller has been cancelled.
+            call.exception()

@@ -34,7 +34,7 @@ _AUTO_USER_NAMESPACE = {
     "userns": {"nsmode": "auto"},
     "idmappings": {"AutoUserNs": True, "AutoUserNsOpts": {"Size": 65_536}},
 }
-"""By default the engine maps only the users that it finds in the image."""
+"""Settings for a private user namespace. Without a size, the engine maps only the users that it finds in the image."""
 _RLIM_INFINITY = 2**64 - 1
 """RLIM_INFINITY as an unsigned 64-bit integer."""
 
@@ -48,19 +48,20 @@ def container_payload(
     """
     template = spec.template
     is_bridged = template.options.network is NetworkMode.BRIDGE
-    own_labels = {
+    runtime_labels = {
         **declared_annotations_label(template),
         PORTS_LABEL: ",".join(str(port) for port in target_ports(template)),
-        FORWARDS_LABEL: "",  # reset, or a service or image could claim any port of the node
+        # Always set this label, or a service or an image could use it to claim any port of the node.
+        FORWARDS_LABEL: "",
         NAME_SERVER_LABEL: spec.network.name_server if is_bridged else "",
     }
     payload: dict[str, Any] = {
         "name": spec.name,
         "image": template.image,
         "env": {**template.environment, **spec.environment},
-        "labels": {**identity_labels(cluster, node, spec), **own_labels},
+        "labels": {**identity_labels(cluster, node, spec), **runtime_labels},
         "mounts": [*_list_mounts(spec), *files],
-        "volumes": [_volume(mount) for mount in list_engine_volumes(spec)],
+        "volumes": [_engine_volume(mount) for mount in list_engine_volumes(spec)],
         "user": template.user,
         # Like Docker, add no entry to /etc/passwd.
         "manage_password": False,  # nosec B105
@@ -69,11 +70,11 @@ def container_payload(
         "read_only_filesystem": template.read_only,
         "cap_add": list(template.cap_add),
         "cap_drop": list(template.cap_drop),
-        "resource_limits": _limits(template.limits, template.options),
+        "resource_limits": _translate_limits(template.limits, template.options),
         "restart_policy": "no",
         "healthconfig": {"Test": ["NONE"]},
         "stop_timeout": math.ceil(template.stop_grace_period_s),
-        **_options(template.options, spec.devices),
+        **_translate_options(template.options, spec.devices),
         **(dns_settings(spec) if is_bridged and not spec.pod else {}),
         **(bridge_settings(network, spec) if is_bridged else _non_bridge_settings(template)),
         **_host_name_settings(spec),
@@ -85,7 +86,7 @@ def container_payload(
     return payload
 
 
-def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any]:
+def _translate_options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any]:
     """Translate container options. `devices` are extra paths or CDI names."""
     security = options.security
     sysctls = dict(options.sysctls)
@@ -97,9 +98,9 @@ def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any
         "dns_server": list(options.dns),
         "dns_search": list(options.dns_search),
         "dns_option": list(options.dns_options),
-        "r_limits": [_ulimit(limit) for limit in options.ulimits],
+        "r_limits": [_translate_ulimit(limit) for limit in options.ulimits],
         "sysctl": sysctls,
-        "devices": [*map(_device, options.devices), *({"path": name} for name in devices)],
+        "devices": [*map(_translate_device, options.devices), *({"path": name} for name in devices)],
         "groups": list(options.group_add),
         "privileged": options.privileged,
         "shm_size": options.shm_size_bytes,
@@ -116,7 +117,7 @@ def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any
         "mask": list(security.mask),
         "unmask": list(security.unmask),
         "log_configuration": {"driver": "none"} if options.logging.driver == "none" else log_file,
-        **{f"{shared.value}ns": {"nsmode": "host"} for shared in options.host_namespaces},
+        **{f"{namespace.value}ns": {"nsmode": "host"} for namespace in options.host_namespaces},
     }
     return _drop_empty(fields)
 
@@ -129,7 +130,8 @@ def _host_name_settings(spec: ContainerSpec) -> dict[str, Any]:
         return {}
     if options.network is NetworkMode.HOST:
         return {"hostname": name, "hostadd": [f"{name}:{LOOPBACK}"]} if name else {}
-    return {"hostname": name or spec.task}  # other nodes know the task's ID, but not the container's
+    # The default is the task's ID, which other nodes know, rather than the container's ID, which they do not.
+    return {"hostname": name or spec.task}
 
 
 def dns_settings(spec: ContainerSpec) -> dict[str, Any]:
@@ -166,12 +168,12 @@ def _non_bridge_settings(template: TaskTemplate) -> dict[str, Any]:
     return {"netns": {"nsmode": template.options.network.value}}
 
 
-def _ulimit(limit: Ulimit) -> dict[str, Any]:
+def _translate_ulimit(limit: Ulimit) -> dict[str, Any]:
     soft, hard = (_RLIM_INFINITY if value == UNLIMITED else value for value in (limit.soft, limit.hard))
     return {"type": limit.name, "soft": soft, "hard": hard}
 
 
-def _device(device: Device) -> dict[str, Any]:
+def _translate_device(device: Device) -> dict[str, Any]:
     return {"path": device.source if device.is_cdi else f"{device.source}:{device.target}:{device.permissions}"}
 
 
@@ -206,16 +208,17 @@ def _list_mounts(spec: ContainerSpec) -> list[dict[str, Any]]:
         if mount.target in spec.staged_paths:
             mounts.append(_staged_mount(mount, spec.staged_paths[mount.target].source))
         elif mount.kind is not MountKind.VOLUME:
-            mounts.append(_mount(mount))
+            mounts.append(_bind_or_tmpfs_mount(mount))
         elif mount.target in spec.volume_dirs:
-            mounts.append(_managed_volume(mount, spec))
+            mounts.append(_managed_volume_mount(mount, spec))
     return mounts
 
 
 def _staged_mount(mount: Mount, source: str) -> dict[str, Any]:
-    """Return a bind mount of a staged host path. One that stands for a volume has the flags of an engine volume."""
+    """Return a bind mount of `source`, the safe place at which the node has mounted the requested host path."""
     if mount.kind is MountKind.BIND:
-        return _mount(mount.model_copy(update={"source": source}))
+        return _bind_or_tmpfs_mount(mount.model_copy(update={"source": source}))
+    # This is a volume whose `device` is a host path. Give it the flags that the engine's own volumes have.
     flags = mount.driver_options["o"].split(",")
     recursion = "rbind" if "rbind" in flags else "bind"
     access = "ro" if mount.read_only or "ro" in flags else "rw"
@@ -223,17 +226,23 @@ def _staged_mount(mount: Mount, source: str) -> dict[str, Any]:
     return {"type": "bind", "source": source, "destination": mount.target, "options": options}
 
 
-def _mount(mount: Mount) -> dict[str, Any]:
+def _bind_or_tmpfs_mount(mount: Mount) -> dict[str, Any]:
+    """Return the spec of a bind mount or a tmpfs mount."""
     access = "ro" if mount.read_only else "rw"
     if mount.kind is MountKind.BIND:
         options = ["rbind", access]
         if mount.propagation:
             options.append(mount.propagation)
         return {"type": "bind", "source": mount.source, "destination": mount.target, "options": options}
-    return {"type": "tmpfs", "source": "tmpfs", "destination": mount.target, "options": [access, *_tmpfs(mount)]}
+    return {
+        "type": "tmpfs",
+        "source": "tmpfs",
+        "destination": mount.target,
+        "options": [access, *_tmpfs_options(mount)],
+    }
 
 
-def _tmpfs(mount: Mount) -> list[str]:
+def _tmpfs_options(mount: Mount) -> list[str]:
     """Return tmpfs mount options. As in Docker, the mount starts empty, and is `noexec` by default.
 
     Podman cannot set an owner, so if one is requested, everyone gets the owner's permissions.
@@ -242,6 +251,7 @@ def _tmpfs(mount: Mount) -> list[str]:
     requests_owner = flags != list(mount.options)
     mode = mount.mode
     if requests_owner:
+        # Copy the owner's rwx bits to the bits for all other users.
         owner_permissions = mount.mode >> 6 & 0o7
         mode |= owner_permissions
 
@@ -256,15 +266,17 @@ def _tmpfs(mount: Mount) -> list[str]:
     return options
 
 
-def _managed_volume(mount: Mount, spec: ContainerSpec) -> dict[str, Any]:
-    """Return a bind mount with the flags and the SELinux label of an engine volume."""
+def _managed_volume_mount(mount: Mount, spec: ContainerSpec) -> dict[str, Any]:
+    """Return the bind mount of a volume that swarmlet manages, with an engine volume's flags and SELinux label."""
     options = ["rbind", "nosuid", "nodev", "z", "ro" if mount.read_only else "rw"]
     if spec.template.options.security.private_userns and not mount.read_only:
-        options.append("U")  # each task has other host ids, so it could not write its predecessor's files
+        # "U" makes Podman chown the files. Each task's user namespace maps to different host ids, so a new task could
+        # otherwise not write the files of the task before it.
+        options.append("U")
     return {"type": "bind", "source": spec.volume_dirs[mount.target], "destination": mount.target, "options": options}
 
 
-def _volume(mount: Mount) -> dict[str, Any]:
+def _engine_volume(mount: Mount) -> dict[str, Any]:
     """Return the spec of an engine volume. An anonymous one is removed with its container."""
     name = {"Name": mount.source} if mount.source else {}
     options = ["ro" if mount.read_only else "rw"]
@@ -273,7 +285,8 @@ def _volume(mount: Mount) -> dict[str, Any]:
     return {**name, "Dest": mount.target, "Options": options}
 
 
-def _limits(limits: Resources, options: ContainerOptions) -> dict[str, Any]:
+def _translate_limits(limits: Resources, options: ContainerOptions) -> dict[str, Any]:
+    """Return the CPU, memory and PID limits in the engine's format, leaving out those that are not set."""
     cpu_quota = {"period": CPU_PERIOD_US, "quota": round(limits.cpus * CPU_PERIOD_US)} if limits.cpus else {}
     # The limit covers memory plus swap. Allow as much swap as memory, like Docker and the Podman CLI.
     memory = {"limit": limits.memory_bytes, "swap": 2 * limits.memory_bytes}

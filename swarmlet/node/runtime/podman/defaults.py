@@ -20,20 +20,20 @@ from swarmlet.node.runtime.cgroups import kernel_controllers
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 
 OMITTED_BY_PODMAN = ("AUDIT_WRITE", "MKNOD", "SYS_CHROOT")
-"""The default capabilities that some releases of Podman lack."""
+"""The capabilities that Docker grants by default and that some releases of Podman do not."""
 DEFAULT_PIDS_LIMIT = 8_192
 """A quarter of the smallest usual `kernel.pid_max`."""
 OPEN_FILES_SOFT = 65_536
-"""What Elasticsearch and MongoDB demand."""
+"""The soft limit on open files. Elasticsearch and MongoDB demand this many."""
 OPEN_FILES_HARD = 524_288
-"""What systemd lets a service raise the soft limit to."""
+"""The hard limit on open files, the same as systemd gives its services."""
 
-# Bounds of the tenth of its memory that the host keeps from any one container.
+# The default memory limit of a container leaves a tenth of the host's memory free, within these bounds.
 HOST_RESERVE_BYTES_MIN = 256 << 20
 HOST_RESERVE_BYTES_MAX = 2 << 30
 
 SHM_BYTES = 64 << 20
-"""As in Docker. Podman's default is a little smaller."""
+"""The size of /dev/shm, as in Docker. Podman's default is a little smaller."""
 PID_MAX = Path("/proc/sys/kernel/pid_max")
 
 log = structlog.get_logger()
@@ -57,12 +57,12 @@ class DefaultLimits(Struct, frozen=True):
         reserve_bytes = max(host_memory_bytes // 10, HOST_RESERVE_BYTES_MIN)
         reserve_bytes = min(reserve_bytes, HOST_RESERVE_BYTES_MAX, host_memory_bytes // 2)
         return cls(
-            host_memory_bytes - reserve_bytes if "memory" in controllers else 0,
-            DEFAULT_PIDS_LIMIT if "pids" in controllers else 0,
-            (
+            memory_bytes=host_memory_bytes - reserve_bytes if "memory" in controllers else 0,
+            pids=DEFAULT_PIDS_LIMIT if "pids" in controllers else 0,
+            ulimits=(
                 Ulimit(name="nofile", soft=min(OPEN_FILES_SOFT, files_max), hard=min(OPEN_FILES_HARD, files_max)),
-                # If any other ulimit is set, Podman 4.3 ignores its configured ones and requests more than it is
-                # allowed.
+                # `nproc` must be set as well: once any ulimit is given, Podman 4.3 ignores its configured limits and
+                # requests more processes than it is allowed.
                 Ulimit(name="nproc", soft=processes_max, hard=processes_max),
             ),
         )
@@ -83,16 +83,18 @@ def apply_container_defaults(template: TaskTemplate, defaults: DefaultLimits) ->
     if Namespace.IPC not in options.host_namespaces:
         options = options.model_copy(update={"shm_size_bytes": options.shm_size_bytes or SHM_BYTES})
 
+    # Adjust the default capabilities, except those that the service adds or drops explicitly.
     named_capabilities = {*template.cap_add, *template.cap_drop}
-    added = template.cap_add
-    dropped = template.cap_drop
+    cap_add = template.cap_add
+    cap_drop = template.cap_drop
     if not options.privileged and "ALL" not in named_capabilities:
         if NET_RAW not in named_capabilities:
-            dropped += (NET_RAW,)
-        # Podman would let any user use an added capability, which Docker reserves for root.
+            cap_drop += (NET_RAW,)
+        # Add Docker's extra capabilities only for root. Podman would let any user use an added capability, whereas
+        # Docker reserves them for root.
         if template.user.partition(":")[0] in ("root", "0"):
-            added += tuple(capability for capability in OMITTED_BY_PODMAN if capability not in named_capabilities)
-    return template.model_copy(update={"options": options, "limits": limits, "cap_add": added, "cap_drop": dropped})
+            cap_add += tuple(capability for capability in OMITTED_BY_PODMAN if capability not in named_capabilities)
+    return template.model_copy(update={"options": options, "limits": limits, "cap_add": cap_add, "cap_drop": cap_drop})
 
 
 def list_unwanted_variables(template: TaskTemplate, image_environment: Collection[str]) -> list[str]:
@@ -117,18 +119,20 @@ class EngineHost(Struct, frozen=True):
         is_rootless = False
         controllers = kernel_controllers()
         if os.geteuid() != 0 and (info := await engine.info()).is_rootless:
-            is_delegated = (info.cgroups, info.manager) == ("v2", "systemd")
+            # Rootless Podman can enforce limits only with cgroup v2 controllers that systemd has delegated to its user.
+            has_delegated_cgroups = (info.cgroups, info.manager) == ("v2", "systemd")
             is_rootless = True
-            controllers = list(info.controllers if is_delegated else ())
+            controllers = list(info.controllers if has_delegated_cgroups else ())
         if missing := sorted({"memory", "pids"} - set(controllers)):
             log.warning("podman.default_limits_missing", controllers=missing, hint="see docs/guides/hardening.md")
 
         memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        _soft_limit, open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         return cls(is_rootless, DefaultLimits.for_host(memory_bytes, controllers, open_files_max, _processes_max()))
 
 
 def _processes_max() -> int:
     """Return the highest usable nproc limit. Podman lowers its own to `kernel.pid_max` or 2 ** 20."""
-    limits = resource.getrlimit(resource.RLIMIT_NPROC)[1], int(PID_MAX.read_text()), 1 << 20
+    _soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NPROC)
+    limits = hard_limit, int(PID_MAX.read_text()), 1 << 20
     return min(limit for limit in limits if limit != resource.RLIM_INFINITY)

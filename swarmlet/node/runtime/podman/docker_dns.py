@@ -22,9 +22,9 @@ from swarmlet.node.runtime.podman.state_cache import ContainerObservation
 from swarmlet.node.runtime.processes import is_container_process
 
 CLONE_NEWNET = 0x40000000
-"""linux/sched.h"""
+"""The flag of setns(2) for a network namespace, from linux/sched.h."""
 ROUTE_LOCALNET = Path("/proc/sys/net/ipv4/conf/all/route_localnet")
-"""Applies to the calling thread's network namespace."""
+"""The sysctl that lets packets with loopback addresses be routed, in the calling thread's network namespace."""
 RULES = """\
 add table ip swarmlet_names
 delete table ip swarmlet_names
@@ -43,6 +43,7 @@ table ip swarmlet_names {{
   }}
 }}
 """
+"""Rules that send DNS queries for 127.0.0.11 to the node's DNS server, and drop outside packets for loopback."""
 
 log = structlog.get_logger()
 
@@ -53,7 +54,7 @@ class DockerDnsRedirect:
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "docker-names")
         """A dedicated thread, because it enters containers' network namespaces."""
-        self._problem = ""
+        self._last_logged_problem = ""
         """The last problem logged, to avoid repeating it."""
 
     def on_container_started(self, observation: ContainerObservation) -> None:
@@ -66,6 +67,7 @@ class DockerDnsRedirect:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def _install_rules(self, observation: ContainerObservation) -> None:
+        """Install the redirect in one container. Blocks; runs in the dedicated thread."""
         try:
             with container_network_namespace(observation):
                 Nftables().run(RULES.format(name_server=observation.name_server))
@@ -73,9 +75,9 @@ class DockerDnsRedirect:
         except FileNotFoundError:
             return  # the container has exited
         except (OSError, NftablesError) as error:
-            if str(error) != self._problem:
+            if str(error) != self._last_logged_problem:
                 log.warning("podman.embedded_dns_unavailable", problem=str(error))
-            self._problem = str(error)
+            self._last_logged_problem = str(error)
 
 
 @contextmanager
@@ -88,6 +90,7 @@ def container_network_namespace(observation: ContainerObservation) -> Iterator[N
         Path("/proc/thread-self/ns/net").open() as own_namespace,
         Path(f"/proc/{observation.pid}/ns/net").open() as container_namespace,
     ):
+        # The container may have exited and its pid been reused. Check this only after opening the namespace.
         if not is_container_process(observation.id, observation.pid):
             raise FileNotFoundError
         enter_network_namespace(container_namespace.fileno())

@@ -51,10 +51,12 @@ from swarmlet.node.runtime.podman.responses import (
 )
 from swarmlet.node.runtime.podman.streams import EngineStreams
 
-PROBE_TIMEOUT_S = 5.0
+ENVIRONMENT_PROBE_TIMEOUT_S = 5.0
 CALL_TIMEOUT_S = 60.0
 """Starting a container on a busy disk takes seconds, not a minute."""
 PING_TIMEOUT_S = 10.0
+_UCRED = struct.Struct("3i")
+"""The pid, uid and gid of a Unix socket's peer (`struct ucred` in unix(7))."""
 
 T = TypeVar("T")
 
@@ -73,7 +75,7 @@ class PodmanEngine:
         `state_dir` holds the containers' seccomp profile. Without it they get the engine's.
         """
         self._state_dir = state_dir
-        self._overrides: SpecOverrides | None = None
+        self._spec_overrides: SpecOverrides | None = None
         self._overrides_lock = asyncio.Lock()
         self.socket_path = socket_path_of(socket_url)
         self.streams = EngineStreams(self.socket_path)
@@ -88,9 +90,9 @@ class PodmanEngine:
         """End the streams at once, and wait for running operations until their deadlines."""
         await asyncio.gather(self._pool.close(), self.streams.close())
 
-    def silent_s(self, container: str) -> float:
+    def unresponsive_s(self, container: str) -> float:
         """Return for how long Podman has been slow to respond about a container, or 0."""
-        return self._pool.silent_s(container)
+        return self._pool.unresponsive_s(container)
 
     # The service
 
@@ -111,7 +113,7 @@ class PodmanEngine:
             with socket.socket(socket.AF_UNIX) as probe:
                 probe.settimeout(CALL_TIMEOUT_S)
                 probe.connect(self.socket_path)
-                pid, _, _ = struct.unpack("3i", probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+                pid, _uid, _gid = _UCRED.unpack(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
             return pid > 0 and Path(f"/proc/{pid}/ns/pid").samefile("/proc/self/ns/pid")
         except OSError:
             return False
@@ -120,13 +122,14 @@ class PodmanEngine:
         """Return the variables of Podman's service, or none if they cannot be read. Blocks."""
         try:
             with socket.socket(socket.AF_UNIX) as probe:
-                probe.settimeout(PROBE_TIMEOUT_S)
+                probe.settimeout(ENVIRONMENT_PROBE_TIMEOUT_S)
                 # Under socket activation the peer is systemd, so ask the kernel which process writes the response.
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
                 probe.connect(self.socket_path)
                 probe.sendall(b"GET /_ping HTTP/1.0\r\n\r\n")
-                _, [(_, _, credentials)], _, _ = probe.recvmsg(1024, socket.CMSG_SPACE(12))
-            pid, _uid, _gid = struct.unpack("3i", credentials)
+                _data, control_messages, _flags, _address = probe.recvmsg(1024, socket.CMSG_SPACE(_UCRED.size))
+                [(_level, _type, credentials)] = control_messages
+            pid, _uid, _gid = _UCRED.unpack(credentials)
             variables = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes())
         except (OSError, ValueError):
             return {}
@@ -136,30 +139,32 @@ class PodmanEngine:
 
     async def list_containers(self, labels: Sequence[str], id_prefix: str = "") -> list[ContainerSummary]:
         """List the containers, running or not, that have all these `key=value` labels."""
-        # A list, because podman-py cannot repeat a key in a dictionary of filters.
+        # The filters are passed as a list, because podman-py's dictionary form cannot repeat the key `label`.
         filters = [f"label={label}" for label in labels]
         if id_prefix:
             filters.append(f"id=^{id_prefix}")
         return await self._read(
             "list containers",
-            lambda client: _rows(ContainerSummary, client.containers.list(all=True, sparse=True, filters=filters)),
+            lambda client: _validate_rows(
+                ContainerSummary, client.containers.list(all=True, sparse=True, filters=filters)
+            ),
         )
 
     async def inspect_container(self, container: str) -> ContainerInspection:
         """Return a container's configuration and state."""
         return await self._read(
             "inspect a container",
-            lambda client: validate_response(ContainerInspection, _handle(client, container).inspect()),
+            lambda client: validate_response(ContainerInspection, _container_handle(client, container).inspect()),
             container,
         )
 
     async def create_container(self, spec: Mapping[str, Any]) -> ContainerId:
         """Create a container from a libpod SpecGenerator, and return its id."""
         async with self._overrides_lock:
-            self._overrides = self._overrides or await self._detect_overrides()
-        spec = self._overrides.apply(spec)
-        # `containers.create` silently drops `entrypoint=[]` and mount options such as `noexec`, rejects fields
-        # such as `base_hosts_file`, and inspects the new container.
+            self._spec_overrides = self._spec_overrides or await self._detect_overrides()
+        spec = self._spec_overrides.apply(spec)
+        # The raw API is used because podman-py's `containers.create` silently drops `entrypoint=[]` and mount options
+        # such as `noexec`, rejects fields such as `base_hosts_file`, and needlessly inspects the new container.
         created = await self._write(
             "create a container",
             lambda client: parse_response(CreatedObjectId, _post(client, "/containers/create", spec).content),
@@ -167,11 +172,14 @@ class PodmanEngine:
         return ContainerId(created.id)
 
     async def _detect_overrides(self) -> SpecOverrides:
+        """Choose the seccomp and AppArmor profiles that every container on this host gets."""
         try:
             seccomp = await asyncio.to_thread(write_seccomp_profile, self._state_dir) if self._state_dir else ""
             needs_profile = await asyncio.to_thread(needs_task_profile)
         except OSError as error:
             raise HostResourcesExhausted(f"the containers' security profiles can't be prepared: {error}") from None
+        # Under crun, Podman's default AppArmor profile blocks signals within a container. Use swarmlet's profile if it
+        # is installed. Without it, refuse to create containers that would be broken.
         if needs_profile and await asyncio.to_thread(strict_paths.exists, TASK_PROFILE):
             return SpecOverrides(seccomp, TASK_PROFILE.name)
         if needs_profile and Path((await self.info()).oci_runtime).name == "crun":
@@ -179,22 +187,26 @@ class PodmanEngine:
         return SpecOverrides(seccomp)
 
     async def init_container(self, container: str) -> None:
-        """Set up a container and its network, without starting its program. Repeating it is no error."""
-        await self._write("initialise a container", lambda client: _handle(client, container).init(), container)
+        """Set up a container and its network, without starting its program. Repeating this is not an error."""
+        await self._write(
+            "initialise a container", lambda client: _container_handle(client, container).init(), container
+        )
 
     async def start_container(self, container: str) -> None:
-        """Start a container. One that is already running is no error."""
-        await self._write("start a container", lambda client: _handle(client, container).start(), container)
+        """Start a container. Starting a running container is not an error."""
+        await self._write("start a container", lambda client: _container_handle(client, container).start(), container)
 
     async def kill_container(self, container: str, signal_number: int) -> None:
         """Send a signal to a container's main process."""
         await self._write(
-            "signal a container", lambda client: _handle(client, container).kill(int(signal_number)), container
+            "signal a container",
+            lambda client: _container_handle(client, container).kill(int(signal_number)),
+            container,
         )
 
     async def remove_container(self, container: str, *, with_dependents: bool = False) -> None:
         """Kill a container without a grace period, and remove it with its anonymous volumes."""
-        # `containers.remove` has neither `timeout` nor `depend`.
+        # The raw API is used because podman-py's `containers.remove` has neither `timeout` nor `depend`.
         params = {"force": True, "timeout": 0, "volumes": True, "depend": with_dependents}
         await self._write(
             "remove a container",
@@ -204,21 +216,23 @@ class PodmanEngine:
 
     async def resize_container(self, container: str, rows: int, columns: int) -> None:
         """Resize a container's terminal, also before its program has started."""
-        # `Container.resize` lacks `running`, without which Podman refuses a container that is only initialised.
+        # podman-py's `Container.resize` lacks the parameter `running=False`, without which Podman refuses to resize a
+        # container that is only initialised.
         await self._resize(f"/containers/{container}/resize", rows, columns, container)
 
     async def is_directory(self, container: str, path: str) -> bool:
         """Return whether the container exists and has a directory at `path`."""
 
         def request(client: PodmanClient) -> bool:
-            # `Container.get_archive` would also download the directory.
+            # Send a HEAD request, because podman-py's `Container.get_archive` would also download the directory.
             response = client.api.head(f"/containers/{container}/archive", params={"path": path})
             if response.status_code != 404:
                 response.raise_for_status()
             stat = response.headers.get("x-docker-container-path-stat")
             return stat is not None and bool(json.loads(base64.urlsafe_b64decode(stat)).get("isDir"))
 
-        return await self._write("look up a path", request)  # Podman mounts the container for this
+        # This counts as a write, because Podman mounts the container's file system to answer it.
+        return await self._write("look up a path", request)
 
     # Commands in containers. podman-py offers only `exec_run`, which hides the id and blocks until the command ends.
 
@@ -254,17 +268,17 @@ class PodmanEngine:
     async def list_pods(self, labels: Sequence[str]) -> list[Pod]:
         """List the pods that have all these `key=value` labels."""
         filters = [f"label={label}" for label in labels]
-        return await self._read("list pods", lambda client: _rows(Pod, client.pods.list(filters=filters)))
+        return await self._read("list pods", lambda client: _validate_rows(Pod, client.pods.list(filters=filters)))
 
     async def inspect_pod(self, pod: str) -> Pod:
         """Return a pod's details."""
         return await self._read("inspect a pod", lambda client: validate_response(Pod, client.pods.get(pod).attrs))
 
     async def create_pod(self, spec: Mapping[str, Any]) -> None:
-        """Create a pod from a libpod PodSpecGenerator. A pod that already has its name is no error."""
+        """Create a pod from a libpod PodSpecGenerator. An existing pod with that name is not an error."""
 
         def request(client: PodmanClient) -> None:
-            # `pods.create` would also inspect the new pod.
+            # The raw API is used because podman-py's `pods.create` would also inspect the new pod.
             response = client.api.post("/pods/create", data=json.dumps(spec))
             if response.status_code != 409:
                 response.raise_for_status()
@@ -287,7 +301,7 @@ class PodmanEngine:
 
     async def list_images(self) -> list[Image]:
         """List the local images."""
-        return await self._read("list images", lambda client: _rows(Image, client.images.list()))
+        return await self._read("list images", lambda client: _validate_rows(Image, client.images.list()))
 
     async def inspect_image(self, image: str) -> ImageDetails:
         """Return a local image's details."""
@@ -317,7 +331,8 @@ class PodmanEngine:
         await self._write("remove an image", lambda client: client.api.delete(path).raise_for_status())
 
     async def _rename_image(self, verb: str, image_id: str, name: str) -> None:
-        # podman-py has no untag.
+        """Add or remove one of an image's names. `verb` is "tag" or "untag"."""
+        # The raw API is used because podman-py has no untag.
         repository, _, tag = name.rpartition(":")
         path = f"/images/{image_id}/{verb}"
         params = {"repo": repository, "tag": tag}
@@ -331,7 +346,7 @@ class PodmanEngine:
 
     async def list_networks(self) -> list[ListedNetwork]:
         """List Podman's networks."""
-        return await self._read("list networks", lambda client: _rows(ListedNetwork, client.networks.list()))
+        return await self._read("list networks", lambda client: _validate_rows(ListedNetwork, client.networks.list()))
 
     async def inspect_network(self, network: str) -> ListedNetwork:
         """Return a network's subnets and gateways."""
@@ -341,7 +356,7 @@ class PodmanEngine:
 
     async def create_bridge_network(self, network: str, interface: str, subnet: str) -> None:
         """Create a bridge network without Podman's DNS. Podman chooses the subnet if it is empty."""
-        # `networks.create` lacks `network_interface`.
+        # The raw API is used because podman-py's `networks.create` cannot set `network_interface`.
         spec = {
             "name": network,
             "driver": "bridge",
@@ -357,7 +372,7 @@ class PodmanEngine:
         """Return the volume with exactly this name, if there is one."""
 
         def request(client: PodmanClient) -> EngineVolume | None:
-            # Inspecting would also accept the start of another volume's name.
+            # Check existence first, because an inspection would also match a volume whose name only begins like this.
             path = f"/volumes/{quote(volume, safe='')}"
             response = _get_if_found(client, f"{path}/exists") and _get_if_found(client, f"{path}/json")
             return None if response is None else parse_response(EngineVolume, response.content)
@@ -368,7 +383,7 @@ class PodmanEngine:
         """List the volumes that have a `key=value` label."""
         filters = [f"label={label}"]
         return await self._read(
-            "list volumes", lambda client: _rows(EngineVolume, client.volumes.list(filters=filters))
+            "list volumes", lambda client: _validate_rows(EngineVolume, client.volumes.list(filters=filters))
         )
 
     async def create_volume(self, volume: str, driver_options: Mapping[str, str], labels: Mapping[str, str]) -> None:
@@ -400,13 +415,14 @@ class PodmanEngine:
         return await self._pool.run(RequestConcurrencyClass.WRITE, action, request, CALL_TIMEOUT_S, container)
 
 
-def _handle(client: PodmanClient, container: str) -> Container:
+def _container_handle(client: PodmanClient, container: str) -> Container:
+    """Return podman-py's object for a container, without the inspection that `containers.get` would make."""
     return client.containers.prepare_model({"Id": container})
 
 
-def _rows(shape: type[ResponseT], resources: Iterable[PodmanResource]) -> list[ResponseT]:
+def _validate_rows(model: type[ResponseT], resources: Iterable[PodmanResource]) -> list[ResponseT]:
     """Validate every row. An unreadable row fails the whole list, so that it is not mistaken for absent."""
-    return [validate_response(shape, resource.attrs) for resource in resources]
+    return [validate_response(model, resource.attrs) for resource in resources]
 
 
 def _post(client: PodmanClient, path: str, body: Mapping[str, Any]) -> APIResponse:

@@ -50,7 +50,7 @@ def query_podman(socket_url: str, request: Callable[["PodmanClient"], T]) -> T:
             return request(client)
     except Exception as error:  # podman-py raises a bare `Exception` for JSON of an unexpected form
         cause = socket_error_of(error) if isinstance(error, APIError) else error
-        if isinstance(cause, TimeoutError | BlockingIOError):  # the latter: the socket's backlog is full
+        if isinstance(cause, TimeoutError | BlockingIOError):  # BlockingIOError means a full listen backlog
             raise PodmanSlow(socket_url) from error
         reason = getattr(cause, "strerror", None) or str(cause) or type(cause).__name__
         raise RuntimeUnavailable("podman", f"{socket_url}: {reason}") from error
@@ -67,7 +67,7 @@ def podman_version(socket_url: str) -> str:
 
 def is_tested_version(version: str) -> bool:
     """Return whether swarmlet was tested with this Podman version."""
-    return version.startswith(tuple(f"{tried}." for tried in TESTED_VERSIONS))
+    return version.startswith(tuple(f"{tested_version}." for tested_version in TESTED_VERSIONS))
 
 
 def describe_podman_version(version: str) -> str:

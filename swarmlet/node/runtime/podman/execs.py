@@ -46,10 +46,10 @@ UNIXPACKET_NOISE = re.compile(r"^Error: read unixpacket .*\n?", re.MULTILINE)
 FROZEN = re.compile(r"in a paused container|container \S+ is paused")
 """The errors of runc and crun for a command that they did not start."""
 FROZEN_RETRY_S = 0.1
-SWEEP_AFTER_S = (0.05, 0.2, 1.0)
+CLEANUP_DELAYS_S = (0.05, 0.2, 1.0)
 """Delays between cleanup attempts; conmon starts sleeping shortly after the result is known."""
 SESSIONS_WAITING_MAX = 1_000
-"""Further sessions are left to the engine's five-minute cleanup."""
+"""The limit on sessions that await cleanup. Further sessions are left to the engine's five-minute cleanup."""
 
 
 class ExecRunner:
@@ -57,7 +57,7 @@ class ExecRunner:
 
     def __init__(self, engine: PodmanEngine) -> None:
         self._engine = engine
-        self._monitors = _ConmonReaper()
+        self._conmon_reaper = _ConmonReaper()
 
     async def run(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
         """Run a command in a container and return its exit code and output.
@@ -75,6 +75,7 @@ class ExecRunner:
             await asyncio.sleep(FROZEN_RETRY_S)
 
     async def _run_once(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
+        # The tag in the command's environment identifies its processes if they have to be killed.
         tag = secrets.token_hex(8)
         payload = {
             "AttachStdout": True,
@@ -84,38 +85,39 @@ class ExecRunner:
         }
         try:
             session = await self._engine.create_exec(container_id, payload)
-            return await self._run(container_id, session, tag, argv, timeout_s)
+            return await self._run_session(container_id, session, tag, argv, timeout_s)
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
             raise NoSuchContainer(container_id) if refused.status == 404 else refused from None
 
     def schedule_cleanup(self, session: str) -> None:
         """Schedule cleanup of a finished exec session that was started elsewhere."""
-        self._monitors.schedule_cleanup(session)
+        self._conmon_reaper.schedule_cleanup(session)
 
     async def close(self) -> None:
         """Clean up the remaining finished sessions."""
-        await self._monitors.close()
+        await self._conmon_reaper.close()
 
-    async def _run(
-        self, container_id: ContainerId, session: str, name: str, argv: tuple[str, ...], timeout_s: float
+    async def _run_session(
+        self, container_id: ContainerId, session: str, tag: str, argv: tuple[str, ...], timeout_s: float
     ) -> ExecResult:
-        is_over = False
+        """Start an exec session and collect its result. Kill its processes after a timeout or cancellation."""
+        has_finished = False
         try:
             async with asyncio.timeout(timeout_s):
-                output = await self._output(session)
-            exit_code = await self._exit_code(container_id, session)
-            is_over = True
+                output = await self._read_output(session)
+            exit_code = await self._read_exit_code(container_id, session)
+            has_finished = True
         except TimeoutError:
-            await self._exit_code(container_id, session)
+            # This raises if the engine hangs or the container is gone, in which case the command is not at fault.
+            await self._read_exit_code(container_id, session)
             raise ExecTimedOut(argv, timeout_s) from None
         finally:
-            if not is_over:  # timed out or cancelled
-                await asyncio.to_thread(
-                    kill_tagged_processes, name, lambda pid: is_container_process(container_id, pid)
-                )
-            self._monitors.schedule_cleanup(session)
+            if not has_finished:  # timed out or cancelled
+                await asyncio.to_thread(kill_tagged_processes, tag, lambda pid: is_container_process(container_id, pid))
+            self._conmon_reaper.schedule_cleanup(session)
 
+        # Separate failures of the engine from failures of the command.
         output = UNIXPACKET_NOISE.sub("", output)
         if exit_code < 0:
             raise RuntimeUnavailable(RUNTIME_NAME, f"it lost track of {argv[0]}, so the exit status is unknown")
@@ -125,37 +127,40 @@ class ExecRunner:
             raise ContainerFailed(f"{argv[0]} can't be run: {reason}")
         return ExecResult(exit_code, reason or output)
 
-    async def _output(self, session: str) -> str:
+    async def _read_output(self, session: str) -> str:
+        """Start an exec session and read its output to the end, keeping at most `EXEC_OUTPUT_BYTES_MAX`."""
         output = bytearray()
         async with self._engine.streams.start_exec(session) as reader:
             async for _, content in read_output_frames(reader):
                 output += content[: EXEC_OUTPUT_BYTES_MAX - len(output)]
         return output.decode(errors="replace")
 
-    async def _exit_code(self, container_id: ContainerId, session: str) -> int:
+    async def _read_exit_code(self, container_id: ContainerId, session: str) -> int:
         """Return a command's exit code. Raises `RuntimeUnavailable` if the engine hangs."""
-        ended = await self._engine.inspect_exec(session, timeout_s=INSPECT_TIMEOUT_S)
-        if ended is None:  # sessions are removed with their container
+        inspection = await self._engine.inspect_exec(session, timeout_s=INSPECT_TIMEOUT_S)
+        if inspection is None:  # sessions are removed with their container
             raise NoSuchContainer(container_id)
-        return ended.exit_code
+        return inspection.exit_code
 
 
 def _parse_engine_error(output: str) -> str:
     """Extract WHY from output of the form `Error: runc: … container process: WHY: OCI …`."""
     line = output.partition("\n")[0]
-    message, is_engines, _ = line.partition(": OCI ")
-    return message.removeprefix("Error: ").rpartition("container process: ")[2] if is_engines else ""
+    message, is_engine_error, _ = line.partition(": OCI ")
+    return message.removeprefix("Error: ").rpartition("container process: ")[2] if is_engine_error else ""
 
 
 class _ConmonReaper:
+    """Ends the conmon (container monitor) processes that Podman keeps for five minutes after each exec session."""
+
     def __init__(self) -> None:
-        self._waiting: dict[str, int] = {}
+        self._attempts_by_session: dict[str, int] = {}
         """Failed cleanup attempts by session."""
         self._sweeper: asyncio.Task[None] | None = None
 
     def schedule_cleanup(self, session: str) -> None:
-        if len(self._waiting) < SESSIONS_WAITING_MAX:
-            self._waiting[session] = 0
+        if len(self._attempts_by_session) < SESSIONS_WAITING_MAX:
+            self._attempts_by_session[session] = 0
         if self._sweeper is None or self._sweeper.done():
             self._sweeper = asyncio.create_task(self._sweep())
 
@@ -164,38 +169,39 @@ class _ConmonReaper:
         if self._sweeper is not None:
             self._sweeper.cancel()
             await asyncio.gather(self._sweeper, return_exceptions=True)
-        if self._waiting:
-            await asyncio.to_thread(_end_monitors, frozenset(self._waiting))
+        if self._attempts_by_session:
+            await asyncio.to_thread(_wake_conmon_processes, frozenset(self._attempts_by_session))
 
     async def _sweep(self) -> None:
         """Clean up all waiting sessions in one process scan, backing off for those not found."""
-        while self._waiting:
-            await asyncio.sleep(SWEEP_AFTER_S[min(self._waiting.values())])
-            sessions = frozenset(self._waiting)
-            woken_sessions = await asyncio.to_thread(_end_monitors, sessions)
+        while self._attempts_by_session:
+            await asyncio.sleep(CLEANUP_DELAYS_S[min(self._attempts_by_session.values())])
+            sessions = frozenset(self._attempts_by_session)
+            woken_sessions = await asyncio.to_thread(_wake_conmon_processes, sessions)
             for session in sessions:
-                tries = self._waiting.pop(session) + 1
-                if session not in woken_sessions and tries < len(SWEEP_AFTER_S):
-                    self._waiting[session] = tries
+                attempts = self._attempts_by_session.pop(session) + 1
+                if session not in woken_sessions and attempts < len(CLEANUP_DELAYS_S):
+                    self._attempts_by_session[session] = attempts
 
 
-def _end_monitors(sessions: frozenset[str]) -> set[str]:
+def _wake_conmon_processes(sessions: frozenset[str]) -> set[str]:
     """Wake the sleeping conmon processes of these sessions, and return the sessions that had one."""
-    parent_by_monitor = {process.pid: process.parent for process in iter_processes() if process.name == "conmon"}
+    parent_by_conmon = {process.pid: process.parent for process in iter_processes() if process.name == "conmon"}
     woken_sessions = set()
-    for pid, parent in parent_by_monitor.items():
-        # The outer conmon exits with the inner one, so leave it alone.
-        if parent in parent_by_monitor and (session := _session_of(pid)) in sessions:
+    for pid, parent in parent_by_conmon.items():
+        # Each session has an outer conmon and an inner one, its child. The outer conmon exits with the inner one, so
+        # only the inner one is signalled.
+        if parent in parent_by_conmon and (session := _session_of(pid)) in sessions:
             woken_sessions.add(session)
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, signal.SIGTERM)
     return woken_sessions
 
 
-def _session_of(monitor: int) -> str:
+def _session_of(conmon_pid: int) -> str:
     """Return the exec session id from a conmon process's command line."""
     try:
-        arguments = Path(f"/proc/{monitor}/cmdline").read_text().split("\0")
+        arguments = Path(f"/proc/{conmon_pid}/cmdline").read_text().split("\0")
     except OSError:
         return ""
     return arguments[arguments.index("-u") + 1] if "-u" in arguments else ""

@@ -35,17 +35,17 @@ from swarmlet.node.runtime.podman.state_cache import ContainerObservation
 from swarmlet.node.runtime.podman.streams import log_lines
 
 EXEC_FAILURE_WINDOW_S = 3.0
-"""A longer run did execute its program, so its last log line is not from the OCI runtime."""
+"""A run that lasted longer than this did execute its program, so its last log line is not the OCI runtime's error."""
 EXEC_FAILURE_CHARS_MAX = 4096
-"""The search takes quadratic time, and the task controls its log."""
+"""Limit on the text searched for an exec error. The search takes quadratic time, and the task controls its log."""
 LOG_READ_TIMEOUT_S = 5.0
-RUNC_FAILED = 1
-KILLED = 137
+RUNC_FAILURE_EXIT_CODE = 1
+SIGKILL_EXIT_CODE = 137
 CANT_BE_EXECUTED = 126
 NOT_FOUND = 127
 
 _EXEC_FAILED = re.compile(r"exec:? [\"'`]?(?P<program>[^\"'`:]+)[\"'`]?: (?P<why>.+)", re.IGNORECASE)
-_REASONS = (
+_EXEC_FAILURE_REASONS = (
     (
         "exec format error",
         CANT_BE_EXECUTED,
@@ -56,6 +56,7 @@ _REASONS = (
     ("no such file or directory", NOT_FOUND, "does not exist in its image, or names an interpreter that does not"),
     ("not found", NOT_FOUND, "does not exist in its image"),
 )
+"""For each error text of the OCI runtime: the text, the shell's exit code for it, and an explanation for users."""
 
 
 def parse_exec_failure(message: str) -> tuple[int, str] | None:
@@ -63,15 +64,17 @@ def parse_exec_failure(message: str) -> tuple[int, str] | None:
     failure = _EXEC_FAILED.search(message[:EXEC_FAILURE_CHARS_MAX])
     if failure is None:
         return None
-    for sign, exit_code, explanation in _REASONS:
-        if sign in failure["why"].lower():
-            return exit_code, f"{program_name(failure['program'].strip())} {explanation} ({sign})"
+    for error_text, exit_code, explanation in _EXEC_FAILURE_REASONS:
+        if error_text in failure["why"].lower():
+            return exit_code, f"{program_name(failure['program'].strip())} {explanation} ({error_text})"
     return None
 
 
 class _LiveRun(Struct, frozen=True):
+    """The start time and cgroup directories (by controller) of a running container."""
+
     started_at: float | None
-    groups: dict[str, Path]
+    cgroup_dirs: dict[str, Path]
 
 
 class ExitReasonTracker:
@@ -80,8 +83,8 @@ class ExitReasonTracker:
     def __init__(self, engine: PodmanEngine, cgroups: CgroupReader) -> None:
         self._engine = engine
         self._cgroups = cgroups
-        self._live: dict[ContainerId, _LiveRun] = {}
-        self._final: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges]]] = {}
+        self._live_runs: dict[ContainerId, _LiveRun] = {}
+        self._final_metrics: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges]]] = {}
         """Per exited container: its start time and final cgroup metrics."""
         self._kill_reasons: dict[ContainerId, str] = {}
         """Exit reasons recorded before the engine has reported the exit."""
@@ -91,16 +94,19 @@ class ExitReasonTracker:
     async def on_container_started(self, observation: ContainerObservation) -> None:
         """Locate the cgroups of a container that has just started."""
         self._kill_reasons.pop(observation.id, None)
-        if folders := await asyncio.to_thread(self._cgroups.find_directories, observation.pid, observation.id):
-            self._live[observation.id] = _LiveRun(observation.started_at, folders)
+        if cgroup_dirs := await asyncio.to_thread(self._cgroups.find_directories, observation.pid, observation.id):
+            self._live_runs[observation.id] = _LiveRun(observation.started_at, cgroup_dirs)
 
     def on_process_exited(self, container_id: ContainerId) -> None:
         """Start reading a container's final cgroup metrics. Call this as soon as its main process exits."""
-        if container_id not in self._live:
+        if container_id not in self._live_runs:
             return
         loop = asyncio.get_running_loop()
-        run = self._live.pop(container_id)
-        self._final[container_id] = run.started_at, loop.run_in_executor(None, read_exit_gauges, run.groups)
+        run = self._live_runs.pop(container_id)
+        self._final_metrics[container_id] = (
+            run.started_at,
+            loop.run_in_executor(None, read_exit_gauges, run.cgroup_dirs),
+        )
 
     async def read_diagnostics(self, observation: ContainerObservation | None) -> RunDiagnostics:
         """Return diagnostic data for a container's current or last run."""
@@ -115,12 +121,15 @@ class ExitReasonTracker:
             paths=dict(observation.paths),
         )
 
-        if observation.running and observation.id in self._live:
-            gauges = await asyncio.to_thread(read_container_gauges, self._live[observation.id].groups, observation.pid)
+        if observation.running and observation.id in self._live_runs:
+            gauges = await asyncio.to_thread(
+                read_container_gauges, self._live_runs[observation.id].cgroup_dirs, observation.pid
+            )
             return replace(diagnostics, gauges=gauges, pid=observation.pid)
-        if observation.id in self._final and self._final[observation.id][0] == observation.started_at:
-            _, final_gauges = self._final[observation.id]
-            return replace(diagnostics, gauges=await asyncio.shield(final_gauges))
+        if observation.id in self._final_metrics:
+            run_started_at, final_gauges = self._final_metrics[observation.id]
+            if run_started_at == observation.started_at:
+                return replace(diagnostics, gauges=await asyncio.shield(final_gauges))
         return diagnostics
 
     def record_kill_reason(self, container_id: ContainerId, reason: str) -> None:
@@ -136,35 +145,40 @@ class ExitReasonTracker:
         return container_id in self._stop_signals
 
     def record_start_request(self, container_id: ContainerId) -> None:
-        """Forget how the previous run was stopped. A very short run is never observed running."""
+        """Forget how the previous run was stopped.
+
+        This happens when a start is requested, because a very short run is never observed running.
+        """
         self._stop_signals.pop(container_id, None)
 
     def forget(self, container_id: ContainerId) -> None:
         """Drop all data on a removed container."""
-        self._live.pop(container_id, None)
-        self._final.pop(container_id, None)
+        self._live_runs.pop(container_id, None)
+        self._final_metrics.pop(container_id, None)
         self._kill_reasons.pop(container_id, None)
         self._stop_signals.pop(container_id, None)
 
     async def add_exit_reason(
-        self, observation: ContainerObservation, before: ContainerObservation | None
+        self, observation: ContainerObservation, previous: ContainerObservation | None
     ) -> ContainerObservation:
         """Return the observation with its exit reason filled in, if one is known."""
         if observation.state is not ContainerState.EXITED or observation.exit_code == 0:
             return observation
-        if before is not None and before.exit_reason and before.started_at == observation.started_at:
-            return replace(observation, exit_code=before.exit_code, exit_reason=before.exit_reason)
+        # Reuse the reason that an earlier observation of the same run has found.
+        if previous is not None and previous.exit_reason and previous.started_at == observation.started_at:
+            return replace(observation, exit_code=previous.exit_code, exit_reason=previous.exit_reason)
 
         kill_reason = self._kill_reasons.pop(observation.id, "")
         gauges = (await self.read_diagnostics(observation)).gauges
         if reason := describe_oom_kill(gauges) or kill_reason:
             return replace(observation, exit_reason=reason)
-        if not gauges.memory_events and await self._is_oom_kill_logged(observation, before):
+        # Without memory events the cgroup was removed before it could be read, but systemd may have logged the kill.
+        if not gauges.memory_events and await self._is_oom_kill_logged(observation, previous):
             return replace(observation, exit_reason=OUT_OF_MEMORY)
 
         # A run that ends at once with runc's own exit code may never have reached its program.
-        lasted_s = (observation.finished_at or 0.0) - (observation.started_at or 0.0)
-        if observation.exit_code != RUNC_FAILED or lasted_s > EXEC_FAILURE_WINDOW_S:
+        run_duration_s = (observation.finished_at or 0.0) - (observation.started_at or 0.0)
+        if observation.exit_code != RUNC_FAILURE_EXIT_CODE or run_duration_s > EXEC_FAILURE_WINDOW_S:
             return observation
         failure = parse_exec_failure(await self._last_log_line(observation.id))
         if not failure:
@@ -172,11 +186,15 @@ class ExitReasonTracker:
         exit_code, exit_reason = failure
         return replace(observation, exit_code=exit_code, exit_reason=exit_reason)
 
-    async def _is_oom_kill_logged(self, observation: ContainerObservation, before: ContainerObservation | None) -> bool:
+    async def _is_oom_kill_logged(
+        self, observation: ContainerObservation, previous: ContainerObservation | None
+    ) -> bool:
         """Search the journal, once per run, for the cause of a SIGKILL that nothing else explains."""
-        is_repeated = before is not None and not before.running and before.started_at == observation.started_at
+        was_already_searched = (
+            previous is not None and not previous.running and previous.started_at == observation.started_at
+        )
         is_explained = observation.exit_reason or self._stop_signals.get(observation.id) == signal.SIGKILL
-        if observation.exit_code != KILLED or is_repeated or is_explained:
+        if observation.exit_code != SIGKILL_EXIT_CODE or was_already_searched or is_explained:
             return False
         return await has_logged_oom_kill(f"libpod-{observation.id}.scope", observation.started_at or 0.0)
 

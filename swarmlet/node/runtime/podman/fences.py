@@ -1,7 +1,8 @@
 """Cuts off a leased task's network in the kernel when its lease ends.
 
-The guard must be scheduled before it can kill a task. When a host resumes after a long pause, the task may run first
-and acknowledge a write that its successor never sees. A rule that compares the time needs no process.
+The lease guard, the container's init process, kills a task whose lease has expired, but only once it gets CPU time.
+When a host resumes after a long pause, the task may run first and acknowledge a write that its successor never sees.
+A fence is a firewall rule that drops all packets after a deadline, and so depends on no process.
 
 - The rule is in the container's network namespace, so it ends with the container and no firewall reload affects it.
 - It holds an absolute time, so an agent that is paused while writing it cannot prolong the lease.
@@ -44,79 +45,88 @@ class NetworkFences:
     """Keeps an nftables rule in each leased container that drops all packets once its lease has ended."""
 
     def __init__(self, leases: LeaseFiles, record: Path) -> None:
-        """`record` lists the fenced containers, so that the next agent can move their fences while Podman is down."""
+        """Create the manager.
+
+        The file `record` lists the fenced containers, so that a restarted agent can extend their deadlines while Podman
+        is down.
+        """
         self._leases = leases
-        self._record = record
+        self._record_file = record
         self._thread = ThreadPoolExecutor(1, "network-fences")
         """A dedicated thread, because it enters containers' network namespaces."""
-        self._update: Future[None] | None = None
+        self._pending_update: Future[None] | None = None
         self._unfenced_pods: set[str] = set()
         """The pods that are known to have no fence."""
-        self._problem = ""
+        self._last_logged_problem = ""
         """The last problem logged, to avoid repeating it."""
 
     def update(self, observations: Iterable[ContainerObservation]) -> None:
         """Set each fence's deadline from its stored lease. Does not block, and does nothing during another update."""
-        if self._update is None or self._update.done():
+        if self._pending_update is None or self._pending_update.done():
+            # Only containers with their own network namespace can be fenced.
             running = [
                 container for container in observations if container.running and container.address not in ("", LOOPBACK)
             ]
-            self._update = self._thread.submit(self._reconcile, running)
+            self._pending_update = self._thread.submit(self._reconcile, running)
 
     def close(self) -> None:
         """Cancel pending work and release the thread. The fences stay."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def _reconcile(self, running: list[ContainerObservation]) -> None:
+        """Install or remove the fence in each affected network namespace. Blocks; runs in the dedicated thread."""
         leases = self._leases.all()
 
-        # The members of a pod share one network namespace, and so one fence.
-        runs = {(container.id, container.pid): container for container in (*self._read_record(), *running)}
-        namespaces = defaultdict[str, list[ContainerObservation]](list)
-        for container in runs.values():
+        # Group the containers by network namespace: the members of a pod share one namespace, and so one fence.
+        # Containers from the record file are included, since Podman may not have reported them yet.
+        containers_by_run = {(container.id, container.pid): container for container in (*self._read_record(), *running)}
+        members_by_namespace = defaultdict[str, list[ContainerObservation]](list)
+        for container in containers_by_run.values():
             if (container.pod or container.task in leases) and is_container_process(container.id, container.pid):
-                namespaces[container.pod or container.id].append(container)
+                members_by_namespace[container.pod or container.id].append(container)
 
         leased_containers = []
-        for members in namespaces.values():
+        for members in members_by_namespace.values():
             leased_containers += [member for member in members if member.task in leases]
         self._write_record(leased_containers)
 
+        # A fence closes at the earliest expiry among its members. A pod without leased members has its fence removed.
         previously_unfenced = self._unfenced_pods
         self._unfenced_pods = set()
         problem = ""
-        for name, members in namespaces.items():
+        for namespace, members in members_by_namespace.items():
             expiries = [leases[member.task] for member in members if member.task in leases]
             try:
-                if expiries or name not in previously_unfenced:
+                if expiries or namespace not in previously_unfenced:
                     with container_network_namespace(members[0]):
                         Nftables().run(_render_rules(min(expiries)) if expiries else NO_RULES)
                 if not expiries:
-                    self._unfenced_pods.add(name)
+                    self._unfenced_pods.add(namespace)
             except FileNotFoundError:
                 continue  # the container has exited
             except (OSError, NftablesError) as error:
                 if expiries:
                     problem = str(error)
 
-        if problem and problem != self._problem:
+        if problem and problem != self._last_logged_problem:
             log.warning("podman.network_fence_unavailable", problem=problem)
-        self._problem = problem
+        self._last_logged_problem = problem
 
     def _read_record(self) -> list[ContainerObservation]:
+        """Read the fenced containers from the record file, or return none if it is missing or damaged."""
         try:
-            return msgspec.json.decode(self._record.read_bytes(), type=list[ContainerObservation])
+            return msgspec.json.decode(self._record_file.read_bytes(), type=list[ContainerObservation])
         except (OSError, msgspec.DecodeError):
             return []  # the next observations from Podman replace the record
 
     def _write_record(self, fenced: Iterable[ContainerObservation]) -> None:
-        # Without the environment, which may hold secrets.
+        # Only the identifying fields are stored. A full observation has the environment, which may hold secrets.
         entries = [
             ContainerObservation(container.id, container.task, container.state, pid=container.pid, pod=container.pod)
             for container in fenced
         ]
-        with suppress(OSError):  # a full disk must not keep the fences from moving
-            replace_file(self._record, msgspec.json.encode(entries), 0o600)
+        with suppress(OSError):  # a full disk must not prevent the update of the deadlines
+            replace_file(self._record_file, msgspec.json.encode(entries), 0o600)
 
 
 def _render_rules(until_s: float) -> str:
@@ -124,7 +134,8 @@ def _render_rules(until_s: float) -> str:
 
     The fence closes up to two seconds later, so that a task that is killed in time can still close its connections.
     """
-    # The rule uses the kernel's wall clock, which differs from `time.time()` under a library such as libfaketime.
+    # The rule compares the kernel's wall clock, so the boot time comes from the kernel too (`btime` in /proc/stat).
+    # `time.time()` would differ from that clock under a library such as libfaketime.
     booted_at = int(KERNEL_STATISTICS.read_text().partition("\nbtime ")[2].split()[0])
     ends_at = math.ceil(booted_at + until_s + KILL_S)
     return "".join(RULES.format(table=TABLE, hook=hook, ends_at=ends_at) for hook in ("input", "output"))

@@ -23,6 +23,7 @@ from swarmlet.node.runtime.podman.container_spec import read_only_bind_mount
 
 CONTAINER_MOUNT_DIR = "/run/swarmlet"
 PT_INTERP = 3
+"""The type of the ELF segment that names a dynamic linker."""
 
 SCRIPT = f"""\
 #!{CONTAINER_MOUNT_DIR}/guard/busybox sh
@@ -66,6 +67,14 @@ while leased; do
 done
 exit {LEASE_EXPIRED_EXIT_CODE}
 """
+"""The guard's shell script, which receives the task's command as its arguments.
+
+`leased` compares the lease file with the boot id and the uptime. `ended` tests whether the task's process is gone or a
+zombie. `start` runs the command from the image's PATH.
+
+Descriptor 3 is an empty pipe, and reading it with a timeout sleeps without forking. Descriptor 4 passes standard input
+to the task.
+"""
 
 
 class LeaseGuard:
@@ -107,17 +116,18 @@ class LeaseGuard:
 def is_dynamically_linked(program: Path) -> bool:
     """Return whether a program is anything other than a static 64-bit ELF file (one without PT_INTERP)."""
     content = program.read_bytes()
+    # The file must begin with the ELF magic number, followed by class 2 (64 bits).
     if content[:4] != b"\x7fELF" or content[4] != 2:
         return True
 
     # The offsets are those of EI_DATA, e_phoff, e_phentsize and e_phnum in elf(5).
-    order: Literal["little", "big"] = "little" if content[5] == 1 else "big"
-    table_offset = int.from_bytes(content[32:40], order)
-    header_bytes = int.from_bytes(content[54:56], order)
-    header_count = int.from_bytes(content[56:58], order)
+    byte_order: Literal["little", "big"] = "little" if content[5] == 1 else "big"
+    table_offset = int.from_bytes(content[32:40], byte_order)
+    header_bytes = int.from_bytes(content[54:56], byte_order)
+    header_count = int.from_bytes(content[56:58], byte_order)
     for index in range(header_count):
         offset = table_offset + index * header_bytes
-        segment_type = int.from_bytes(content[offset : offset + 4], order)
+        segment_type = int.from_bytes(content[offset : offset + 4], byte_order)
         if segment_type == PT_INTERP:
             return True
     return False

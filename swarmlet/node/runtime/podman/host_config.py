@@ -51,11 +51,15 @@ class SpecOverrides(Struct, frozen=True):
 
 
 def needs_task_profile() -> bool:
-    """Return whether crun would be stacked on Podman's default profile, as on Debian 13. Raises `OSError`."""
-    is_on = strict_paths.exists(APPARMOR_ENABLED) and APPARMOR_ENABLED.read_text().startswith("Y")
+    """Return whether this host needs swarmlet's own AppArmor profile for containers. Raises `OSError`.
+
+    It does if crun has a profile of its own, as on Debian 13. crun stacks it on Podman's default profile, and a
+    container's processes then cannot signal each other.
+    """
+    is_apparmor_enabled = strict_paths.exists(APPARMOR_ENABLED) and APPARMOR_ENABLED.read_text().startswith("Y")
     # Rootless containers have no profile.
     return (
-        is_on
+        is_apparmor_enabled
         and os.geteuid() == 0
         and strict_paths.exists(CRUN_PROFILE)
         and "apparmor_profile" not in read_engine_settings()
@@ -79,7 +83,7 @@ def write_seccomp_profile(state_dir: Path) -> str:
 
 
 def deny_user_namespaces(profile: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a seccomp profile in which the calls that it always allowed need CAP_SYS_ADMIN for a user namespace."""
+    """Return a copy of a seccomp profile in which creating a user namespace requires CAP_SYS_ADMIN."""
     # Take the calls that create namespaces out of the rules that allow them unconditionally.
     rules = []
     restricted_calls = set[str]()
@@ -93,17 +97,19 @@ def deny_user_namespaces(profile: Mapping[str, Any]) -> dict[str, Any]:
             rules.append({**rule, "names": names})
 
     # Allow them again, but without CAP_SYS_ADMIN only if their flags lack CLONE_NEWUSER.
-    admin = {"caps": ["CAP_SYS_ADMIN"]}
+    sys_admin_condition = {"caps": ["CAP_SYS_ADMIN"]}
     allow = {"action": "SCMP_ACT_ALLOW"}
     deny = {"action": "SCMP_ACT_ERRNO", "errnoRet": EPERM}
     for call in sorted(restricted_calls):
-        rules.append({"names": [call], **allow, "includes": admin})
-        if call == "clone3":  # seccomp cannot read its flags; on ENOSYS the C library uses clone
-            rules.append({"names": [call], **deny, "errnoRet": ENOSYS, "excludes": admin})
+        rules.append({"names": [call], **allow, "includes": sys_admin_condition})
+        # seccomp cannot inspect the flags of clone3. Failing with ENOSYS makes the C library fall back to clone.
+        if call == "clone3":
+            rules.append({"names": [call], **deny, "errnoRet": ENOSYS, "excludes": sys_admin_condition})
             continue
-        for flag, verdict in ((0, allow), (CLONE_NEWUSER, deny)):
-            flags = {"index": 0, "op": "SCMP_CMP_MASKED_EQ", "value": CLONE_NEWUSER, "valueTwo": flag}
-            rules.append({"names": [call], **verdict, "args": [flags], "excludes": admin})
+        # The first argument holds the flags. Allow the call if CLONE_NEWUSER is clear, and deny it if it is set.
+        for masked_value, verdict in ((0, allow), (CLONE_NEWUSER, deny)):
+            flags_condition = {"index": 0, "op": "SCMP_CMP_MASKED_EQ", "value": CLONE_NEWUSER, "valueTwo": masked_value}
+            rules.append({"names": [call], **verdict, "args": [flags_condition], "excludes": sys_admin_condition})
     return {**profile, "syscalls": rules}
 
 

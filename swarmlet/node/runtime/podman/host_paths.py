@@ -27,7 +27,7 @@ def describe_missing_source(source: str, target: str) -> str:
 
 
 def describe_link(path: str) -> str:
-    """Return the message for a symbolic link in a confined host path."""
+    """Return the error message for a symbolic link in a host path whose links may not be followed."""
     remedy = "allow and mount the path that it points to, or a directory that contains both"
     return f"{path} is a symbolic link on this node, which a task could have created: {remedy}"
 

@@ -6,8 +6,8 @@ runc set systemd unit properties (CVE-2024-3154). Admission policies see only th
 A container therefore starts only if each such annotation comes from its service or the engine. A label records the
 service's annotations. The container is inspected rather than the image, since a tag can move in between.
 
-An image's variable without a value would get the value that Podman's service has (CVE-2026-57231), and its volume at
-/dev would let it choose what masks the kernel's files (CVE-2025-31133).
+Two more kinds of image are refused. An environment variable without a value would get the value that Podman's service
+has (CVE-2026-57231). A volume at /dev would let the image replace the files that mask kernel paths (CVE-2025-31133).
 """
 
 import json
@@ -51,6 +51,7 @@ async def check_created_container(engine: "PodmanEngine", container: str) -> Con
 
 
 def _check_image(image: ImageDetails) -> None:
+    """Raise `ContainerFailed` if an image has a variable without a value, or a volume at a reserved path."""
     for variable in image.environment:
         if "=" not in variable:
             raise ContainerFailed(

@@ -18,6 +18,7 @@ class ServedImage(Protocol):
     failure: SwarmletError | OSError | None
     """Why a request last failed."""
     on_progress: Callable[[], None]
+    """Called whenever the transfer makes progress."""
 
 
 class ImageProvider(Protocol):

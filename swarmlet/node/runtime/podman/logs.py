@@ -27,11 +27,11 @@ async def container_log(
 ) -> AsyncGenerator[LogLine, None]:
     """Yield the last `tail` log lines (None for all), then, with `follow`, new ones until the container exits."""
 
-    def running() -> bool:
-        last = observer.ledger.last_observation(container_id)
-        return last is not None and last.running and not engine.is_closed
+    def is_running() -> bool:
+        last_observation = observer.state_cache.last_observation(container_id)
+        return last_observation is not None and last_observation.running and not engine.is_closed
 
-    observation = observer.ledger.last_observation(container_id)
+    observation = observer.state_cache.last_observation(container_id)
     # Lenient check: an unreadable file only causes a new inspection.
     if observation is None or not await asyncio.to_thread(os.access, observation.log_path, os.R_OK):
         observation = await observer.refresh(container_id)
@@ -39,7 +39,7 @@ async def container_log(
         return
     # Lenient check: an unreadable log is read through Podman's API instead.
     if await asyncio.to_thread(os.access, observation.log_path, os.R_OK):
-        async with aclosing(read_lines(Path(observation.log_path), tail, follow, running, pause)) as lines:
+        async with aclosing(read_lines(Path(observation.log_path), tail, follow, is_running, pause)) as lines:
             async for line in lines:
                 yield line
         return

@@ -38,7 +38,7 @@ class FirewallRuleRepairer:
         """`addresses` returns the IPs of running containers; a network has rules only while it has one."""
         self._engine = engine
         self._pods = pods
-        self._addresses = addresses
+        self._get_container_addresses = addresses
         self._subnets_by_network: dict[str, Subnets] = {}
         """Subnets by Podman network name."""
         self._failed_repairs = 0
@@ -47,10 +47,11 @@ class FirewallRuleRepairer:
         """Restore missing rules and return whether any were restored. Raises `FirewallRulesLost` and engine errors."""
         if self._failed_repairs >= FAILED_REPAIRS_MAX:
             return False
-        broken_networks = await _networks_without_rules(await self._in_use())
+        broken_networks = await _networks_without_rules(await self._find_networks_in_use())
         unrepaired_names = list[str]()
         try:
             for network in broken_networks:
+                # Podman reinstalls a network's rules when a pod joins it. Check them while the pod exists.
                 async with self._pods.temporary_pod(network):
                     unrepaired_names += await _networks_without_rules({network: broken_networks[network]})
         except EngineRefused as refused:
@@ -61,9 +62,11 @@ class FirewallRuleRepairer:
             log.info("network_rules_missing", networks=", ".join(unrepaired_names), attempt=self._failed_repairs)
         return bool(broken_networks) and not unrepaired_names
 
-    async def _in_use(self) -> dict[str, Subnets]:
-        addresses = self._addresses()
-        if not all(self._is_in_known_network(address) for address in addresses):
+    async def _find_networks_in_use(self) -> dict[str, Subnets]:
+        """Return the subnets of each Podman network that has a running container, by network name."""
+        container_addresses = self._get_container_addresses()
+        # The networks are cached, and listed again only when a container has an address outside all of them.
+        if not all(self._is_in_known_network(address) for address in container_addresses):
             networks = await self._engine.list_networks()
             self._subnets_by_network = {}
             for network in networks:
@@ -71,7 +74,7 @@ class FirewallRuleRepairer:
 
         used_networks = {}
         for name, subnets in self._subnets_by_network.items():
-            if any(_contains_address(address)(subnets) for address in addresses):
+            if any(_contains_address(address)(subnets) for address in container_addresses):
                 used_networks[name] = subnets
         return used_networks
 
@@ -80,13 +83,14 @@ class FirewallRuleRepairer:
 
 
 def _contains_address(address: str) -> Callable[[Subnets], bool]:
+    """Return a function that tests whether a network's subnets contain `address`."""
     ip = ip_address(address)
     return lambda subnets: any(ip in ip_network(subnet) for subnet in subnets)
 
 
 async def _networks_without_rules(networks: Mapping[str, Subnets]) -> dict[str, Subnets]:
     """Return the networks whose outbound rules are missing, or none if the ruleset is unreadable."""
-    rules = await _ruleset() if networks else None
+    rules = await _read_ruleset() if networks else None
     if rules is None:
         return {}
     broken_networks = {}
@@ -107,7 +111,8 @@ def has_outbound_rules(ruleset: str, subnet: str) -> bool:
     return False
 
 
-async def _ruleset() -> str | None:
+async def _read_ruleset() -> str | None:
+    """Return the output of `nft list ruleset`, or None if it is unavailable."""
     try:
         status, output = await run_child(LIST_RULESET, NFT_TIMEOUT_S)
     except OSError:

@@ -27,12 +27,12 @@ from swarmlet.node.runtime.podman.errors import EngineRefused
 DEFAULT_PODMAN_NETWORK = "podman"
 """Podman's default network, which always exists."""
 
-IN_USE = "already used"
+SUBNET_IN_USE_ERROR = "already used"
 """The engine's error for a subnet that the host already uses."""
 BRIDGE_NAME_PATTERN = re.compile(rf"{TASK_BRIDGE_PREFIX}\d+-\d+-\d+")
 
 WITHOUT_IPV6_SYSCTL = "net.ipv6.conf.{interface}.disable_ipv6"
-"""Link-local addresses would let tasks bypass network policy. `task_ipv6` enables IPv6 without them."""
+"""Disables IPv6, whose link-local addresses would bypass network policy. `task_ipv6` later enables it without them."""
 
 UNPRIVILEGED_PORTS_SYSCTL = {"net.ipv4.ip_unprivileged_port_start": "0"}
 """Let any user listen on low ports such as 80. Docker does this, and images rely on it."""
@@ -54,17 +54,18 @@ class BridgeNetworks:
 
     def __init__(self, engine: PodmanEngine) -> None:
         self._engine = engine
-        self._refused: dict[str, str] = {}
+        self._error_by_rejected_subnet: dict[str, str] = {}
         """The engine's error for each rejected subnet."""
         self._logged_pin_failure = False
 
     def sysctls(self, network: str, options: ContainerOptions) -> dict[str, str]:
         """Return the sysctls for a container or pod that is attached only to this network."""
+        # The ping sysctl names every group id, so it is refused in a user namespace, which maps only some of them.
         has_all_groups = os.geteuid() == 0 and not options.security.private_userns
         unprivileged = UNPRIVILEGED_PORTS_SYSCTL | (UNPRIVILEGED_PING_SYSCTL if has_all_groups else {})
         if network == DEFAULT_PODMAN_NETWORK or not strict_paths.exists(IPV6_SETTINGS):
             return unprivileged
-        # In a user namespace, Podman creates the interface only after the sysctls have been applied.
+        # In a user namespace, Podman creates eth0 only after applying the sysctls, so set the default for interfaces.
         interface = "default" if options.security.private_userns else "eth0"
         return unprivileged | {WITHOUT_IPV6_SYSCTL.format(interface=interface): "1"}
 
@@ -84,24 +85,24 @@ class BridgeNetworks:
         except EngineRefused as refused:
             # Another container's creation may have raced with this one.
             if not await self._engine.has_network(name):
-                if IN_USE not in str(refused):
+                if SUBNET_IN_USE_ERROR not in str(refused):
                     raise
                 self._log_rejected_subnet(subnet, str(refused))
                 return DEFAULT_PODMAN_NETWORK
-        self._refused.pop(subnet, None)
+        self._error_by_rejected_subnet.pop(subnet, None)
         return name
 
     async def extra_hosts(self, options: ContainerOptions, network: str) -> list[str]:
         """Return `extra_hosts` with `host-gateway` resolved, since Podman 4.3 rejects it. Raises `EngineRefused`."""
-        lines = [line.partition(":") for line in options.extra_hosts]
-        host = HOST_GATEWAY
+        entries = [entry.partition(":") for entry in options.extra_hosts]
+        gateway = HOST_GATEWAY
         if options.network is not NetworkMode.BRIDGE:
-            host = LOOPBACK
+            gateway = LOOPBACK
         # In rootless mode the bridge's gateway is not the host, so leave it to the engine.
-        elif os.geteuid() == 0 and any(address == HOST_GATEWAY for _, _, address in lines):
+        elif os.geteuid() == 0 and any(address == HOST_GATEWAY for _, _, address in entries):
             inspected = await self._engine.inspect_network(network)
-            host = next((subnet.gateway for subnet in inspected.subnets if subnet.gateway), HOST_GATEWAY)
-        return [f"{name}:{host if address == HOST_GATEWAY else address}" for name, _, address in lines]
+            gateway = next((subnet.gateway for subnet in inspected.subnets if subnet.gateway), HOST_GATEWAY)
+        return [f"{name}:{gateway if address == HOST_GATEWAY else address}" for name, _, address in entries]
 
     async def pin_bridge_macs(self) -> None:
         """Pin each of our bridges to its current MAC address. Call this after a container starts.
@@ -111,7 +112,7 @@ class BridgeNetworks:
         its previous container (moby/moby#36069).
         """
         try:
-            await asyncio.to_thread(_set_link_addresses)  # blocks while the kernel takes any link down
+            await asyncio.to_thread(_pin_bridge_macs)  # blocks while the kernel takes any link down
         except OSError as error:
             is_gone = error.errno == errno.ENODEV  # removed with its last container
             if not is_gone and not self._logged_pin_failure:
@@ -119,13 +120,15 @@ class BridgeNetworks:
                 log.warning("podman.bridge_setup_failed", problem=error.strerror, hint="it needs CAP_NET_ADMIN")
 
     def _log_rejected_subnet(self, subnet: str, problem: str) -> None:
-        if self._refused.get(subnet) != problem:
+        if self._error_by_rejected_subnet.get(subnet) != problem:
             log.warning("podman.subnet_refused", subnet=subnet, problem=problem, hint="other nodes can't use it")
-        self._refused[subnet] = problem
+        self._error_by_rejected_subnet[subnet] = problem
 
 
-def _set_link_addresses() -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as kernel:
+def _pin_bridge_macs() -> None:
+    """Set the MAC address of each task bridge to its current value, which stops the kernel from changing it."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ioctl_socket:
         for _, name in socket.if_nameindex():
             if BRIDGE_NAME_PATTERN.fullmatch(name):
-                fcntl.ioctl(kernel, SIOCSIFHWADDR, fcntl.ioctl(kernel, SIOCGIFHWADDR, IFREQ.pack(os.fsencode(name))))
+                current_mac = fcntl.ioctl(ioctl_socket, SIOCGIFHWADDR, IFREQ.pack(os.fsencode(name)))
+                fcntl.ioctl(ioctl_socket, SIOCSIFHWADDR, current_mac)

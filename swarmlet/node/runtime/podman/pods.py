@@ -41,24 +41,24 @@ class PodManager:
         self._cluster = cluster
         self._node_id = node_id
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._swept = False
-        self._infra: dict[str, str] = {}
+        self._are_empty_pods_removed = False
+        self._infra_id_by_pod: dict[str, str] = {}
         """Infra container id by pod id, for pods seen with running members."""
 
     @asynccontextmanager
-    async def ensure_pod(self, pod: str, network: str, own: Mapping[str, Any]) -> AsyncIterator[str]:
+    async def ensure_pod(self, pod: str, network: str, extra_settings: Mapping[str, Any]) -> AsyncIterator[str]:
         """Ensure that a pod exists for the duration of the block, and yield its engine name.
 
-        `network` and the extra settings in `own` apply if the pod has to be created. Raises `EngineRefused`.
+        `network` and the extra settings in `extra_settings` apply if the pod has to be created. Raises `EngineRefused`.
         """
         name = f"{pod}-{self._node_id}"  # several nodes may share one engine
         async with self._lock(name):
             if not await self._engine.has_pod(name):
-                await self._engine.create_pod({**self._payload(name, network), **own})
+                await self._engine.create_pod({**self._pod_payload(name, network), **extra_settings})
             try:
                 yield name
             except EngineRefused:
-                await self._drop_if_empty(name)
+                await self._remove_if_empty(name)
                 raise
 
     @asynccontextmanager
@@ -66,7 +66,7 @@ class PodManager:
         """Run an empty pod on a network for the duration of the block. Raises `EngineRefused`."""
         name = f"swarmlet-pod-for-rules-{self._node_id}"
         async with self._lock(name):
-            await self._engine.create_pod(self._payload(name, network))
+            await self._engine.create_pod(self._pod_payload(name, network))
             try:
                 await self._engine.start_pod(name)
                 yield
@@ -79,9 +79,9 @@ class PodManager:
             pod = await self._inspect(pod_id)
             if pod is not None and pod.name.endswith(f"-{self._node_id}"):
                 async with self._lock(pod.name):
-                    await self._drop_if_empty(pod.name)
+                    await self._remove_if_empty(pod.name)
         except ContainerRuntimeError as refused:
-            self._swept = False
+            self._are_empty_pods_removed = False
             log.info("empty_pod_removal_failed", pod=pod_id, reason=str(refused))
 
     async def remove_empty_pods(self) -> None:
@@ -89,17 +89,17 @@ class PodManager:
 
         A refused removal is logged and retried on the next call.
         """
-        if self._swept:
+        if self._are_empty_pods_removed:
             return
         labels = [f"{POD_CLUSTER_LABEL}={self._cluster}", f"{POD_NODE_LABEL}={self._node_id}"]
         try:
             for pod in await self._engine.list_pods(labels):
                 async with self._lock(pod.name):
-                    await self._drop_if_empty(pod.name)
+                    await self._remove_if_empty(pod.name)
         except EngineRefused as refused:
             log.warning("empty_pod_cleanup_failed", reason=str(refused))
         else:
-            self._swept = True
+            self._are_empty_pods_removed = True
 
     async def find_disconnected_members(self, members: Sequence[ContainerObservation]) -> list[ContainerObservation]:
         """Return the running members whose pod network namespace is gone or was replaced. Raises `EngineRefused`."""
@@ -109,37 +109,40 @@ class PodManager:
             infra_and_state = await self._inspect_infra(pod)
             if infra_and_state is None:
                 continue
-            infra, holder = infra_and_state
+            infra_id, infra_state = infra_and_state
             for member in pod_members:
-                if await asyncio.to_thread(_is_disconnected, member, infra, holder):
+                if await asyncio.to_thread(_is_disconnected, member, infra_id, infra_state):
                     disconnected.append(member)
         return disconnected
 
     async def _inspect_infra(self, pod_id: str) -> tuple[str, ContainerRunState] | None:
         """Return the id and state of a pod's infra container."""
-        if (infra := self._infra.get(pod_id)) is None:
+        if (infra_id := self._infra_id_by_pod.get(pod_id)) is None:
             pod = await self._inspect(pod_id)
             if pod is None or not pod.infra:
                 return None
-            infra = self._infra[pod_id] = pod.infra
+            infra_id = pod.infra
+            self._infra_id_by_pod[pod_id] = infra_id
         try:
-            return infra, (await self._engine.inspect_container(infra)).state
+            return infra_id, (await self._engine.inspect_container(infra_id)).state
         except NoSuchContainer:
             return None
 
-    async def _drop_if_empty(self, name: str) -> None:
+    async def _remove_if_empty(self, name: str) -> None:
+        """Remove a pod that has no container other than its infra container. The caller must hold the pod's lock."""
         pod = await self._inspect(name)
         if pod is None:
             return
         if all(member.id == pod.infra for member in pod.containers):
             try:
                 await self._engine.remove_pod(name)
-                self._infra.pop(pod.id, None)
+                self._infra_id_by_pod.pop(pod.id, None)
             except EngineRefused as refused:
                 if not _is_gone(refused):
                     raise
 
     async def _inspect(self, pod: str) -> Pod | None:
+        """Inspect a pod, or return None if it does not exist."""
         try:
             return await self._engine.inspect_pod(pod)
         except EngineRefused as refused:
@@ -147,7 +150,7 @@ class PodManager:
                 return None
             raise
 
-    def _payload(self, name: str, network: str) -> dict[str, Any]:
+    def _pod_payload(self, name: str, network: str) -> dict[str, Any]:
         return {
             "name": name,
             "labels": {POD_CLUSTER_LABEL: self._cluster, POD_NODE_LABEL: self._node_id},
@@ -158,22 +161,23 @@ class PodManager:
     def _lock(self, name: str) -> asyncio.Lock:
         lock = self._locks.get(name)
         if lock is None:
-            lock = self._locks[name] = asyncio.Lock()
+            lock = asyncio.Lock()
+            self._locks[name] = lock
         return lock
 
 
-def _is_disconnected(member: ContainerObservation, infra: str, holder: ContainerRunState) -> bool:
+def _is_disconnected(member: ContainerObservation, infra_id: str, infra_state: ContainerRunState) -> bool:
     """Return whether a member has lost its infra container's network namespace. Blocks.
 
     If the processes are not visible, a member that is older than the infra container counts as disconnected.
     """
-    if parse_container_state(holder.status) is not ContainerState.RUNNING:
+    if parse_container_state(infra_state.status) is not ContainerState.RUNNING:
         return True
     member_namespace = _network_namespace_id(member.id, member.pid)
-    infra_namespace = _network_namespace_id(ContainerId(infra), holder.pid)
+    infra_namespace = _network_namespace_id(ContainerId(infra_id), infra_state.pid)
     if member_namespace and infra_namespace:
         return member_namespace != infra_namespace
-    return (member.started_at or 0.0) < (holder.started_at or 0.0)
+    return (member.started_at or 0.0) < (infra_state.started_at or 0.0)
 
 
 def _network_namespace_id(container_id: ContainerId, pid: int) -> str:
@@ -185,5 +189,5 @@ def _network_namespace_id(container_id: ContainerId, pid: int) -> str:
 
 
 def _is_gone(refused: EngineRefused) -> bool:
-    """Return whether the error means that the pod is gone. One removed mid-request does not give a 404."""
+    """Return whether the error means that the pod is gone. A pod removed during the request does not give a 404."""
     return refused.status == 404 or "no such pod" in str(refused)

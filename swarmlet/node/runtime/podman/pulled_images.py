@@ -2,7 +2,7 @@
 
 - Only names that a pull added are removed, and Podman deletes an image with its last name. So an image that the host's
   operator has pulled, loaded or tagged is kept.
-- An image is kept while a container uses it or the cluster needs it. Its age counts from the last such time.
+- An image is kept while a container uses it or the cluster needs it. Its age counts from its last use.
 - Losing the record only leaves images behind.
 """
 
@@ -58,7 +58,7 @@ class PulledImages:
         await self._save()
 
     def mark_used(self, name: str) -> None:
-        """Restart the age of the image with this name."""
+        """Record that the image with this name was used just now, which postpones its removal."""
         key = image_name_hash(name)
         for pulled in self._images.values():
             if key in pulled.keys:
@@ -71,31 +71,34 @@ class PulledImages:
         needed_keys = set(map(image_name_hash, needed()))
         pulled_ids = list(self._images)
         local_images = {image.id: image for image in await self._engine.list_images()}
-        storage = (await self._engine.info()).storage_dir
+        storage_dir = (await self._engine.info()).storage_dir
         for image_id in sorted(pulled_ids, key=lambda image_id: self._images[image_id].used_at):
             record = self._images[image_id]
             image = local_images.get(image_id)
-            limit_s = UNUSED_S_MIN if await asyncio.to_thread(_is_nearly_full, storage) else UNUSED_S_MAX
+            unused_s_max = UNUSED_S_MIN if await asyncio.to_thread(_is_nearly_full, storage_dir) else UNUSED_S_MAX
+            # Forget an image that is gone, mark an image that is needed as used, and remove an expired image.
             if image is None:
                 del self._images[image_id]
             elif image.containers or not needed_keys.isdisjoint(record.keys):
                 record.used_at = time.time()
-            elif time.time() - record.used_at > limit_s:
+            elif time.time() - record.used_at > unused_s_max:
                 await self._remove(image_id, [name for name in image.names if name in record.names], image.names)
         await self._save()
 
-    async def _remove(self, image_id: str, own_names: list[str], all_names: Iterable[str]) -> None:
+    async def _remove(self, image_id: str, pulled_names: list[str], all_names: Iterable[str]) -> None:
+        """Remove the names that pulls gave to an image, and the image itself if it has no other names."""
         try:
-            # A name with a digest stands for the whole image, so it may go only as the last name.
-            for name in own_names:
+            # Removing a name with a digest would remove the whole image, even if the operator has also tagged it. So
+            # only tags are removed here.
+            for name in pulled_names:
                 if "@" not in name:
                     await self._engine.remove_image(name)
-            if set(all_names) == set(own_names) and await self._engine.has_image(image_id):
+            if set(all_names) == set(pulled_names) and await self._engine.has_image(image_id):
                 await self._engine.remove_image(image_id)
         except EngineRefused as refused:
             log.info("image_not_removed", image=image_id, reason=str(refused))
         else:
-            log.info("unused_image_removed", image=image_id, names=own_names)
+            log.info("unused_image_removed", image=image_id, names=pulled_names)
             del self._images[image_id]
 
     async def _save(self) -> None:

@@ -29,7 +29,8 @@ from swarmlet.node.runtime.podman.streams import read_json_lines
 from swarmlet.node.settings import NodeSettings
 
 POLICY_HINT = "this node's policy.json must accept the docker scope '*.0.0.1', the agent's loopback address"
-SILENCE_S_MAX = NodeSettings().image_silence_s
+STALL_TIMEOUT_S = NodeSettings().image_silence_s
+"""A pull fails after this long without progress."""
 
 
 class ImagePuller:
@@ -52,6 +53,7 @@ class ImagePuller:
         self.pulled.mark_used(image)
         try:
             local_name = await short_names.find_local_image(self._engine, image)
+            # An image with a digest in its name cannot change, so even the policy "always" does not pull it again.
             if local_name and (policy is not PullPolicy.ALWAYS or "@" in image):
                 return local_name, ""
             if policy is PullPolicy.NEVER:
@@ -71,16 +73,19 @@ class ImagePuller:
 
     async def _pull(self, image: str) -> str:
         """Pull the first of a name's candidates that exists, and return its digest."""
+        # The image for testing nodes is built locally from the host's busybox.
         if image == CHECK_IMAGE:
             await self._engine.import_image(image, await asyncio.to_thread(pack_busybox))
             await self.pulled.add((await self._engine.inspect_image(image)).id, image, [image])
             return ""
 
+        # A short name such as `postgres` has several candidate registries. Try them in order.
         references = filter(None, map(parse_remote_name, await short_names.candidate_names(image)))
         failure: ImageUnavailable | None = None
         for reference in references:
             if not reference.registry:
                 continue
+            # A short name must not resolve to the cluster's own registry.
             if is_pushed(reference.repository) and is_short_name(image):
                 continue
             try:
@@ -92,11 +97,13 @@ class ImagePuller:
                 failure = ImageUnavailable(image, str(error))
             except ContainerRuntimeError:
                 raise
-            except (SwarmletError, OSError) as error:  # an outage must not hand the name to the next registry
-                raise ImageUnavailable(image, str(error) or f"it made no progress for {SILENCE_S_MAX:g} s") from None
+            # Do not try the next candidate after an outage, since that registry may have another image by this name.
+            except (SwarmletError, OSError) as error:
+                raise ImageUnavailable(image, str(error) or f"it made no progress for {STALL_TIMEOUT_S:g} s") from None
         raise failure or ImageUnavailable(image, "its name has no registry: load it into Podman, or push it")
 
     async def _pull_from_agent(self, image: str, reference: ImageReference) -> str:
+        """Serve an image on the agent's loopback endpoint, have Podman pull it from there, and return its digest."""
         if self.source is None:
             raise ImageUnavailable(image, "only an agent can pull it")
         if is_digest_tag(reference.tag):
@@ -104,22 +111,25 @@ class ImagePuller:
 
         image_id = ""
         try:
-            async with asyncio.timeout(SILENCE_S_MAX) as deadline, self.source.serve(reference) as endpoint:
-                endpoint.on_progress = partial(_extend, deadline)
+            async with asyncio.timeout(STALL_TIMEOUT_S) as deadline, self.source.serve(reference) as endpoint:
+                endpoint.on_progress = partial(_extend_deadline, deadline)
                 image_id = await self._pull_from_endpoint(image, endpoint)
         except (SwarmletError, TimeoutError, asyncio.CancelledError):
-            if image_id:  # it may have borrowed a private layer
+            # Podman finished the pull, but the agent has not accepted it. Remove the image: its manifest may name a
+            # layer of a private image, which Podman would have reused without downloading it.
+            if image_id:
                 async with self._naming_lock:
                     await self._engine.remove_image(endpoint.name)
             raise
 
+        # Podman knows the image by its loopback name. Replace that name with the image's real names.
         names = {digest_tag_name(reference.repository, endpoint.digest)}
         if not reference.digest:
             names |= {f"{reference.repository}:{reference.effective_tag}"}
         async with self._naming_lock:  # Podman 4 loses one of two concurrent changes to an image's names
             existing_names = set((await self._engine.inspect_image(image_id)).repo_tags)
             names -= existing_names
-            # A crash may leave a loopback name behind.
+            # Record the loopback names too, so that the cleanup of unused images removes any that a crash leaves.
             loopback_names = {name for name in existing_names if f"/{LOOPBACK_REPOSITORY}:" in name}
             await self.pulled.add(image_id, image, names | loopback_names)
             for name in names:
@@ -129,7 +139,8 @@ class ImagePuller:
 
     async def _pull_from_endpoint(self, image: str, endpoint: ServedImage) -> str:
         """Return the pulled image's id. Podman responds 200 at once, and reports a failure in the body."""
-        error = image_id = ""
+        error = ""
+        image_id = ""
         try:
             async with self._engine.streams.pull(endpoint.name, endpoint.password) as reader:
                 async for line in read_json_lines(reader):
@@ -144,6 +155,7 @@ class ImagePuller:
         raise endpoint.failure or ImageUnavailable(image, reason or "Podman ended the pull without a result")
 
 
-def _extend(deadline: asyncio.Timeout) -> None:
+def _extend_deadline(deadline: asyncio.Timeout) -> None:
+    """Restart a pull's stall timeout, because the pull has made progress."""
     if not deadline.expired():
-        deadline.reschedule(asyncio.get_running_loop().time() + SILENCE_S_MAX)
+        deadline.reschedule(asyncio.get_running_loop().time() + STALL_TIMEOUT_S)

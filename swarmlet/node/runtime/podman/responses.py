@@ -41,10 +41,10 @@ class UnexpectedResponse(ContainerFailed):
         super().__init__(f"podman sent a response in an unknown format ({field}: {reason}); {version_note}")
 
 
-def parse_podman_time(written: object) -> float | None:
+def parse_podman_time(timestamp: object) -> float | None:
     """Parse a Podman timestamp as Unix time. Return None for Go's zero time or an invalid value."""
     try:
-        parsed = datetime.fromisoformat(str(written))
+        parsed = datetime.fromisoformat(str(timestamp))
         return None if parsed.year == _NEVER_YEAR else parsed.timestamp()
     except (ValueError, OverflowError):
         return None
@@ -74,18 +74,18 @@ class PodmanResponse(BaseModel):
 ResponseT = TypeVar("ResponseT", bound=PodmanResponse)
 
 
-def parse_response(shape: type[ResponseT], body: bytes) -> ResponseT:
+def parse_response(model: type[ResponseT], body: bytes) -> ResponseT:
     """Parse a JSON response body as the given model. Raises `UnexpectedResponse`."""
     try:
-        return shape.model_validate_json(body)
+        return model.model_validate_json(body)
     except ValidationError as error:
         raise _unexpected_response(error) from None
 
 
-def validate_response(shape: type[ResponseT], decoded: object) -> ResponseT:
+def validate_response(model: type[ResponseT], decoded: object) -> ResponseT:
     """Read JSON that podman-py has already decoded. Raises `UnexpectedResponse`."""
     try:
-        return shape.model_validate(decoded)
+        return model.model_validate(decoded)
     except ValidationError as error:
         raise _unexpected_response(error) from None
 

@@ -70,7 +70,7 @@ from swarmlet.node.runtime.podman.fences import NetworkFences
 from swarmlet.node.runtime.podman.files import file_mounts
 from swarmlet.node.runtime.podman.guard import LeaseGuard
 from swarmlet.node.runtime.podman.image_checks import check_created_container
-from swarmlet.node.runtime.podman.listing import PATIENCE_S, ContainerLister
+from swarmlet.node.runtime.podman.listing import LIST_TIMEOUT_S, ContainerLister
 from swarmlet.node.runtime.podman.logs import container_log
 from swarmlet.node.runtime.podman.network_rules import FirewallRuleRepairer
 from swarmlet.node.runtime.podman.networks import BridgeNetworks
@@ -100,7 +100,7 @@ SUBORDINATE_IDS = "containers:2000000000:100000000"
 KILL_TIMEOUT_S = 30.0
 """A container that survives SIGKILL this long is stuck in the kernel, and the call fails."""
 BLOCKED_S = 20.0
-"""A container about which a responsive engine says nothing for this long is reported as blocking it."""
+"""If Podman answers pings but no request about one container for this long, that container is reported as hanging."""
 
 
 class PodmanRuntime:
@@ -120,21 +120,21 @@ class PodmanRuntime:
         self._cluster = cluster
         self._node_id = node_id
         self._engine = PodmanEngine(socket_url, workers, state_dir)
-        self._full_names = short_names.ImageNameCache(self._engine)
+        self._image_names = short_names.ImageNameCache(self._engine)
         self.puller = ImagePuller(self._engine, state_dir)
         self.build_inputs = BuildInputs(self._engine, self.puller)
         self._execs = ExecRunner(self._engine)
         self._sessions: PodmanSessions | None = None
 
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
-        self._guard = LeaseGuard(state_dir / "guard", state_dir / LEASES_DIR)
+        self._lease_guard = LeaseGuard(state_dir / "guard", state_dir / LEASES_DIR)
         self._fences = NetworkFences(self._leases, state_dir / "fences.json")
 
         self._pods = PodManager(self._engine, cluster, node_id)
         self._volumes = EngineVolumes(self._engine, f"{cluster}/{node_id}")
         self._directories = DirectorySetup(self._engine, f"{cluster}/{node_id}")
         self._host: EngineHost | None = None
-        self._forwards: dict[int, tuple[ContainerId, int]] = {}
+        self._port_forwards: dict[int, tuple[ContainerId, int]] = {}
         """The container and target port last seen behind each forwarded host port (`rootless`)."""
 
         self._cgroups = CgroupReader()
@@ -151,9 +151,10 @@ class PodmanRuntime:
 
         self._networks = BridgeNetworks(self._engine)
         self._ipv6 = TaskIpv6()
-        self._network_rules = FirewallRuleRepairer(self._engine, self._pods, self._addresses)
-        self._listing = ContainerLister(self._engine, [f"{CLUSTER_LABEL}={cluster}", f"{NODE_LABEL}={node_id}"])
-        self._blocking: set[ContainerId] = set()
+        self._network_rules = FirewallRuleRepairer(self._engine, self._pods, self._running_container_addresses)
+        self._lister = ContainerLister(self._engine, [f"{CLUSTER_LABEL}={cluster}", f"{NODE_LABEL}={node_id}"])
+        self._hanging_containers: set[ContainerId] = set()
+        """The containers about which Podman has not answered for `BLOCKED_S`."""
 
     async def ping(self) -> None:
         """Check that Podman responds."""
@@ -162,7 +163,7 @@ class PodmanRuntime:
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         """Pull an image if the policy requires it, and return its digest ("" if not pulled)."""
         local_name, digest = await self.puller.ensure_present(image, policy)
-        self._full_names.remember(image, local_name)
+        self._image_names.remember(image, local_name)
         return digest
 
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
@@ -177,7 +178,7 @@ class PodmanRuntime:
     async def describe_image(self, image: str) -> ImageDescription:
         """Return the HEALTHCHECK and the volumes of a local image."""
         try:
-            details = await self._engine.inspect_image(await self._full_names.resolve(image))
+            details = await self._engine.inspect_image(await self._image_names.resolve(image))
         except EngineRefused as refused:
             raise ImageUnavailable(image, str(refused)) from None
         return ImageDescription(images.parse_image_health_check(details), tuple(details.volumes))
@@ -185,11 +186,16 @@ class PodmanRuntime:
     async def chown_to_user(self, directory: str, template: TaskTemplate) -> None:
         """Give a directory and all its files to the user that a container of the template runs as."""
         try:
-            host = self._host = self._host or await EngineHost.detect(self._engine)
-            template = template.model_copy(update={"image": await self._full_names.resolve(template.image)})
+            host = await self._detect_host()
+            template = template.model_copy(update={"image": await self._image_names.resolve(template.image)})
             await self._directories.chown(directory, template, host.limits)
         except EngineRefused as refused:
             raise ContainerFailed(str(refused)) from None
+
+    async def _detect_host(self) -> EngineHost:
+        """Return the properties of Podman's host, detecting them on first use. Raises `EngineRefused`."""
+        self._host = self._host or await EngineHost.detect(self._engine)
+        return self._host
 
     async def remove_disposable_volumes(self, keep: Collection[str]) -> None:
         """Remove the named volumes without a device that were created for this node's tasks, except `keep`."""
@@ -202,27 +208,30 @@ class PodmanRuntime:
         """Create a container, along with its network, pod and volumes, without starting it."""
         try:
             if spec.template.needs_lease:
-                await asyncio.to_thread(self._guard.install)
+                await asyncio.to_thread(self._lease_guard.install)
                 await asyncio.to_thread(self._leases.prepare, spec.task)
             return await self._create(spec)
         except OSError as error:
             raise HostResourcesExhausted(f"a task's files can't be written: {error.strerror}") from None
 
     async def _create(self, spec: ContainerSpec) -> ContainerId:
+        """Build a container's request, prepare its network and volumes, and create it."""
         mounts = file_mounts(spec)
+        # A task that needs a lease gets the lease guard as its init process, which kills it when the lease expires.
         guard_settings: dict[str, Any] = {}
         if spec.template.needs_lease:
-            mounts = mounts + self._guard.mounts(spec.task)
-            guard_settings = self._guard.init_settings()
+            mounts = mounts + self._lease_guard.mounts(spec.task)
+            guard_settings = self._lease_guard.init_settings()
         try:
-            host = self._host = self._host or await EngineHost.detect(self._engine)
-            image = await self._full_names.resolve(spec.template.image)
+            host = await self._detect_host()
+            image = await self._image_names.resolve(spec.template.image)
             image_details = await self._engine.inspect_image(image)
-            # Podman gives root its groups only if it is named.
+            # Always name the user: Podman gives root its supplementary groups only if the user is set explicitly.
             user = spec.template.user or image_details.user or "0"
             template_with_user = spec.template.model_copy(update={"user": user})
             spec = replace(spec, template=apply_container_defaults(template_with_user, host.limits))
 
+            # Build the request. A pod's member gets its network sysctls from the pod instead.
             network = await self._networks.ensure_network(spec.network.subnet)
             payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard_settings}
             payload |= {"image": image, "unsetenv": list_unwanted_variables(spec.template, image_details.environment)}
@@ -236,12 +245,14 @@ class PodmanRuntime:
                 extra_hosts = await self._networks.extra_hosts(spec.template.options, network)
                 payload["hostadd"] = [*extra_hosts, *payload.get("hostadd", ())]
 
+            # Create the volumes, and fill each empty one with the image's files at its target, as Docker does.
             await self._volumes.ensure(list_engine_volumes(spec))
             template = spec.template.model_copy(update={"image": payload["image"]})
             for mount in spec.template.mounts:
                 if mount.target in spec.volume_dirs and mount.copies_from_image:
                     await self._directories.populate(spec.volume_dirs[mount.target], mount, template, host.limits)
-                # Docker also fills an empty `device`. The agent does not see what is staged for a rootless engine.
+                # Docker also fills a volume whose `device` is an empty host directory. With rootless Podman this is
+                # skipped, because the agent cannot see the staged mount of that directory.
                 is_staged_volume = mount.kind is MountKind.VOLUME and mount.target in spec.staged_paths
                 if is_staged_volume and mount.copies_from_image and not host.is_rootless:
                     await self._directories.populate(
@@ -258,17 +269,19 @@ class PodmanRuntime:
                     raise
                 if await self._belongs_to_task(spec.name, spec.task):
                     raise ContainerFailed(str(refused)) from None
-                # The name belongs to an unrelated container or to leftovers in storage. Neither is ours to remove.
+                # The name belongs to an unrelated container or to leftovers in Podman's storage. Neither is ours to
+                # remove, so use the name with a random suffix.
                 log.warning("container_name_taken", name=spec.name, task=spec.task, reason=str(refused))
                 container_id = await self._create_with_mount_sources(
                     {**payload, "name": f"{spec.name}-{secrets.token_hex(3)}"}, spec, network
                 )
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
-            raise ContainerFailed(_create_failure(spec, str(refused))) from None
+            raise ContainerFailed(_describe_create_failure(spec, str(refused))) from None
 
-        self._observer.ledger.observe(ContainerObservation(container_id, spec.task, ContainerState.CREATED))
-        self._listing.known[container_id] = ContainerSummary.model_construct(
+        # Record the new container, so that it is known even if Podman's list call hangs.
+        self._observer.state_cache.observe(ContainerObservation(container_id, spec.task, ContainerState.CREATED))
+        self._lister.known_containers[container_id] = ContainerSummary.model_construct(
             id=container_id, labels=payload["labels"], image=payload["image"]
         )
         return container_id
@@ -277,6 +290,7 @@ class PodmanRuntime:
         self, payload: dict[str, Any], spec: ContainerSpec, network: str
     ) -> ContainerId:
         """Create the container, first creating missing bind sources, which the engine reports one at a time."""
+        # Each attempt can reveal one missing source, so there is at most one retry per mount.
         for _ in spec.template.mounts:
             try:
                 return await self._create_once(payload, spec, network)
@@ -288,6 +302,7 @@ class PodmanRuntime:
         return await self._create_once(payload, spec, network)
 
     async def _create_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
+        """Send one request to create the container, after creating its pod if it needs one."""
         if not spec.pod:
             return await self._engine.create_container(payload)
         pod_settings = {
@@ -308,13 +323,17 @@ class PodmanRuntime:
 
     async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
         """Start a container, checking its image before the first run."""
-        observation = self._observer.ledger.last_observation(container_id) or await self._observer.refresh(container_id)
+        observation = self._observer.state_cache.last_observation(container_id) or await self._observer.refresh(
+            container_id
+        )
         if observation.abandoned:
-            # The engine believes it is running and will never start it again.
+            # The container's process and monitor are gone, but the engine believes that it is running and will never
+            # start it again. `NoSuchContainer` makes the caller create a new container.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
         if not observation.running and await self._read_staged_targets(container_id) != set(staged_targets):
-            # A policy has changed since its creation, and a container's mounts cannot be changed.
+            # The set of host paths that must be mounted through a staged path has changed with a policy since the
+            # container was created. A container's mounts cannot be changed, so it must be created again.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
 
@@ -335,13 +354,16 @@ class PodmanRuntime:
         await self._networks.pin_bridge_macs()
         try:
             await self._observer.refresh(container_id)
-        except ContainerFailed as unclear:
+        except ContainerFailed as error:
             raise RuntimeUnavailable(
-                RUNTIME_NAME, f"the container started, but inspecting it failed: {unclear}"
+                RUNTIME_NAME, f"the container started, but inspecting it failed: {error}"
             ) from None
 
     async def _read_staged_targets(self, container_id: ContainerId) -> set[str]:
-        container = self._listing.known.get(container_id) or await self._engine.inspect_container(container_id)
+        """Return the mount targets for which the container was created with staged host paths."""
+        container = self._lister.known_containers.get(container_id) or await self._engine.inspect_container(
+            container_id
+        )
         return set(staged_paths_from_labels(container.labels))
 
     async def _prepare_ipv6(self, container_id: ContainerId) -> None:
@@ -353,9 +375,10 @@ class PodmanRuntime:
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
         """Send the stop signal, then SIGKILL after `grace_s`, and wait for the exit."""
-        is_blocking = container_id in self._blocking and self._engine.silent_s(container_id) > 0
-        if is_blocking and (last := self._observer.ledger.last_observation(container_id)):
-            await asyncio.to_thread(_signal_process, last, signal.SIGKILL)  # the engine would never do it
+        is_hanging = container_id in self._hanging_containers and self._engine.unresponsive_s(container_id) > 0
+        if is_hanging and (last_observation := self._observer.state_cache.last_observation(container_id)):
+            # Podman hangs on this container and would never deliver a signal, so kill its process directly.
+            await asyncio.to_thread(_signal_process, last_observation, signal.SIGKILL)
         observation = await self._observer.refresh(container_id)
         if not observation.running:
             return
@@ -374,22 +397,25 @@ class PodmanRuntime:
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill and remove a container, and its pod if that becomes empty."""
-        observation = self._observer.ledger.last_observation(container_id)
+        observation = self._observer.state_cache.last_observation(container_id)
         with suppress(NoSuchContainer):
             try:
                 await self.stop(container_id, grace_s=0)
             except ContainerFailed:
-                # The engine cannot inspect a half-removed container, but it can delete it.
-                if (last := self._observer.ledger.last_observation(container_id)) is not None and last.running:
+                # Stopping fails for a half-removed container, which the engine cannot inspect but can still delete. So
+                # continue, unless the container was last seen running.
+                if (
+                    last_observation := self._observer.state_cache.last_observation(container_id)
+                ) is not None and last_observation.running:
                     raise
-            observation = self._observer.ledger.last_observation(container_id) or observation
+            observation = self._observer.state_cache.last_observation(container_id) or observation
             await self._delete(container_id)
             await self._observer.refresh(container_id)
         if observation is not None and observation.pod:
             await self._pods.on_container_removed(observation.pod)
 
     async def _delete(self, container_id: ContainerId) -> None:
-        """Delete a container. One that lost its conmon or network may need a second call."""
+        """Delete a container. A container that has lost its monitor (conmon) or its network may need a second call."""
         try:
             await self._engine.remove_container(container_id)
         except ContainerFailed as refused:
@@ -399,33 +425,42 @@ class PodmanRuntime:
     async def list(self) -> list[Container]:
         """List this node's containers, after cleaning up empty and broken pods."""
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(LIST_TIMEOUT_S):
                 await self._pods.remove_empty_pods()
                 await self._kill_disconnected_members()
         except (ContainerFailed, NoSuchContainer, TimeoutError) as error:
             log.warning("podman.pod_state_unknown", reason=str(error) or "timed out")
-        if (summaries := await self._listing.list_containers()) is None:
-            return [*await self._inspect_singly()]
 
-        self._blocking = set()
-        rows = [row for row in summaries if self._is_ours(row.labels)]
-        vanished_ids = self._observer.ledger.container_ids() - {ContainerId(row.id) for row in rows}
+        # None means that Podman's list call hangs.
+        if (summaries := await self._lister.list_containers()) is None:
+            return [*await self._inspect_known_containers()]
+
+        self._hanging_containers = set()
+        own_summaries = [summary for summary in summaries if self._is_ours(summary.labels)]
+        vanished_ids = self._observer.state_cache.container_ids() - {
+            ContainerId(summary.id) for summary in own_summaries
+        }
         containers = await asyncio.gather(
-            *(self._container_from_summary(row) for row in rows),
+            *(self._container_from_summary(summary) for summary in own_summaries),
             *(self._refresh_unlisted(container_id) for container_id in vanished_ids),
         )
         return [container for container in containers if container is not None]
 
-    async def _inspect_singly(self) -> Sequence[Container]:
-        """Describe the known containers while the list hangs, using the last observation of those that block it."""
+    async def _inspect_known_containers(self) -> Sequence[Container]:
+        """Inspect the known containers one by one, as a substitute for a list call that hangs.
+
+        A container on which Podman hangs is described by its last observation.
+        """
         await self._engine.ping()
-        await self._observer.refresh_all(PATIENCE_S)
-        observations = self._observer.ledger.observations()
-        self._blocking = {seen.id for seen in observations if self._engine.silent_s(seen.id) >= BLOCKED_S}
+        await self._observer.refresh_all(LIST_TIMEOUT_S)
+        observations = self._observer.state_cache.observations()
+        self._hanging_containers = {
+            observation.id for observation in observations if self._engine.unresponsive_s(observation.id) >= BLOCKED_S
+        }
         containers = []
         for observation in observations:
-            if row := self._listing.known.get(observation.id):
-                containers.append(self._describe(row, observation))
+            if summary := self._lister.known_containers.get(observation.id):
+                containers.append(self._to_container(summary, observation))
         return containers
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
@@ -441,7 +476,7 @@ class PodmanRuntime:
 
     async def read_diagnostics(self, container_id: ContainerId) -> RunDiagnostics:
         """Return diagnostic data for a container without calling the engine."""
-        return await self._exit_reasons.read_diagnostics(self._observer.ledger.last_observation(container_id))
+        return await self._exit_reasons.read_diagnostics(self._observer.state_cache.last_observation(container_id))
 
     async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
         """Run a command in a running container and return its exit code and output."""
@@ -463,21 +498,22 @@ class PodmanRuntime:
 
     async def is_listening_on_port(self, container_id: ContainerId, port: int) -> bool:
         """Return whether this container is the one listening on a host port."""
-        owner, target = self._forwards.get(port, (None, 0))
-        if owner == container_id and (observation := self._observer.ledger.last_observation(container_id)):
+        # With rootless Podman a forwarder listens on the host port, so look in the container's own namespace.
+        owner, target = self._port_forwards.get(port, (None, 0))
+        if owner == container_id and (observation := self._observer.state_cache.last_observation(container_id)):
             return await asyncio.to_thread(rootless.is_listening_in_namespace, observation.pid, target)
         return await asyncio.to_thread(is_listening, port, lambda pid: is_container_process(container_id, pid))
 
     async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
         """Return the cgroup that freezes a running container, without calling the engine."""
-        if (observation := self._observer.ledger.last_observation(container_id)) is None:
+        if (observation := self._observer.state_cache.last_observation(container_id)) is None:
             return None
         folders = await asyncio.to_thread(self._cgroups.find_directories, observation.pid, observation.id)
         return folders.get("freezer") or folders.get(UNIFIED)
 
     async def usage(self, *, with_io: bool = False) -> dict[TaskId, ContainerUsage]:
         """Read each running container's CPU and memory usage from its cgroup."""
-        running = [container for container in self._observer.ledger.observations() if container.running]
+        running = [container for container in self._observer.state_cache.observations() if container.running]
         usages = await asyncio.to_thread(
             lambda: [self._cgroups.read_usage(container.pid, container.id, with_io=with_io) for container in running]
         )
@@ -493,20 +529,22 @@ class PodmanRuntime:
     async def repair_firewall_rules(self) -> bool:
         """Restore Podman's firewall rules if they were removed, and return whether they were. Also reconcile IPv6."""
         was_restored = await self._network_rules.restore_rules()
-        await self._ipv6.reconcile(container for container in self._observer.ledger.observations() if container.running)
+        await self._ipv6.reconcile(
+            container for container in self._observer.state_cache.observations() if container.running
+        )
         return was_restored
 
     def move_fences(self) -> None:
         """Make the kernel cut off each leased task's network when its stored lease ends. Does not block."""
-        self._fences.update(self._observer.ledger.observations())
+        self._fences.update(self._observer.state_cache.observations())
 
     def _on_container_started(self, observation: ContainerObservation) -> None:
         self._dns_redirect.on_container_started(observation)
         self.move_fences()
 
-    def _addresses(self) -> Collection[str]:
+    def _running_container_addresses(self) -> Collection[str]:
         """Return the IPs of running containers on Podman networks."""
-        observations = self._observer.ledger.observations()
+        observations = self._observer.state_cache.observations()
         return [
             container.address
             for container in observations
@@ -518,7 +556,7 @@ class PodmanRuntime:
         if self._sessions is not None:
             await self._sessions.close()
         await self._execs.close()
-        await self._listing.close()
+        await self._lister.close()
         await self._observer.close()
         self._dns_redirect.close()
         self._ipv6.close()
@@ -538,54 +576,61 @@ class PodmanRuntime:
                 raise refused from None
 
     async def _kill_disconnected_members(self) -> None:
-        members = [member for member in self._observer.ledger.observations() if member.running and member.pod]
+        """Kill the pod members that have lost their pod's network, so that they are restarted with a new one."""
+        members = [member for member in self._observer.state_cache.observations() if member.running and member.pod]
         for member in await self._pods.find_disconnected_members(members):
             log.warning("podman.pod_network_lost", task=member.task, pod=member.pod)
             self._exit_reasons.record_kill_reason(member.id, POD_LOST)
             await self.send_signal(member.id, signal.SIGKILL)
 
-    async def _container_from_summary(self, row: ContainerSummary) -> Container | None:
+    async def _container_from_summary(self, summary: ContainerSummary) -> Container | None:
         """Convert a list entry to a `Container`, taking its address from the last observation."""
-        container_id = ContainerId(row.id)
-        task = TaskId(row.labels[TASK_LABEL])
-        observation = self._observer.ledger.last_observation(container_id)
-        state = parse_container_state(row.state)
-        if observation is None or not self._observer.ledger.matches_listing(container_id, state, row.started_at):
+        container_id = ContainerId(summary.id)
+        task = TaskId(summary.labels[TASK_LABEL])
+        observation = self._observer.state_cache.last_observation(container_id)
+        state = parse_container_state(summary.state)
+        if observation is None or not self._observer.state_cache.matches_listing(
+            container_id, state, summary.started_at
+        ):
             try:
                 observation = await self._observer.refresh(container_id)
             except NoSuchContainer:
                 return None
             except ContainerFailed as error:
                 log.warning("podman.container_state_unknown", container=container_id, reason=str(error))
-                if state is ContainerState.CREATED and row.started_at > 0:  # the host has rebooted
+                # After a reboot, Podman 4 reports even a container that has run as "created".
+                if state is ContainerState.CREATED and summary.started_at > 0:
                     state = ContainerState.EXITED
                 observation = observation or ContainerObservation(
-                    container_id, task, state, started_at=float(row.started_at)
+                    container_id, task, state, started_at=float(summary.started_at)
                 )
-        return self._describe(row, observation)
+        return self._to_container(summary, observation)
 
-    def _describe(self, row: ContainerSummary, seen: ContainerObservation) -> Container:
-        container_id = ContainerId(row.id)
-        task = TaskId(row.labels[TASK_LABEL])
-        forwarded = rootless.forwarded_endpoints(row.labels) if seen.running else None
-        self._forwards |= {endpoint.port: (container_id, endpoint.target_port) for endpoint in forwarded or ()}
+    def _to_container(self, summary: ContainerSummary, observation: ContainerObservation) -> Container:
+        """Combine a list entry and an observation into a `Container`, and remember its rootless port forwards."""
+        container_id = ContainerId(summary.id)
+        task = TaskId(summary.labels[TASK_LABEL])
+        forwarded = rootless.forwarded_endpoints(summary.labels) if observation.running else None
+        self._port_forwards |= {endpoint.port: (container_id, endpoint.target_port) for endpoint in forwarded or ()}
 
-        endpoints = (forwarded or endpoints_from_labels(seen.address, row.labels)) if seen.running else ()
-        has_own_address = seen.running and seen.address != LOOPBACK and forwarded is None
+        endpoints = (
+            (forwarded or endpoints_from_labels(observation.address, summary.labels)) if observation.running else ()
+        )
+        has_own_address = observation.running and observation.address != LOOPBACK and forwarded is None
         return Container(
             id=container_id,
             task=task,
-            state=seen.state,
-            exit_code=seen.exit_code,
-            started_at=seen.started_at,
+            state=observation.state,
+            exit_code=observation.exit_code,
+            started_at=observation.started_at,
             endpoints=endpoints,
-            image=row.image,
-            address=seen.address if has_own_address else "",
-            devices=devices_from_labels(row.labels),
-            image_check=health_check_from_labels(row.labels),
-            image_id=row.image_id.removeprefix("sha256:")[:IMAGE_ID_DIGITS],
-            exit_reason=seen.exit_reason,
-            blocks_engine=container_id in self._blocking,
+            image=summary.image,
+            address=observation.address if has_own_address else "",
+            devices=devices_from_labels(summary.labels),
+            image_check=health_check_from_labels(summary.labels),
+            image_id=summary.image_id.removeprefix("sha256:")[:IMAGE_ID_DIGITS],
+            exit_reason=observation.exit_reason,
+            blocks_engine=container_id in self._hanging_containers,
         )
 
     async def _refresh_unlisted(self, container_id: ContainerId) -> None:
@@ -594,17 +639,19 @@ class PodmanRuntime:
             await self._observer.refresh(container_id)
 
 
-def _signal_process(seen: ContainerObservation, number: int) -> bool:
-    if not is_container_process(seen.id, seen.pid):
+def _signal_process(observation: ContainerObservation, number: int) -> bool:
+    """Signal a container's main process directly, bypassing Podman, and return whether that succeeded."""
+    if not is_container_process(observation.id, observation.pid):
         return False
     try:
-        os.kill(seen.pid, number)
+        os.kill(observation.pid, number)
     except OSError:
         return False
     return True
 
 
-def _create_failure(spec: ContainerSpec, message: str) -> str:
+def _describe_create_failure(spec: ContainerSpec, message: str) -> str:
+    """Return Podman's error for a failed creation, with advice added if the cause is a known one."""
     lacks_subordinate_ids = any(marker in message for marker in NO_SUBORDINATE_IDS_MESSAGES)
     if spec.template.options.security.private_userns and lacks_subordinate_ids:
         return f"{message}: for userns_mode: auto, add {SUBORDINATE_IDS} to this node's /etc/subuid and /etc/subgid"

@@ -41,10 +41,13 @@ async def find_local_image(engine: PodmanEngine, image: str) -> str | None:
     for name in await candidate_names(image):
         reference = ImageReference.parse(name)
         if reference and reference.registry and reference.digest:
+            # An image that was pulled by digest is stored under a tag that is derived from the digest.
             pulled_name = digest_tag_name(reference.repository, reference.digest)
             if await engine.has_image(pulled_name):
                 return pulled_name
-        if await engine.has_image(name) and (_is_exact(name) or _may_match(name, await engine.inspect_image(name))):
+        if await engine.has_image(name) and (
+            _is_exact(name) or _is_intended_image(name, await engine.inspect_image(name))
+        ):
             return name
     return None
 
@@ -55,18 +58,21 @@ def _is_exact(name: str) -> bool:
     return parsed is not None and bool(parsed.registry) and not parsed.digest and parsed.path != LOOPBACK_REPOSITORY
 
 
-def _may_match(name: str, image: ImageDetails) -> bool:
+def _is_intended_image(name: str, image: ImageDetails) -> bool:
+    """Return whether the image that Podman found for a digest or an id may be used under that name."""
     names = filter(None, map(ImageReference.parse, (*image.repo_tags, *image.repo_digests)))
-    repositories = {known.repository for known in names if known.path != LOOPBACK_REPOSITORY}
+    repositories = {reference.repository for reference in names if reference.path != LOOPBACK_REPOSITORY}
     requested = ImageReference.parse(name)
     if requested is not None and requested.registry:
         return requested.repository in repositories
+    # The name is an image id. It must not give access to an image that exists only in stacks' own repositories.
     return not all(map(is_pushed, repositories))
 
 
 async def resolve_image_name(engine: PodmanEngine, image: str) -> str:
     """Return a name that matches the intended image or nothing. Raises the same errors as `find_local_image`."""
     name = image if _is_exact(image) else await find_local_image(engine, image)
+    # A short name that matches no image is passed on as `localhost/NAME`, which cannot match a wrong image.
     if name is None and not (is_short_name(image) and _is_exact(LOCAL + image)):
         raise ImageUnavailable(image, "it is not on this node")
     return name or LOCAL + image
@@ -92,5 +98,5 @@ class ImageNameCache:
 
     async def resolve(self, image: str) -> str:
         """Return an image's full name, from the cache if it is fresh."""
-        name, until = self._entries.get(image, ("", 0.0))
-        return name if time.monotonic() < until else await resolve_image_name(self._engine, image)
+        name, expires_at = self._entries.get(image, ("", 0.0))
+        return name if time.monotonic() < expires_at else await resolve_image_name(self._engine, image)

@@ -38,6 +38,7 @@ async def verify_once(
 
 
 def _write_marker(marker: Path) -> None:
+    """Create a marker file, and delete the oldest markers beyond `MARKERS_MAX`."""
     marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     marker.touch(mode=0o600)
     for old in sorted(marker.parent.iterdir(), key=lambda path: path.stat().st_mtime)[:-MARKERS_MAX]:

@@ -30,6 +30,8 @@ EXIT_CODES = range(256)
 """Valid exit codes. The engine reports -1 for an exit that it did not see."""
 FILE_TICK_S = 0.02
 """Exit times are file timestamps, which lag the clock used for start times by up to one kernel tick."""
+START_EVENT_DELAY_S_MAX = 1.0
+"""Podman writes a start event a few milliseconds after the recorded start. A later event belongs to another run."""
 
 
 class ContainerObservation(Struct, frozen=True):
@@ -48,16 +50,16 @@ class ContainerObservation(Struct, frozen=True):
     pod: str = ""
     """The engine's id of its pod."""
     exit_reason: str = ""
-    """See `Container`."""
+    """Extra detail on the last exit, such as 'ran out of memory'."""
     name_server: str = ""
     """The node's DNS server, if the container uses it."""
     abandoned: bool = False
-    """The engine will report it as running forever, because the monitor that reports its exit is gone too."""
+    """Its process and its monitor (conmon) are both gone, so the engine will report it as running forever."""
     command: tuple[str, ...] = ()
     environment: tuple[str, ...] = ()
     log_path: str = ""
     paths: tuple[tuple[str, str], ...] = ()
-    """As in `RunDiagnostics`."""
+    """Pairs of `/` or a mount target, and a host path on the same disk."""
 
     @property
     def running(self) -> bool:
@@ -65,7 +67,7 @@ class ContainerObservation(Struct, frozen=True):
         return self.state is ContainerState.RUNNING
 
 
-def parse_container_state(status: str, is_there: bool = False) -> ContainerState:
+def parse_container_state(status: str, has_process: bool = False) -> ContainerState:
     """Map a Podman status to a `ContainerState`.
 
     A transitional status counts as the state it comes from. For an unknown status, whether the process exists decides.
@@ -75,28 +77,28 @@ def parse_container_state(status: str, is_there: bool = False) -> ContainerState
     if status in ("running", "paused", "stopping"):
         return ContainerState.RUNNING
     is_exited = status in ("stopped", "exited", "removing", "dead", "unknown")
-    return ContainerState.EXITED if is_exited or not is_there else ContainerState.RUNNING
+    return ContainerState.EXITED if is_exited or not has_process else ContainerState.RUNNING
 
 
 def observation_from_inspection(
     inspected: ContainerInspection,
-    before: ContainerObservation | None = None,
+    previous: ContainerObservation | None = None,
     booted_at: float = 0.0,
     is_witnessed: bool = False,
 ) -> ContainerObservation:
     """Convert an inspection to a `ContainerObservation`, given the previous one and the host's boot time.
 
-    `is_witnessed` means that an earlier agent saw the program make the exit that the engine reports.
+    `is_witnessed` means that an earlier agent recorded this exit as the program's own, not caused by a stop signal.
     """
     run = inspected.state
-    state = parse_container_state(run.status, is_there=run.pid > 0)
+    state = parse_container_state(run.status, has_process=run.pid > 0)
     if state is ContainerState.CREATED and run.started_at is not None:
         state = ContainerState.EXITED  # after a reboot Podman 4 resets every container to "created"
 
     exit_code: int | None = None
     reason = ""
     if state is ContainerState.EXITED:
-        exit_code, reason = _read_exit(run, before, booted_at, is_witnessed)
+        exit_code, reason = _read_exit(run, previous, booted_at, is_witnessed)
 
     addresses = [network.address for network in inspected.networks.values() if network.address]
     if not addresses and inspected.network_mode == "host":
@@ -122,20 +124,23 @@ def observation_from_inspection(
 
 
 def _read_exit(
-    run: ContainerRunState, before: ContainerObservation | None, booted_at: float, is_witnessed: bool
+    run: ContainerRunState, previous: ContainerObservation | None, booted_at: float, is_witnessed: bool
 ) -> tuple[int | None, str]:
     """Return an ended run's exit code, if that reflects the program's outcome, and the reason for the exit."""
-    if before is not None and before.exit_code is not None and before.started_at == run.started_at:
-        return before.exit_code, before.exit_reason  # a code that is known stays known
-    if not _exit_belongs_to_run(run, before, is_witnessed):
+    if previous is not None and previous.exit_code is not None and previous.started_at == run.started_at:
+        # An exit code that was already determined for this run is kept, even if the engine has reset its own.
+        return previous.exit_code, previous.exit_reason
+    if not _exit_belongs_to_run(run, previous, is_witnessed):
         return None, ""
-    was_seen_running = before is not None and before.running
+    was_seen_running = previous is not None and previous.running
+    # An exit from before this boot that no agent saw was probably caused by the shutdown, so its code says nothing
+    # about whether the program finished its work.
     if (run.finished_at or 0.0) < booted_at and not (is_witnessed or was_seen_running or run.oom_killed):
         return None, STOPPED_WITH_HOST
     return run.exit_code, ""
 
 
-def _exit_belongs_to_run(run: ContainerRunState, before: ContainerObservation | None, is_witnessed: bool) -> bool:
+def _exit_belongs_to_run(run: ContainerRunState, previous: ContainerObservation | None, is_witnessed: bool) -> bool:
     """Return whether the exit code belongs to this run.
 
     For a container that died with its host, the engine keeps an older code or 0. An exit that is new since the last
@@ -148,8 +153,8 @@ def _exit_belongs_to_run(run: ContainerRunState, before: ContainerObservation | 
         return False  # the engine has reset the code for the next run
 
     is_new_exit = False
-    if before is not None and (not before.running or before.started_at == run.started_at):
-        is_new_exit = before.finished_at != run.finished_at
+    if previous is not None and (not previous.running or previous.started_at == run.started_at):
+        is_new_exit = previous.finished_at != run.finished_at
     return is_witnessed or is_new_exit or run.finished_at > run.started_at - FILE_TICK_S
 
 
@@ -157,30 +162,30 @@ class ContainerStateCache:
     """The last observation of each container, from which start and exit events are derived."""
 
     def __init__(self) -> None:
-        self._last: dict[ContainerId, ContainerObservation] = {}
+        self._last_observations: dict[ContainerId, ContainerObservation] = {}
 
     def last_observation(self, container_id: ContainerId) -> ContainerObservation | None:
         """Return the last observation of a container, if any."""
-        return self._last.get(container_id)
+        return self._last_observations.get(container_id)
 
     def observe(self, observation: ContainerObservation) -> list[ContainerEvent]:
         """Store an observation and return the events since the previous one."""
-        before = self._last.get(observation.id)
-        self._last[observation.id] = observation
-        same_run = before is not None and before.started_at == observation.started_at
-        was_running = before is not None and before.running
-        continues_active_run = same_run and was_running
-        had_already_exited = same_run and not was_running
+        previous = self._last_observations.get(observation.id)
+        self._last_observations[observation.id] = observation
+        is_same_run = previous is not None and previous.started_at == observation.started_at
+        was_running = previous is not None and previous.running
+        continues_active_run = is_same_run and was_running
+        had_already_exited = is_same_run and not was_running
 
         events = []
         # The container was restarted between two observations, so the earlier run's exit code is lost.
-        if was_running and not same_run:
+        if was_running and not is_same_run:
             events.append(ContainerEvent(observation.id, observation.task, EventKind.EXITED, None))
         if observation.running and not continues_active_run:
             events.append(ContainerEvent(observation.id, observation.task, EventKind.STARTED))
-        if observation.state is ContainerState.EXITED and before is not None and not had_already_exited:
+        if observation.state is ContainerState.EXITED and previous is not None and not had_already_exited:
             # A whole run can begin and end between two observations.
-            if not same_run:
+            if not is_same_run:
                 events.append(ContainerEvent(observation.id, observation.task, EventKind.STARTED))
             events.append(
                 ContainerEvent(
@@ -191,37 +196,37 @@ class ContainerStateCache:
 
     def record_removal(self, container_id: ContainerId) -> list[ContainerEvent]:
         """Forget a removed container, and return an exit event if it was running."""
-        before = self._last.pop(container_id, None)
-        if before is None or not before.running:
+        previous = self._last_observations.pop(container_id, None)
+        if previous is None or not previous.running:
             return []
-        return [ContainerEvent(container_id, before.task, EventKind.EXITED, None)]
+        return [ContainerEvent(container_id, previous.task, EventKind.EXITED, None)]
 
     def observations(self) -> list[ContainerObservation]:
         """Return the last observation of every container."""
-        return list(self._last.values())
+        return list(self._last_observations.values())
 
     def container_ids(self) -> frozenset[ContainerId]:
         """Return the ids of all tracked containers."""
-        return frozenset(self._last)
+        return frozenset(self._last_observations)
 
     def matches_listing(self, container_id: ContainerId, state: ContainerState, started_at_s: int) -> bool:
         """Return whether a container list entry (in whole seconds) matches the last observation."""
-        before = self._last.get(container_id)
-        if before is None or before.state is not state:
+        previous = self._last_observations.get(container_id)
+        if previous is None or previous.state is not state:
             return False
-        return state is ContainerState.CREATED or int(before.started_at or 0) == started_at_s
+        return state is ContainerState.CREATED or int(previous.started_at or 0) == started_at_s
 
     def is_new_event(self, container_id: ContainerId, action: str, at: float) -> bool:
         """Return whether an engine event reports a change that has not been observed yet."""
-        before = self._last.get(container_id)
+        previous = self._last_observations.get(container_id)
         if action == "remove":
-            return before is not None  # an untracked container's exit has already been reported
-        if before is None or before.started_at is None:
+            return previous is not None  # an untracked container's exit has already been reported
+        if previous is None or previous.started_at is None:
             return True
         if action == "died":
-            return before.running and at >= before.started_at
-        # Its start event is written a few milliseconds after a container's recorded start.
-        return not before.running or at - before.started_at > 1.0
+            return previous.running and at >= previous.started_at
+        # The remaining action is "start".
+        return not previous.running or at - previous.started_at > START_EVENT_DELAY_S_MAX
 
 
 def _list_host_paths(inspected: ContainerInspection) -> tuple[tuple[str, str], ...]:

@@ -103,6 +103,7 @@ class EngineStreams:
         container: str = "",
         headers: Mapping[str, str] | None = None,
     ) -> AsyncIterator[aiohttp.StreamReader]:
+        """Send a request and yield its response body as a stream. Errors are translated into the runtime's."""
         if self._is_closed:
             raise RuntimeUnavailable(RUNTIME_NAME, "this agent is stopping")
         if self._session is None:
@@ -112,6 +113,7 @@ class EngineStreams:
                 timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
             )
 
+        # aiohttp takes a streamed body as `data`, and any other body as `json`.
         content: dict[str, Any] = {"data" if isinstance(body, aiohttp.Payload) else "json": body}
         url = f"http://podman{API_PATH}{path}"
         try:
@@ -152,14 +154,14 @@ async def read_output_frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tup
 
 async def log_lines(reader: aiohttp.StreamReader) -> AsyncGenerator[LogLine, None]:
     """Yield a container's log lines. Each frame is a timestamp, a space and a full or partial line."""
-    parts: dict[Stream, tuple[float, str]] = {}
+    partial_lines: dict[Stream, tuple[float, str]] = {}
     async for stream, content in read_output_frames(reader):
-        stamp, _, text = content.decode(errors="replace").partition(" ")
-        at, partial_text = parts.pop(stream, (parse_podman_time(stamp) or 0.0, ""))
+        timestamp, _, text = content.decode(errors="replace").partition(" ")
+        at, partial_text = partial_lines.pop(stream, (parse_podman_time(timestamp) or 0.0, ""))
         text = partial_text + text
         if text.endswith("\n") or len(text) > LOG_LINE_CHARS_MAX:
             yield LogLine(at, stream, text.removesuffix("\n"))
         else:
-            parts[stream] = (at, text)
-    for stream, (at, text) in parts.items():
+            partial_lines[stream] = (at, text)
+    for stream, (at, text) in partial_lines.items():
         yield LogLine(at, stream, text)

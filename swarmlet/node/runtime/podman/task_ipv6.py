@@ -29,7 +29,7 @@ GATEWAY = "fe80::1"
 CLEANUP_TIMEOUT_S = 10.0
 CLEANUP_POLL_S = 0.02
 INTERFACE_SETTINGS = {"addr_gen_mode": 1, "accept_ra": 0, "accept_redirects": 0, "disable_ipv6": 0}
-"""In this order, so that no link-local address is ever generated."""
+"""The sysctls of a container's interface. IPv6 is enabled last, so that no link-local address is ever generated."""
 RULES = """\
 add table ip6 swarmlet_address
 delete table ip6 swarmlet_address
@@ -45,7 +45,10 @@ table ip6 swarmlet_address {{
   }}
 }}
 """
-"""Against spoofing and multicast from other tasks. Unlike in IPv4, any user may send from any address (IP_FREEBIND)."""
+"""Rules that drop packets with a forged source address, and multicast from other tasks.
+
+They are needed because in IPv6, unlike in IPv4, any user may send from any address (IP_FREEBIND).
+"""
 
 
 class TaskIpv6:
@@ -54,8 +57,8 @@ class TaskIpv6:
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "task-ipv6")
         """A dedicated thread, because it enters containers' network namespaces."""
-        self._is_enabled: dict[tuple[ContainerId, int], bool] = {}
-        """What was last applied, by container and pid."""
+        self._is_enabled_by_run: dict[tuple[ContainerId, int], bool] = {}
+        """Whether IPv6 was last enabled or disabled in each run, which is identified by its container id and pid."""
 
     @staticmethod
     def is_available() -> bool:
@@ -71,9 +74,9 @@ class TaskIpv6:
         is_enabled = self.is_available()
         problem = ""
         containers = {(container.id, container.pid): container for container in running}
-        self._is_enabled = {run: state for run, state in self._is_enabled.items() if run in containers}
+        self._is_enabled_by_run = {run: state for run, state in self._is_enabled_by_run.items() if run in containers}
         for run, container in containers.items():
-            if self._is_enabled.get(run) != is_enabled:
+            if self._is_enabled_by_run.get(run) != is_enabled:
                 problem = await self._apply(container, is_enabled=is_enabled) or problem
         if problem and is_enabled:
             raise Ipv6SetupFailed(problem)
@@ -83,25 +86,29 @@ class TaskIpv6:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def _apply(self, container: ContainerObservation, *, is_enabled: bool) -> str:
+        """Enable or disable IPv6 in one container, and return an error message, or "" on success."""
         try:
             await asyncio.wrap_future(self._thread.submit(_configure, container, is_enabled))
         except FileNotFoundError:
             return ""  # the container has exited
         except (OSError, NftablesError) as error:
             return str(error)
-        self._is_enabled[container.id, container.pid] = is_enabled
+        self._is_enabled_by_run[container.id, container.pid] = is_enabled
         return ""
 
 
 async def wait_for_cleanup(container: ContainerInspection) -> None:
     """Wait, for a limited time, until the monitor of a container's previous run has ended.
 
-    Its last act is a cleanup, which in Podman 4 also removes the network of a next run that has not started yet.
+    The monitor (conmon) cleans up before it exits. In Podman 4, that would also remove the network of a next run that
+    has been initialised but not started.
     """
 
     def is_monitor_running() -> bool:
         try:
-            return is_container_process(container.id, int(Path(container.conmon_pid_file).read_text()), "cmdline")
+            return is_container_process(
+                container.id, int(Path(container.conmon_pid_file).read_text()), named_in="cmdline"
+            )
         except (OSError, ValueError):
             return False
 
@@ -114,29 +121,33 @@ async def wait_for_cleanup(container: ContainerInspection) -> None:
 
 
 def enable_forwarding() -> None:
-    """Turn on IPv6 forwarding, while all interfaces keep configuring themselves as a host's do. Raises `OSError`.
+    """Turn on IPv6 forwarding without disturbing the host's own IPv6 autoconfiguration. Raises `OSError`.
 
-    The switch would delete routes learned from router advertisements, and ignore further ones unless `accept_ra` is 2.
-    Only `all` decides about forwarding; an interface's own value selects its role (the kernel's ip-sysctl.rst).
+    Enabling forwarding deletes the routes learned from router advertisements, and makes interfaces ignore further
+    advertisements unless their `accept_ra` is 2. Only the setting of `all` decides about forwarding; an interface's own
+    value selects whether it acts as a host or a router (the kernel's ip-sysctl.rst).
     """
     if _read_setting("all", "forwarding"):
         return
 
-    host_interfaces = []
+    # Make the interfaces that accept router advertisements continue to do so once forwarding is on.
+    non_router_interfaces = []
     for interface in {path.name for path in IPV6_SETTINGS.iterdir()} - {"all"}:
         with suppress(FileNotFoundError):  # its container has exited
             if not _read_setting(interface, "forwarding"):
-                host_interfaces.append(interface)
+                non_router_interfaces.append(interface)
                 if _read_setting(interface, "accept_ra") == 1:
                     _write_setting(interface, "accept_ra", 2)
 
+    # Writing `all` also makes every interface a router, so switch the others back afterwards.
     _write_setting("all", "forwarding", 1)
-    for interface in host_interfaces:
+    for interface in non_router_interfaces:
         with suppress(FileNotFoundError):
             _write_setting(interface, "forwarding", 0)
 
 
 def _configure(container: ContainerObservation, is_enabled: bool) -> None:
+    """Enable or disable IPv6 for one container. Blocks, and enters the container's network namespace."""
     bridge = bridge_name(container.address)
     if not strict_paths.exists(IPV6_SETTINGS / bridge):
         return  # it is not on the node's subnet, or the kernel has no IPv6
@@ -145,7 +156,7 @@ def _configure(container: ContainerObservation, is_enabled: bool) -> None:
             _write_setting("eth0", "disable_ipv6", 1)
         return
 
-    # The host's side of the bridge.
+    # On the host, give the bridge the gateway address and a route to the node's containers.
     enable_forwarding()
     _write_setting(bridge, "disable_ipv6", 0)
     subnet = task_ipv6(f"{container.address}/24")
@@ -153,7 +164,8 @@ def _configure(container: ContainerObservation, is_enabled: bool) -> None:
         "ip", [f"address replace {GATEWAY}/64 dev {bridge} nodad", f"route replace {subnet} dev {bridge}"]
     )
 
-    # The container's side.
+    # In the container, add the address, unless IPv6 is turned off there or the container is only in internal networks,
+    # which its MAC prefix shows.
     gateway_mac = _read_mac(bridge)
     with container_network_namespace(container):
         if not _read_setting("all", "disable_ipv6") and not _read_mac("eth0").startswith(ISOLATED_MAC_PREFIX):
@@ -161,6 +173,7 @@ def _configure(container: ContainerObservation, is_enabled: bool) -> None:
 
 
 def _add_address(address: str, gateway_mac: str) -> None:
+    """Give eth0 in the current network namespace its IPv6 address, anti-spoofing rules and default route."""
     Nftables().run(RULES.format(address=address))
     for name, value in INTERFACE_SETTINGS.items():
         _write_setting("eth0", name, value)

@@ -4,8 +4,8 @@ A task mounts a managed volume with a plain bind mount, which Podman never fills
 one the image's files, owner and mode, a temporary container mounts it as a Podman volume. That container is
 initialised, which is when Podman copies, but never started.
 
-Removing a Podman volume that is still mounted deletes the files behind it. A volume with a device is therefore removed
-only by the call that has just seen it unmounted. After a crash its record, which holds no data, is left behind.
+Removing a Podman volume that is still mounted deletes the files behind it. A temporary volume is therefore removed
+only by the call that created it, once it is unmounted. After a crash, Podman's record of it, without data, remains.
 """
 
 import asyncio
@@ -40,12 +40,13 @@ from swarmlet.node.runtime.podman.errors import EngineRefused
 from swarmlet.node.runtime.podman.image_checks import check_created_container, declared_annotations_label
 
 DISPOSABLE_LABEL = "io.swarmlet.disposable"
+"""Marks a volume that may be removed when no task uses it. The value is the owning cluster and node."""
 SETUP_LABEL = "io.swarmlet.volume-setup"
-"""Both have the owning cluster and node as their value."""
+"""Marks a temporary container that prepares a directory. The value is the owning cluster and node."""
 ENGINE_OPTIONS = ("copy", "nocopy", "noquota", "timeout")
-"""The parts of `o` that Podman interprets and does not store."""
-REMEMBERED_MAX = 1000
-NEW_MODE = stat.S_IFDIR | 0o755
+"""The flags in a volume's driver option `o` that Podman interprets itself and does not store."""
+RECENTLY_POPULATED_MAX = 1000
+NEW_DIRECTORY_MODE = stat.S_IFDIR | 0o755
 
 log = structlog.get_logger()
 
@@ -72,7 +73,7 @@ class EngineVolumes:
                     # Another task may have created it concurrently.
                     if (existing := await self._engine.find_volume(mount.source)) is None:
                         raise
-            if existing and _device_of(existing.options) != _device_of(options):
+            if existing and _device_settings(existing.options) != _device_settings(options):
                 # The options are not quoted, because they may contain a password.
                 raise VolumeUnavailable(
                     f"Podman's volume {mount.source} on this node has other 'driver_opts': "
@@ -94,82 +95,96 @@ class DirectorySetup:
         self._engine = engine
         self._owner = owner
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._containers: set[str] = set()
+        self._active_container_names: set[str] = set()
         """The names of the temporary containers in use."""
         self._may_have_leftovers = True
-        self._populated: dict[tuple[str, str, str], None] = {}
-        """Directory, image and target of recent calls, so that a volume that stays empty does not slow every task."""
-        self._handed_over: dict[str, int] = {}
-        """The change time of each directory that is still as `populate` has left it, with a guessed owner."""
+        self._recently_populated: dict[tuple[str, str, str], None] = {}
+        """The (directory, image, target) of recent `populate` calls, oldest first.
+
+        Without this, a volume that stays empty would slow the creation of every task.
+        """
+        self._ctime_with_guessed_owner: dict[str, int] = {}
+        """For each directory to which `populate` gave a provisional owner, its ctime just afterwards.
+
+        While the ctime is unchanged, no program has set the owner or mode, so `populate` may still replace them.
+        """
 
     async def populate(
         self, directory: str, mount: Mount, template: TaskTemplate, limits: DefaultLimits, *, is_new: bool = False
     ) -> None:
-        """Give an empty directory the files that the image has at a mount's target. Leave any other alone.
+        """Copy the image's files at a mount's target into a directory, if that directory is empty.
 
-        The first writer whose image has a directory there decides the owner and mode, unless a program has set them by
-        then. Until then they are guessed from the first container.
+        The directory's owner and mode come from the first container that mounts it writable and whose image has a
+        directory at the target. Until then they are guessed from the first container of any kind. An owner or mode that
+        a program has set is never replaced.
         """
         key = directory, template.image, mount.target
         async with self._locks.setdefault(directory, asyncio.Lock()):
             await self._remove_leftovers()
             initial_stat = await asyncio.to_thread(_stat_if_empty, directory)
-            if initial_stat is None or (key in self._populated and not is_new):
+            if initial_stat is None or (key in self._recently_populated and not is_new):
                 return
 
             # Decide whether this container may set the directory's owner and mode.
             is_owned_by_agent = initial_stat.st_uid == os.geteuid() and initial_stat.st_gid == os.getegid()
-            is_untouched = is_owned_by_agent and initial_stat.st_mode == NEW_MODE
-            is_guessed = self._handed_over.get(directory) == initial_stat.st_ctime_ns
-            has_directory = await self._image_has_directory(mount.target, template, limits)
-            is_final = has_directory and not mount.read_only
-            sets_owner = is_untouched or (is_guessed and is_final)
+            is_untouched = is_owned_by_agent and initial_stat.st_mode == NEW_DIRECTORY_MODE
+            has_guessed_owner = self._ctime_with_guessed_owner.get(directory) == initial_stat.st_ctime_ns
+            image_has_directory = await self._image_has_directory(mount.target, template, limits)
+            decides_owner = image_has_directory and not mount.read_only
+            sets_owner = is_untouched or (has_guessed_owner and decides_owner)
 
-            if has_directory or (is_untouched and not mount.read_only):
+            # Podman copies the files and also sets the owner and mode, so undo the latter if they must be kept.
+            if image_has_directory or (is_untouched and not mount.read_only):
                 try:
                     await self._mount_as_volume(directory, mount.target, template, limits)
                 finally:
                     if not sets_owner:
-                        await asyncio.to_thread(_restore_access, directory, initial_stat)
+                        await asyncio.to_thread(_restore_owner_and_mode, directory, initial_stat)
 
-            # Any later change of the owner or mode moves the ctime, and so ends the guess.
-            if (is_untouched or is_guessed) and not is_final:
-                self._handed_over[directory] = (await asyncio.to_thread(os.stat, directory)).st_ctime_ns
-            self._populated[key] = None
-            if len(self._populated) > REMEMBERED_MAX:
-                del self._populated[next(iter(self._populated))]
+            # Remember that the owner is only a guess. Any later change of the owner or mode updates the ctime.
+            if (is_untouched or has_guessed_owner) and not decides_owner:
+                self._ctime_with_guessed_owner[directory] = (await asyncio.to_thread(os.stat, directory)).st_ctime_ns
+            self._recently_populated[key] = None
+            if len(self._recently_populated) > RECENTLY_POPULATED_MAX:
+                del self._recently_populated[next(iter(self._recently_populated))]
 
     async def chown(self, directory: str, template: TaskTemplate, limits: DefaultLimits) -> None:
         """Give a directory and all its files to the container's user, whose name only the image can resolve."""
         await self._remove_leftovers()
+        # The option "U" makes Podman chown the source recursively when the container is initialised.
         mount = {"type": "bind", "source": directory, "destination": "/volume", "options": ["bind", "rw", "U"]}
-        async with self._container(template, limits, mounts=[mount]) as container:
+        async with self._temporary_container(template, limits, mounts=[mount]) as container:
             await self._engine.init_container(container)
 
     async def _image_has_directory(self, target: str, template: TaskTemplate, limits: DefaultLimits) -> bool:
-        async with self._container(template, limits) as container:
+        async with self._temporary_container(template, limits) as container:
             return await self._engine.is_directory(container, target)
 
     async def _mount_as_volume(
         self, directory: str, target: str, template: TaskTemplate, limits: DefaultLimits
     ) -> None:
-        name = _new_name()
+        """Make Podman fill a directory from the image, by mounting it as a volume in a temporary container."""
+        name = _new_temporary_name()
         await self._engine.create_volume(name, {"type": "none", "o": "bind", "device": directory}, {})
         try:
-            async with self._container(template, limits, volumes=[{"Name": name, "Dest": target}]) as container:
+            async with self._temporary_container(
+                template, limits, volumes=[{"Name": name, "Dest": target}]
+            ) as container:
                 await self._engine.init_container(container)
         except ContainerFailed:
-            with suppress(EngineRefused):  # Podman has responded, so it knows whether the volume is mounted
+            # Podman has answered, so it knows whether the volume is still mounted and removal is safe. After any other
+            # failure the volume is left, because removing a mounted volume would delete its files.
+            with suppress(EngineRefused):
                 await self._engine.remove_volume(name)
             raise
         await self._engine.remove_volume(name)
 
     @asynccontextmanager
-    async def _container(
+    async def _temporary_container(
         self, template: TaskTemplate, limits: DefaultLimits, **mounts: list[dict[str, Any]]
     ) -> AsyncIterator[ContainerId]:
         """Create a container with the template's image and user that is never started, and remove it afterwards."""
-        name = _new_name()
+        name = _new_temporary_name()
         bare_template = TaskTemplate(
             image=template.image,
             user=template.user,
@@ -178,7 +193,7 @@ class DirectorySetup:
             options=ContainerOptions(network=NetworkMode.NONE, annotations=template.options.annotations),
         )
         spec = ContainerSpec(TaskId(""), ServiceId(""), name, apply_container_defaults(bare_template, limits))
-        # Blank the identity labels, or the image's could make it pass for a task's container.
+        # Blank the identity labels, or labels in the image could make this container look like a task's.
         labels = {
             CLUSTER_LABEL: "",
             NODE_LABEL: "",
@@ -187,7 +202,7 @@ class DirectorySetup:
         }
         payload = container_payload(spec, "", NodeId(""), "") | {"labels": labels, "image_volume_mode": "ignore"}
 
-        self._containers.add(name)
+        self._active_container_names.add(name)
         try:
             container = await self._engine.create_container(payload | mounts)
             try:
@@ -199,37 +214,43 @@ class DirectorySetup:
             self._may_have_leftovers = True
             raise
         finally:
-            self._containers.discard(name)
+            self._active_container_names.discard(name)
 
     async def _remove_leftovers(self) -> None:
         """Remove the containers of interrupted calls. This also waits until Podman has finished copying for them."""
         async with self._locks.setdefault("", asyncio.Lock()):
             if self._may_have_leftovers:
                 for container in await self._engine.list_containers([f"{SETUP_LABEL}={self._owner}"]):
-                    if not container.labels.get(NODE_LABEL) and self._containers.isdisjoint(container.names):
+                    if not container.labels.get(NODE_LABEL) and self._active_container_names.isdisjoint(
+                        container.names
+                    ):
                         with suppress(NoSuchContainer):
                             await self._engine.remove_container(container.id)
                 self._may_have_leftovers = False
 
 
-def _new_name() -> str:
+def _new_temporary_name() -> str:
     return f"swarmlet-volume-setup-{secrets.token_hex(6)}"
 
 
 def _stat_if_empty(directory: str) -> os.stat_result | None:
-    """Return the status of an empty directory. One that a rootless agent may not read belongs to a task already."""
+    """Return the status of a directory if it is empty, and otherwise None.
+
+    A directory that a rootless agent may not read already belongs to a task, and counts as not empty.
+    """
     with suppress(PermissionError, NotADirectoryError), os.scandir(directory) as entries:
         return None if any(entries) else os.stat(directory)  # noqa: PTH116
     return None
 
 
-def _restore_access(directory: str, before: os.stat_result) -> None:
-    with suppress(PermissionError):  # a rootless agent cannot
-        os.chown(directory, before.st_uid, before.st_gid)
-        os.chmod(directory, stat.S_IMODE(before.st_mode))  # noqa: PTH101
+def _restore_owner_and_mode(directory: str, original_stat: os.stat_result) -> None:
+    with suppress(PermissionError):  # a rootless agent may not change a task's files
+        os.chown(directory, original_stat.st_uid, original_stat.st_gid)
+        os.chmod(directory, stat.S_IMODE(original_stat.st_mode))  # noqa: PTH101
 
 
-def _device_of(options: Mapping[str, str]) -> tuple[str, str, frozenset[str]]:
+def _device_settings(options: Mapping[str, str]) -> tuple[str, str, frozenset[str]]:
+    """Return the type, device and mount flags in a volume's options, in a form that can be compared."""
     flags = (flag for flag in options.get("o", "").split(",") if flag and flag.partition("=")[0] not in ENGINE_OPTIONS)
     return options.get("type", ""), options.get("device", ""), frozenset(flags)
 
@@ -238,6 +259,7 @@ def _to_engine_options(options: Mapping[str, str]) -> Mapping[str, str]:
     """Give the size of a tmpfs in pages, because Podman 4 takes `size` for a project quota and refuses it."""
 
     def count_pages(match: re.Match[str]) -> str:
+        # The suffixes k, m and g stand for the first, second and third power of 1024.
         power = " kmg".index(match[2].lower() or " ")
         size_bytes = int(match[1]) * 1024**power
         page_count = (size_bytes + mmap.PAGESIZE - 1) // mmap.PAGESIZE
@@ -245,4 +267,5 @@ def _to_engine_options(options: Mapping[str, str]) -> Mapping[str, str]:
 
     if options.get("type") != "tmpfs" or "o" not in options:
         return options
+    # The lookarounds match `size=` only as a whole item of the comma-separated list.
     return {**options, "o": re.sub(r"(?<![^,])size=(\d+)([kmgKMG]?)(?![^,])", count_pages, options["o"])}

@@ -1,6 +1,6 @@
-"""The exits that an agent saw a program make by itself, kept across reboots. All methods block.
+"""A record of the programs that an agent saw exit by themselves, kept across reboots. All methods block.
 
-At shutdown a program is told to stop, and a tidy one exits with 0 although its work is unfinished. So an exit code
+At shutdown a program is told to stop, and may exit with 0 although its work is unfinished. So an exit code
 from an earlier boot counts only if it is recorded here. A lost record makes the code unknown, which is safe.
 
 Within one boot the agent itself stops programs, when they are unhealthy or lose their lease. Such a stop is recorded as

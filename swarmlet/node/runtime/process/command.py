@@ -38,6 +38,7 @@ def refuse_unsupported(template: TaskTemplate) -> None:
     }
     setting_names = [key for key, value in unsupported_values.items() if value]
 
+    # Any other option that differs from its default is unsupported. Privilege escalation may have either value.
     default_options = ContainerOptions(
         security=SecurityOptions(allow_privilege_escalation=template.options.security.allow_privilege_escalation)
     )
@@ -58,8 +59,8 @@ def resolve_uid_gid(user: str) -> tuple[int, int] | None:
     if not user:
         return None
     name, _, group = user.partition(":")
-    uid, own_group = _user(name)
-    gid = _group(group) if group else own_group
+    uid, primary_gid = _resolve_user(name)
+    gid = _resolve_group(group) if group else primary_gid
     if (uid, gid) == (os.getuid(), os.getgid()):
         return None
     if os.geteuid() != 0:
@@ -67,7 +68,8 @@ def resolve_uid_gid(user: str) -> tuple[int, int] | None:
     return uid, gid
 
 
-def _user(name: str) -> tuple[int, int]:
+def _resolve_user(name: str) -> tuple[int, int]:
+    """Return a user's uid and primary gid. A numeric user without an account gets group 0."""
     try:
         entry = pwd.getpwuid(int(name)) if name.isdecimal() else pwd.getpwnam(name)
     except KeyError:
@@ -77,7 +79,7 @@ def _user(name: str) -> tuple[int, int]:
     return entry.pw_uid, entry.pw_gid
 
 
-def _group(name: str) -> int:
+def _resolve_group(name: str) -> int:
     try:
         return int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
     except KeyError:

@@ -58,23 +58,25 @@ async def run_in_task_environment(
             raise ExecTimedOut(argv, timeout_s) from None
 
 
-async def _wait_for_result(process: ChildProcess, name: str, timeout_s: float) -> ExecResult:
+async def _wait_for_result(process: ChildProcess, tag: str, timeout_s: float) -> ExecResult:
     """Wait for the command, and then kill what remains of its process group."""
-    is_over = False
+    has_finished = False
     try:
         async with asyncio.timeout(timeout_s):
-            output = await _output(process)
+            output = await _read_output(process)
             exit_code = await process.wait()
-        is_over = True
+        has_finished = True
     finally:
-        if not is_over:  # timed out or cancelled
-            await asyncio.to_thread(kill_tagged_processes, name)
+        if not has_finished:  # timed out or cancelled
+            await asyncio.to_thread(kill_tagged_processes, tag)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
+    # A negative code is the number of the signal that killed the process. A shell reports it as 128 + signal.
     return ExecResult(exit_code if exit_code >= 0 else 128 - exit_code, output.decode(errors="replace"))
 
 
-async def _output(process: ChildProcess) -> bytes:
+async def _read_output(process: ChildProcess) -> bytes:
+    """Read a process's output to the end, keeping at most `EXEC_OUTPUT_BYTES_MAX`."""
     output = bytearray()
     while data := await process.stdout.read(EXEC_OUTPUT_BYTES_MAX):
         output += data[: EXEC_OUTPUT_BYTES_MAX - len(output)]

@@ -80,6 +80,7 @@ class _TrackedContainer(Struct):
     exit_code: int | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     starting: asyncio.Task[str] | None = None
+    """The start in progress. Its result is "ok" or an error message."""
 
 
 class ProcessRuntime:
@@ -88,23 +89,24 @@ class ProcessRuntime:
     name = "process"
 
     def __init__(self, state_dir: Path, images_dir: Path, cluster: str, node_id: NodeId) -> None:
-        self._containers = state_dir / "containers"
+        self._containers_dir = state_dir / "containers"
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
-        self._images = images_dir
+        self._images_dir = images_dir
         self._cluster = cluster
         self._node_id = node_id
         self._tracked: dict[ContainerId, _TrackedContainer] = {}
-        self._adopted = False
+        self._are_containers_loaded = False
         self._fanout = EventFanout(connected=True)
-        self._instance = uuid.uuid4().hex
-        self._exits = ProcessExitWatcher(self._supervisor_ended)
+        self._agent_instance_id = uuid.uuid4().hex
+        """Identifies this agent process, so that its own stop requests can be told from those of an earlier agent."""
+        self._exit_watcher = ProcessExitWatcher(self._on_supervisor_exited)
 
     async def ping(self) -> None:
         """Do nothing, since there is no engine to check."""
 
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         """Check that the image's directory exists. Nothing is pulled, whatever the policy."""
-        image_directory(self._images, image)
+        image_directory(self._images_dir, image)
         return ""
 
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
@@ -130,13 +132,13 @@ class ProcessRuntime:
 
     async def create(self, spec: ContainerSpec) -> ContainerId:
         """Validate the spec and create the container's state directory."""
-        self._adopt()
+        self._load_containers_once()
         refuse_unsupported(spec.template)
-        resolve_uid_gid(spec.template.user)
+        resolve_uid_gid(spec.template.user)  # raises if the user is unknown or not permitted
         if any(container.spec.name == spec.name for container in self._tracked.values()):
             raise ContainerFailed(f"the container name {spec.name} is already in use")
 
-        folder = ContainerStateDir(self._containers / secrets.token_hex(8))
+        folder = ContainerStateDir(self._containers_dir / secrets.token_hex(8))
         try:
             folder.create(spec, self._cluster, self._node_id)
         except OSError as error:
@@ -154,16 +156,17 @@ class ProcessRuntime:
             return
         if container.starting is None:
             container.starting = asyncio.create_task(self._start(container, *self._supervisor_command(container)))
-        if (report := await asyncio.shield(container.starting)) != "ok":
-            raise_if_resources_exhausted(report)
-            raise ContainerFailed(report)
+        if (startup_result := await asyncio.shield(container.starting)) != "ok":
+            raise_if_resources_exhausted(startup_result)
+            raise ContainerFailed(startup_result)
 
     async def _start(self, container: _TrackedContainer, argv: tuple[str, ...], environment: dict[str, str]) -> str:
-        report = await asyncio.to_thread(_launch, argv, environment)
+        """Launch the supervisor, begin tracking the run, and return "ok" or an error message."""
+        startup_result = await asyncio.to_thread(_launch_supervisor, argv, environment)
         container.starting = None
-        if report == "ok":
+        if startup_result == "ok":
             self._on_started(container)
-        return report
+        return startup_result
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
         """Send the stop signal to the process group, then SIGKILL after `grace_s`, and wait for the exit."""
@@ -171,7 +174,8 @@ class ProcessRuntime:
         if container.starting is not None:
             await asyncio.wait([container.starting])
         if container.running and container.run is not None:
-            await asyncio.to_thread(container.folder.record_stop, container.run, self._instance)
+            # Record the stop on disk, so that a restarted agent does not take the resulting exit code for a success.
+            await asyncio.to_thread(container.folder.record_stop, container.run, self._agent_instance_id)
         if not container.running:
             return
 
@@ -193,7 +197,7 @@ class ProcessRuntime:
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill the process and delete its state directory."""
-        self._adopt()
+        self._load_containers_once()
         container = self._tracked.get(container_id)
         if container is None:
             return
@@ -203,12 +207,12 @@ class ProcessRuntime:
 
     async def list(self) -> list[Container]:
         """List this node's containers."""
-        self._adopt()
+        self._load_containers_once()
         return [_to_container(container) for container in self._tracked.values()]
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
         """Stream process starts and exits, beginning with RESYNC."""
-        self._adopt()
+        self._load_containers_once()
         return self._fanout.subscribe()
 
     async def logs(
@@ -224,7 +228,7 @@ class ProcessRuntime:
         container = self._find(container_id)
         if not container.running or container.run is None:
             raise ContainerFailed(f"container {container_id} is not running")
-        image = image_directory(self._images, container.spec.template.image)
+        image = image_directory(self._images_dir, container.spec.template.image)
         environment = build_environment(container.spec, image, container.run.ports)
         return await run_in_task_environment(
             argv, environment, self._working_dir(container, image), container.spec.template.user, timeout_s
@@ -248,7 +252,7 @@ class ProcessRuntime:
 
     async def usage(self, *, with_io: bool = False) -> dict[TaskId, ContainerUsage]:
         """Return the CPU and memory usage of each running task's session."""
-        self._adopt()
+        self._load_containers_once()
         task_by_leader = {}
         for container in self._tracked.values():
             if container.run and container.running:
@@ -260,7 +264,7 @@ class ProcessRuntime:
 
     async def image_cache(self) -> ImageCache:
         """List the images in use. Nothing is ever pulled."""
-        self._adopt()
+        self._load_containers_once()
         return ImageCache(tuple(sorted({container.spec.template.image for container in self._tracked.values()})))
 
     async def repair_firewall_rules(self) -> bool:
@@ -272,30 +276,33 @@ class ProcessRuntime:
 
     async def close(self) -> None:
         """Stop watching processes and end event streams. The processes keep running."""
-        self._exits.close()
+        self._exit_watcher.close()
         self._fanout.close()
 
-    def _adopt(self) -> None:
+    def _load_containers_once(self) -> None:
         """On first use, load the containers that a previous agent left on disk."""
-        if self._adopted:
+        if self._are_containers_loaded:
             return
-        self._adopted = True
-        for folder in list_container_dirs(self._containers):
+        self._are_containers_loaded = True
+        for folder in list_container_dirs(self._containers_dir):
             if (spec := folder.read_spec(self._cluster, self._node_id)) is not None:
-                container = self._tracked[folder.id] = _TrackedContainer(folder, spec, folder.read_run())
+                container = _TrackedContainer(folder, spec, folder.read_run())
+                self._tracked[folder.id] = container
+                # Assume that the last run is alive. Watching its supervisor corrects this at once if it has exited.
                 if container.run is not None:
                     container.running = True
-                    self._watch(container, container.run)
+                    self._watch_supervisor(container, container.run)
 
     def _find(self, container_id: ContainerId) -> _TrackedContainer:
-        self._adopt()
+        self._load_containers_once()
         if container_id not in self._tracked:
             raise NoSuchContainer(container_id)
         return self._tracked[container_id]
 
     def _supervisor_command(self, container: _TrackedContainer) -> tuple[tuple[str, ...], dict[str, str]]:
+        """Return the command line and environment that start a container's next run under its supervisor."""
         template = container.spec.template
-        image = image_directory(self._images, template.image)
+        image = image_directory(self._images_dir, template.image)
         uid, gid = resolve_uid_gid(template.user) or (KEEP_CURRENT_ID, KEEP_CURRENT_ID)
         ports = free_ports((*target_ports(template), *(port.target for port in template.exposed_ports)))
         run_number = container.run.number + 1 if container.run else 1
@@ -315,10 +322,12 @@ class ProcessRuntime:
         return argv, build_environment(container.spec, image, ports)
 
     def _working_dir(self, container: _TrackedContainer, image: Path | None) -> str:
+        """Return the task's working directory: the configured one, the image's directory, or a scratch directory."""
         template = container.spec.template
         return template.working_dir or str(image or container.folder.ensure_working_dir(resolve_uid_gid(template.user)))
 
     def _on_started(self, container: _TrackedContainer) -> None:
+        """Load the run that the supervisor has just recorded, announce the start, and watch for the exit."""
         container.run = container.folder.read_run()
         if container.run is None:
             raise ContainerFailed(f"its directory {container.folder.path} no longer exists")
@@ -326,20 +335,22 @@ class ProcessRuntime:
         container.exit_code = None
         container.ended.clear()
         self._fanout.broadcast(ContainerEvent(container.folder.id, container.spec.task, EventKind.STARTED))
-        self._watch(container, container.run)
+        self._watch_supervisor(container, container.run)
 
-    def _watch(self, container: _TrackedContainer, run: ProcessRun) -> None:
+    def _watch_supervisor(self, container: _TrackedContainer, run: ProcessRun) -> None:
         """Watch for the supervisor's exit, by which time the task's exit has been recorded."""
-        if not self._exits.add(container.folder.id, run.supervisor.pid) or not run.supervisor.alive:
-            self._exits.drop(container.folder.id)
-            self._supervisor_ended(container.folder.id)
+        # `alive` also compares the start time, which detects a pid that another process has reused.
+        if not self._exit_watcher.add(container.folder.id, run.supervisor.pid) or not run.supervisor.alive:
+            self._exit_watcher.drop(container.folder.id)
+            self._on_supervisor_exited(container.folder.id)
 
-    def _supervisor_ended(self, name: str) -> None:
+    def _on_supervisor_exited(self, name: str) -> None:
+        """Read the exit code of the container with the id `name`, and announce its exit."""
         container = self._tracked.get(ContainerId(name))
         if container is None or container.run is None:
             return
         container.running = False
-        container.exit_code = container.folder.read_exit_code(container.run, self._instance)
+        container.exit_code = container.folder.read_exit_code(container.run, self._agent_instance_id)
         if container.exit_code is None:
             # The supervisor was killed, so nothing would read the process's output or record its exit.
             _signal_group(container, signal.SIGKILL)
@@ -364,7 +375,7 @@ def usage_by_process_session(leaders: Set[int]) -> dict[int, ContainerUsage]:
     return usage_by_session
 
 
-def _launch(argv: tuple[str, ...], environment: dict[str, str]) -> str:
+def _launch_supervisor(argv: tuple[str, ...], environment: dict[str, str]) -> str:
     """Start the supervisor and return `ok` or an error message. It keeps running after closing its stdout."""
     try:
         result = subprocess.run(
@@ -382,6 +393,7 @@ def _launch(argv: tuple[str, ...], environment: dict[str, str]) -> str:
 
 
 def _signal_group(container: _TrackedContainer, number: int) -> None:
+    """Send a signal to a task's process group, if its main process is still alive."""
     if container.run is not None and container.run.process.alive:
         try:
             os.killpg(container.run.process.pid, number)

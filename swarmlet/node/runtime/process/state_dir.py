@@ -103,11 +103,15 @@ class ContainerStateDir(Struct, frozen=True):
         except (OSError, ValueError):
             return None
 
-    def read_exit_code(self, run: ProcessRun, agent: str) -> int | None:
-        """Return a run's exit code, or None if none was recorded or an agent other than `agent` has stopped it."""
+    def read_exit_code(self, run: ProcessRun, agent_instance_id: str) -> int | None:
+        """Return a run's exit code, or None if none was recorded.
+
+        The result is also None if an earlier agent process stopped the run, since the code then does not show whether
+        the program finished its work.
+        """
         with suppress(OSError, ValueError):
             number, stopped_by = self._read_fields("stop")
-            if int(number) == run.number and stopped_by != agent:
+            if int(number) == run.number and stopped_by != agent_instance_id:
                 return None
         try:
             number, exit_code, _ = self._read_fields("exit")
@@ -115,10 +119,10 @@ class ContainerStateDir(Struct, frozen=True):
         except (OSError, ValueError):
             return None
 
-    def record_stop(self, run: ProcessRun, agent: str) -> None:
+    def record_stop(self, run: ProcessRun, agent_instance_id: str) -> None:
         """Record that a run is being told to stop, so that its exit code does not count for the next agent."""
         with suppress(OSError):
-            (self.path / "stop").write_text(f"{run.number} {agent}")
+            (self.path / "stop").write_text(f"{run.number} {agent_instance_id}")
 
     def ensure_working_dir(self, account: tuple[int, int] | None) -> Path:
         """Return the scratch working directory, creating it for `account` if needed."""

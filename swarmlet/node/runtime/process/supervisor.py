@@ -31,17 +31,18 @@ PR_SET_PDEATHSIG = 1
 
 def main(arguments: list[str]) -> None:
     """Daemonize, start the task, log its output and record its exit."""
-    folder, run, uid, gid, working_dir, ports, log_bytes_max, lease, *command = arguments
+    folder, run, uid, gid, working_dir, ports, log_bytes_max, lease_file, *command = arguments
+    # Daemonize: the parent exits, so that the supervisor is not a child of the agent.
     if os.fork():
         os._exit(0)
     os.setsid()
-    if lease != NO_LEASE and not has_valid_lease(lease):
+    if lease_file != NO_LEASE and not has_valid_lease(lease_file):
         report_startup_result(b"it has no lease")
         os._exit(LEASE_EXPIRED_EXIT_CODE)
 
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # Blocked until there is a process group to forward it to.
+    # Block SIGTERM until the task has a process group to which the signal can be forwarded.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
     # Start the task. The error pipe stays empty unless that fails.
@@ -50,7 +51,7 @@ def main(arguments: list[str]) -> None:
     error_read, error_write = os.pipe()
     pid = os.fork()
     if pid == 0:
-        exec_task(command, working_dir, uid, gid, stdout_write, stderr_write, error_write, lease)
+        exec_task(command, working_dir, uid, gid, stdout_write, stderr_write, error_write, lease_file)
     for fd in (stdout_write, stderr_write, error_write):
         os.close(fd)
     with os.fdopen(error_read, "rb") as errors:
@@ -77,14 +78,14 @@ def main(arguments: list[str]) -> None:
     report_startup_result(b"ok")
 
     exit_code = supervise_until_exit(
-        pid, {stdout_read: b"o", stderr_read: b"e"}, RotatingLog(folder, int(log_bytes_max)), lease
+        pid, {stdout_read: b"o", stderr_read: b"e"}, RotatingLog(folder, int(log_bytes_max)), lease_file
     )
     replace_file(folder + "/exit", f"{run} {exit_code} {time.time():.6f}\n".encode())
     os._exit(0)
 
 
 def exec_task(
-    command: list[str], working_dir: str, uid: str, gid: str, stdout: int, stderr: int, error_pipe: int, lease: str
+    command: list[str], working_dir: str, uid: str, gid: str, stdout: int, stderr: int, error_pipe: int, lease_file: str
 ) -> None:
     """Set up the forked child and exec the task. Never returns.
 
@@ -102,6 +103,7 @@ def exec_task(
         for source, target in ((null_fd, 0), (stdout, 1), (stderr, 2)):
             os.dup2(source, target)
 
+        # Ignored and blocked signals would be inherited across exec, so restore the defaults.
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
@@ -115,7 +117,7 @@ def exec_task(
         if uid != KEEP_CURRENT_ID:
             os.setuid(int(uid))
 
-        if lease != NO_LEASE:
+        if lease_file != NO_LEASE:
             die_with_parent()
         exec_first_available(programs, command)
     except OSError as error:
@@ -129,20 +131,20 @@ def exec_task(
 
 def exec_first_available(programs: list[str], command: list[str]) -> None:
     """Exec the first usable program. Raises `OSError` if there is none."""
-    denied: OSError | None = None
+    permission_error: OSError | None = None
     for program in programs:
         try:
             os.execve(program, command, os.environ)
         except (FileNotFoundError, NotADirectoryError):
             continue
         except PermissionError as error:
-            denied = error
-    raise denied or FileNotFoundError(2, "No such file or directory", command[0])
+            permission_error = error
+    raise permission_error or FileNotFoundError(2, "No such file or directory", command[0])
 
 
-def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog", lease: str) -> int:
+def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog", lease_file: str) -> int:
     """Copy the task's output to its log until it exits or loses its lease, and return its exit code."""
-    timeout_ms = None if lease == NO_LEASE else LEASE_POLL_MS
+    timeout_ms = None if lease_file == NO_LEASE else LEASE_POLL_MS
     partial_lines = dict.fromkeys(streams, b"")
     exit_fd = os.pidfd_open(pid)
     poll = select.poll()
@@ -151,7 +153,7 @@ def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog"
 
     is_alive = True
     while is_alive:
-        if timeout_ms is not None and not has_valid_lease(lease):
+        if timeout_ms is not None and not has_valid_lease(lease_file):
             break
         for fd, _ in poll.poll(timeout_ms):
             if fd == exit_fd:
@@ -162,23 +164,24 @@ def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog"
     # Kill the group before waitpid frees its id for reuse.
     signal_process_group(pid, signal.SIGKILL)
     _, status = os.waitpid(pid, 0)
-    for fd, name in streams.items():
+    for fd, stream_tag in streams.items():
         # Drain without blocking: a grandchild that left the group may hold the pipe open.
         os.set_blocking(fd, False)
-        while copy_output_to_log(fd, name, partial_lines, log):
+        while copy_output_to_log(fd, stream_tag, partial_lines, log):
             pass
         if partial_lines[fd]:
-            log.write(name, partial_lines[fd])
+            log.write(stream_tag, partial_lines[fd])
 
+    # If the task was still alive after the loop, it was killed because its lease had expired.
     if is_alive:
         return LEASE_EXPIRED_EXIT_CODE
     return os.WEXITSTATUS(status) if os.WIFEXITED(status) else 128 + os.WTERMSIG(status)
 
 
-def has_valid_lease(lease: str) -> bool:
+def has_valid_lease(lease_file: str) -> bool:
     """Return whether the lease file is from this boot and has not expired."""
     try:
-        boot_id, until_centiseconds = read_file(lease).split()
+        boot_id, until_centiseconds = read_file(lease_file).split()
         uptime_s = time.clock_gettime(time.CLOCK_BOOTTIME)
         is_this_boot = boot_id == read_file("/proc/sys/kernel/random/boot_id").strip()
         return is_this_boot and uptime_s * 100 < int(until_centiseconds)
@@ -199,19 +202,19 @@ def die_with_parent() -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
-def copy_output_to_log(fd: int, name: bytes, unfinished: dict[int, bytes], log: "RotatingLog") -> bool:
+def copy_output_to_log(fd: int, stream_tag: bytes, partial_lines: dict[int, bytes], log: "RotatingLog") -> bool:
     """Copy complete lines from a pipe to the log. Return False if no data was read."""
     try:
         data = os.read(fd, READ_BYTES)
     except BlockingIOError:
         return False
-    *lines, rest = (unfinished[fd] + data).split(b"\n")
+    *lines, rest = (partial_lines[fd] + data).split(b"\n")
     for line in lines:
-        log.write(name, line)
+        log.write(stream_tag, line)
     if len(rest) > LINE_BYTES_MAX:
-        log.write(name, rest)
+        log.write(stream_tag, rest)
         rest = b""
-    unfinished[fd] = rest
+    partial_lines[fd] = rest
     return bool(data)
 
 
@@ -220,7 +223,7 @@ class RotatingLog:
 
     def __init__(self, folder: str, bytes_max: int) -> None:
         self.path = folder + "/log"
-        self.half = bytes_max // 2
+        self.file_bytes_max = bytes_max // 2
         self.fd = -1
         self.size = 0
         self.open()
@@ -230,11 +233,11 @@ class RotatingLog:
         self.fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self.size = os.fstat(self.fd).st_size
 
-    def write(self, name: bytes, text: bytes) -> None:
+    def write(self, stream_tag: bytes, text: bytes) -> None:
         """Append a timestamped line, rotating the file if needed."""
-        line = b"%.6f %s %s\n" % (time.time(), name, text)
+        line = b"%.6f %s %s\n" % (time.time(), stream_tag, text)
         try:
-            if self.size and self.size + len(line) > self.half:
+            if self.size and self.size + len(line) > self.file_bytes_max:
                 os.close(self.fd)
                 os.rename(self.path, self.path + ".1")  # noqa: PTH104  (pathlib costs as much as all the rest)
                 self.open()
@@ -246,8 +249,10 @@ class RotatingLog:
 
 def process_start_ticks(pid: int) -> int:
     """Return a process's start time in clock ticks, which disambiguates reused pids."""
-    # qemu-user emulates a process's own /proc/PID/stat, and reports the parent's start time there after a fork.
-    return int(read_file(f"/proc/{pid}/task/{pid}/stat").rpartition(")")[2].split()[19])
+    # Read the main thread's file, because qemu-user emulates a process's own /proc/PID/stat and reports the parent's
+    # start time there after a fork.
+    fields_after_name = read_file(f"/proc/{pid}/task/{pid}/stat").rpartition(")")[2].split()
+    return int(fields_after_name[19])  # `starttime` in proc_pid_stat(5)
 
 
 def signal_process_group(pid: int, number: int) -> None:
@@ -261,9 +266,9 @@ def signal_process_group(pid: int, number: int) -> None:
 def report_startup_result(message: bytes) -> None:
     """Write the startup result to stdout, then redirect the standard streams to /dev/null."""
     os.write(1, message)
-    nothing = os.open("/dev/null", os.O_RDWR)
+    null_fd = os.open("/dev/null", os.O_RDWR)
     for fd in (0, 1, 2):
-        os.dup2(nothing, fd)
+        os.dup2(null_fd, fd)
 
 
 def replace_file(path: str, content: bytes) -> None:

@@ -32,26 +32,29 @@ log = structlog.get_logger()
 class SessionRecord(Struct):
     """The data needed to find and kill a session's processes."""
 
-    mark: str
+    tag: str
     """A random tag in the environment of the session's processes."""
     container: str
     """The task's container id or, without `exec_id`, the debug container's name."""
     exec_id: str = ""
     has_exited: bool = False
-    step: asyncio.Task[Any] | None = None
+    """Whether the command has exited by itself, in which case its background processes are left running."""
+    current_step: asyncio.Task[Any] | None = None
+    """The latest step begun by `run_shielded`, which the cleanup must wait for."""
 
     @property
     def file_name(self) -> str:
         """The marker file's name. It holds all the data, so that the empty file usually fits on a full disk."""
-        return f"{self.mark}.{self.container}.{self.exec_id}"
+        return f"{self.tag}.{self.container}.{self.exec_id}"
 
     async def run_shielded(self, step: Coroutine[Any, Any, T]) -> T:
         """Run one step of an exec or debug session, shielded from cancellation.
 
         Cleanup waits for the step, or it would miss a process that the engine is still starting.
         """
-        self.step = running = asyncio.create_task(step)
-        return await asyncio.shield(running)
+        step_task = asyncio.create_task(step)
+        self.current_step = step_task
+        return await asyncio.shield(step_task)
 
 
 class SessionCleaner:
@@ -66,19 +69,21 @@ class SessionCleaner:
     async def clean_up_previous_sessions(self) -> None:
         """Start cleaning up the previous agent's sessions. Call this before any new session."""
         for file in await asyncio.to_thread(lambda: list(self._folder.glob("*.*.*"))):
-            mark, container, exec_id = file.name.split(".", 2)
-            self._start_cleanup(SessionRecord(mark, container, exec_id))
+            tag, container, exec_id = file.name.split(".", 2)
+            self._start_cleanup(SessionRecord(tag, container, exec_id))
 
     @asynccontextmanager
-    async def track_session(self, trace: SessionRecord) -> AsyncIterator[None]:
+    async def track_session(self, record: SessionRecord) -> AsyncIterator[None]:
         """Record a session on disk, and clean it up when the block exits."""
         try:
-            await trace.run_shielded(asyncio.to_thread(self._write_marker, trace))
+            await record.run_shielded(asyncio.to_thread(self._write_marker, record))
             yield
         finally:
-            self._start_cleanup(trace)
-            if trace.step is not None:
-                await asyncio.wait([trace.step])  # the step may use a connection that the caller is about to close
+            self._start_cleanup(record)
+            if record.current_step is not None:
+                await asyncio.wait(
+                    [record.current_step]
+                )  # the step may use a connection that the caller is about to close
 
     async def close(self) -> None:
         """Wait briefly for pending cleanups, then cancel them."""
@@ -88,52 +93,58 @@ class SessionCleaner:
             cleanup.cancel()
         await asyncio.gather(*self._cleanups, return_exceptions=True)
 
-    def _write_marker(self, trace: SessionRecord) -> None:
+    def _write_marker(self, record: SessionRecord) -> None:
+        """Create the session's marker file, from which a restarted agent learns what to clean up."""
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            (self._folder / trace.file_name).touch(mode=0o600)
+            (self._folder / record.file_name).touch(mode=0o600)
         except OSError as error:  # do not fail: a shell is needed most when the disk is full
             log.warning("session_not_recorded", problem=str(error))
 
-    def _start_cleanup(self, trace: SessionRecord) -> None:
-        ending = asyncio.create_task(self._clean_up(trace))
-        self._cleanups.add(ending)
-        ending.add_done_callback(self._cleanups.discard)
+    def _start_cleanup(self, record: SessionRecord) -> None:
+        cleanup = asyncio.create_task(self._clean_up(record))
+        self._cleanups.add(cleanup)
+        cleanup.add_done_callback(self._cleanups.discard)
 
-    async def _clean_up(self, trace: SessionRecord) -> None:
-        if trace.step is not None:
-            await asyncio.gather(trace.step, return_exceptions=True)
+    async def _clean_up(self, record: SessionRecord) -> None:
+        """Kill a session's command or remove its container, then delete its marker file. Retry after failures."""
+        if record.current_step is not None:
+            await asyncio.gather(record.current_step, return_exceptions=True)
         for _ in range(ATTEMPTS_MAX):
             try:
-                await (self._end_command(trace) if trace.exec_id else self._remove_container(trace))
-                await asyncio.to_thread((self._folder / trace.file_name).unlink, missing_ok=True)
+                await (self._kill_command(record) if record.exec_id else self._remove_container(record))
+                await asyncio.to_thread((self._folder / record.file_name).unlink, missing_ok=True)
             except (ContainerRuntimeError, OSError) as error:
-                log.warning("session_not_cleaned_up", container=trace.container, problem=str(error))
+                log.warning("session_not_cleaned_up", container=record.container, problem=str(error))
                 await asyncio.sleep(RETRY_DELAY_S)
             else:
                 return
 
-    async def _end_command(self, trace: SessionRecord) -> None:
-        if not trace.has_exited:
-            leaders = []  # a command may have cleared its environment
+    async def _kill_command(self, record: SessionRecord) -> None:
+        """Kill an exec session's processes, unless its command has exited by itself."""
+        if not record.has_exited:
+            # Ask the engine for the command's pid, since a command that has cleared its environment has no tag.
+            known_pids = []
             try:
-                if (session := await self._engine.inspect_exec(trace.exec_id)) is not None and session.pid:
-                    leaders.append(session.pid)
+                if (session := await self._engine.inspect_exec(record.exec_id)) is not None and session.pid:
+                    known_pids.append(session.pid)
             finally:
-                await asyncio.to_thread(_end_processes, trace.mark, trace.container, leaders)
-        self._execs.schedule_cleanup(trace.exec_id)
+                await asyncio.to_thread(_kill_session_processes, record.tag, record.container, known_pids)
+        self._execs.schedule_cleanup(record.exec_id)
 
-    async def _remove_container(self, trace: SessionRecord) -> None:
+    async def _remove_container(self, record: SessionRecord) -> None:
         """Remove a debug container. It shares the task's PID namespace, so its processes are killed explicitly."""
         with suppress(NoSuchContainer):
-            container = (await self._engine.inspect_container(trace.container)).id
+            container = (await self._engine.inspect_container(record.container)).id
             await asyncio.to_thread(
-                _end_processes, trace.mark, container, (process.pid for process in iter_processes())
+                _kill_session_processes, record.tag, container, (process.pid for process in iter_processes())
             )
             await self._engine.remove_container(container)
 
 
-def _end_processes(mark: str, container: str, leaders: Iterable[int]) -> None:
+def _kill_session_processes(tag: str, container: str, known_pids: Iterable[int]) -> None:
     """Kill a session's processes. A rootless container may have no cgroup, so only the tag identifies them."""
-    is_inside = partial(is_container_process, container)
-    kill_tagged_processes(mark, lambda pid: os.geteuid() != 0 or is_inside(pid), filter(is_inside, leaders))
+    is_in_container = partial(is_container_process, container)
+    kill_tagged_processes(
+        tag, lambda pid: os.geteuid() != 0 or is_in_container(pid), filter(is_in_container, known_pids)
+    )

@@ -18,7 +18,10 @@ from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, error_from_respons
 from swarmlet.node.runtime.podman.streams import API_PATH
 
 HEAD_BYTES_MAX = 64 << 10
+HEAD_END = b"\r\n\r\n"
 FRAME_HEADER_BYTES = 8
+"""A frame's header has the file descriptor in its first byte, and the payload's length in its last four."""
+STDOUT_DESCRIPTOR = 1
 PEEK_BYTES = 1024
 
 
@@ -30,7 +33,8 @@ class EngineConnection:
         self._loop = asyncio.get_running_loop()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._buffer = bytearray()
-        self._path = self._container = ""
+        self._path = ""
+        self._container = ""
 
     def close(self) -> None:
         """Close the socket."""
@@ -38,13 +42,15 @@ class EngineConnection:
 
     async def start_exec(self, exec_id: str, tty: bool, rows: int, columns: int) -> None:
         """Start an exec session. The socket then carries the command's input and output."""
-        await self._hijack(f"/exec/{exec_id}/start", {}, {"Detach": False, "Tty": tty, "h": rows, "w": columns})
+        await self._upgrade_to_raw_stream(
+            f"/exec/{exec_id}/start", {}, {"Detach": False, "Tty": tty, "h": rows, "w": columns}
+        )
 
     async def attach(self, container: str, stdin: bool, with_log: bool = False) -> None:
         """Attach to a container. The socket then carries its log if requested, and its input and output."""
         self._container = container
         params = {"stream": "true", "stdout": "true", "stderr": "true", "stdin": str(stdin).lower(), "detachKeys": ""}
-        await self._hijack(f"/containers/{container}/attach", {**params, "logs": str(with_log).lower()})
+        await self._upgrade_to_raw_stream(f"/containers/{container}/attach", {**params, "logs": str(with_log).lower()})
 
     async def begin_upload(self, container: str, directory: str) -> None:
         """Wait until Podman is ready to extract an archive.
@@ -75,11 +81,14 @@ class EngineConnection:
         """Read the head of the next response. Raises the same errors as `PodmanEngine`."""
         try:
             async with asyncio.timeout(timeout_s):
-                while (end := self._buffer.find(b"\r\n\r\n")) < 0:
-                    if len(self._buffer) > HEAD_BYTES_MAX or not await self._fill(len(self._buffer) + 1):
+                # Read until the blank line that ends the status line and headers.
+                while (head_end := self._buffer.find(HEAD_END)) < 0:
+                    if len(self._buffer) > HEAD_BYTES_MAX or not await self._fill_buffer(len(self._buffer) + 1):
                         raise RuntimeUnavailable(RUNTIME_NAME, f"no response to {self._path}")
 
-                status_line, *header_lines = self._take(end + 4).decode("latin-1").split("\r\n")
+                status_line, *header_lines = (
+                    self._take_from_buffer(head_end + len(HEAD_END)).decode("latin-1").split("\r\n")
+                )
                 headers = {}
                 for line in header_lines:
                     name, _, value = line.partition(": ")
@@ -87,12 +96,13 @@ class EngineConnection:
 
                 status = int(status_line.split()[1])
                 if status >= 400:
-                    await self._fill(min(int(headers.get("content-length", 0)), HEAD_BYTES_MAX))
+                    await self._fill_buffer(min(int(headers.get("content-length", 0)), HEAD_BYTES_MAX))
                     raise error_from_response(status, bytes(self._buffer), self._container)
         except TimeoutError:
             raise RuntimeUnavailable(RUNTIME_NAME, f"no response within {timeout_s} s to {self._path}") from None
 
-    async def _hijack(self, path: str, params: Mapping[str, str], body: object = None) -> None:
+    async def _upgrade_to_raw_stream(self, path: str, params: Mapping[str, str], body: object = None) -> None:
+        """Send a request after whose response the socket carries a program's input and output instead of HTTP."""
         content = b"" if body is None else json.dumps(body).encode()
         headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Length": str(len(content))}
         await self._send("POST", path, params, headers, content)
@@ -111,22 +121,22 @@ class EngineConnection:
         """Return the start of the output of a program that has ended, with any frame headers, without consuming it."""
         with suppress(TimeoutError):
             async with asyncio.timeout(CALL_TIMEOUT_S):
-                await self._fill(PEEK_BYTES)
+                await self._fill_buffer(PEEK_BYTES)
         return self._buffer[:PEEK_BYTES].decode(errors="replace")
 
     async def read_output(self, tty: bool) -> AsyncIterator[tuple[int, bytes]]:
         """Yield the program's output as (file descriptor, data). The stream is framed only without a TTY."""
-        while await self._fill(1 if tty else FRAME_HEADER_BYTES):
+        while await self._fill_buffer(1 if tty else FRAME_HEADER_BYTES):
             if tty:
-                yield 1, self._take(PAYLOAD_BYTES_MAX)
+                yield STDOUT_DESCRIPTOR, self._take_from_buffer(PAYLOAD_BYTES_MAX)
                 continue
-            header = self._take(FRAME_HEADER_BYTES)
+            header = self._take_from_buffer(FRAME_HEADER_BYTES)
             size_bytes = int.from_bytes(header[4:], "big")
-            if size_bytes > PAYLOAD_BYTES_MAX or not await self._fill(size_bytes):
+            if size_bytes > PAYLOAD_BYTES_MAX or not await self._fill_buffer(size_bytes):
                 raise RuntimeUnavailable(RUNTIME_NAME, "a frame of the program's output is damaged")
-            yield header[0], self._take(size_bytes)
+            yield header[0], self._take_from_buffer(size_bytes)
 
-    async def _fill(self, size_bytes: int) -> bool:
+    async def _fill_buffer(self, size_bytes: int) -> bool:
         """Read until the buffer holds `size_bytes`. Return False on EOF."""
         while len(self._buffer) < size_bytes:
             try:
@@ -138,7 +148,8 @@ class EngineConnection:
             self._buffer += data
         return True
 
-    def _take(self, size_bytes: int) -> bytes:
+    def _take_from_buffer(self, size_bytes: int) -> bytes:
+        """Remove and return up to `size_bytes` from the start of the buffer."""
         data = bytes(self._buffer[:size_bytes])
         del self._buffer[:size_bytes]
         return data

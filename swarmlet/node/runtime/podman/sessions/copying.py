@@ -50,37 +50,46 @@ async def upload_to_container(
 ) -> None:
     """Validate the client's tar archive and extract it into a running container."""
     path = posixpath.normpath(request.path)
-    is_inside = not request.contents_only and (request.path.endswith("/") or await engine.is_directory(container, path))
-    directory, name = (path, "") if is_inside else posixpath.split(path)
+    # Choose the directory to extract into, and a new name for the archive's root ("" keeps its name). As with `cp`, the
+    # archive goes inside `path` if that is a directory, and otherwise becomes `path`.
+    copies_into_directory = not request.contents_only and (
+        request.path.endswith("/") or await engine.is_directory(container, path)
+    )
+    directory, root_name = (path, "") if copies_into_directory else posixpath.split(path)
     if not await engine.is_directory(container, directory):
         raise SessionFailed(f"the task has no directory {quote_for_message(directory)}: create it first")
     if request.contents_only and await engine.is_directory(container, path):
         directory = path
-        name = "."
+        root_name = "."
 
     with closing(EngineConnection(engine)) as connection:
+        # For an exited container Podman would write even through read-only mounts. So confirm that the same run was
+        # alive both before and after Podman accepted the upload.
         started_at = await _running_since(engine, container)
         await connection.begin_upload(container, directory)
-        await connection.write(_chunk([_preamble()]))
+        await connection.write(_http_chunk([_preamble()]))
         if started_at is None or started_at != await _running_since(engine, container):
             raise SessionFailed("the task has just exited, and nothing was copied: try again when it is running")
         await channel.accept()
         reader = TarStreamReader(request.size_bytes_max)
         await run_with_background(
-            connection.read_response(timeout_s=None), _send_checked(channel, reader, name, connection)
+            connection.read_response(timeout_s=None), _forward_validated_archive(channel, reader, root_name, connection)
         )
         reader.finish()
 
 
-async def _send_checked(channel: Channel, reader: TarStreamReader, name: str, connection: EngineConnection) -> None:
-    """Forward the archive with rewritten headers. `name` renames its root, unless empty."""
+async def _forward_validated_archive(
+    channel: Channel, reader: TarStreamReader, root_name: str, connection: EngineConnection
+) -> None:
+    """Forward the archive with rewritten headers. `root_name` renames its root, unless empty."""
     padding = b""
     while True:
         async with asyncio.timeout(STALL_TIMEOUT_S):
             kind, data = SessionFrame.parse(await channel.receive())
+            # Any other frame ends the upload. An empty chunk ends the HTTP body.
             if kind is not FrameType.INPUT:
                 reader.finish()
-                await connection.write(_chunk([padding, END_MARKER]) + _chunk([]))
+                await connection.write(_http_chunk([padding, END_MARKER]) + _http_chunk([]))
                 return
 
             parts: list[bytes | memoryview] = []
@@ -88,15 +97,18 @@ async def _send_checked(channel: Channel, reader: TarStreamReader, name: str, co
                 if not isinstance(part, TarEntry):
                     parts.append(part)
                     continue
-                is_existing_directory = name == "." and not part.path
+                # With the root name ".", the archive's root stands for the existing target directory.
+                is_existing_directory = root_name == "." and not part.path
                 if part.type not in UPLOADED_TYPES or (is_existing_directory and part.type != tarfile.DIRTYPE):
                     path = "/".join((reader.root, *part.path))
                     raise BadArchive(f"{quote_for_message(path)} has an unsupported file type")
-                if not is_existing_directory:  # it keeps its owner and mode
-                    parts += padding, part.header(name or reader.root)
+                # That directory's header is not sent, so that it keeps its owner and mode. Every other header follows
+                # the padding of the previous entry's content.
+                if not is_existing_directory:
+                    parts += padding, part.header(root_name or reader.root)
                     padding = part.padding
             if parts:
-                await connection.write(_chunk(parts))
+                await connection.write(_http_chunk(parts))
         await asyncio.sleep(0)  # yield to the event loop: neither side may have blocked, and parsing headers takes time
 
 
@@ -108,13 +120,16 @@ def _preamble() -> bytes:
     """
     info = tarfile.TarInfo()
     info.pax_headers = {"comment": "swarmlet"}
+    # Drop the last block, which is the header of the placeholder entry, and keep only the extended header.
     return info.tobuf(tarfile.PAX_FORMAT)[: -tarfile.BLOCKSIZE]
 
 
 async def _running_since(engine: PodmanEngine, container: ContainerId) -> float | None:
+    """Return the start time of a container's current run, or None if it is not running."""
     state = (await engine.inspect_container(container)).state
     return state.started_at if state.status == "running" else None
 
 
-def _chunk(parts: list[bytes | memoryview]) -> bytes:
+def _http_chunk(parts: list[bytes | memoryview]) -> bytes:
+    """Encode data as one chunk of HTTP's chunked transfer encoding."""
     return b"".join((b"%x\r\n" % sum(map(len, parts)), *parts, b"\r\n"))

@@ -44,9 +44,12 @@ DEBUG_LABEL = "io.swarmlet.debug"
 ATTACH_STALLED_S = 5.0
 """A slow attached reader blocks the task, so one that stalls this long is dropped."""
 NEVER_DETACH = ",".join(["ctrl-^", *"swarmlet-never-detaches"])
-"""Detach keys cannot be disabled, and the engine holds back the first one (Ctrl-P by default)."""
+"""A detach key sequence that nobody will type.
+
+Detach keys cannot be disabled, and the engine holds back the sequence's first key, which by default is Ctrl-P.
+"""
 BROKEN_STREAM_PATTERN = re.compile(rb"Error: (?:read|write) unixpacket .*\n")
-"""The engine appends this if a program never started or exited with input unread."""
+"""The error that the engine appends to the output if a program never started, or exited with input unread."""
 START_FAILURE_PATTERN = re.compile(rb"Error: .*: OCI ")
 INPUT_DELAY_S = 0.1
 """Delay input this long, or until the first output.
@@ -55,8 +58,8 @@ Otherwise the engine loses the output of half of all short programs.
 """
 TRUNCATED_OUTPUT_WARNING = b"swarmlet: the program ended early, and Podman may have dropped the end of its output\n"
 EXIT_EVENT_TIMEOUT_S = 30.0
-THAW_TIMEOUT_S = 20.0
-"""Shorter than the time for which clients and voters wait for a session to begin."""
+UNFREEZE_TIMEOUT_S = 20.0
+"""How long to retry a command in a frozen container. It is shorter than the time that clients wait for a session."""
 END_OF_TRANSMISSION = b"\x04"
 
 Resize = Callable[[int, int], Awaitable[None]]
@@ -68,9 +71,9 @@ log = structlog.get_logger()
 class InteractiveSessions:
     """Runner of interactive exec, attach and debug sessions."""
 
-    def __init__(self, engine: PodmanEngine, leftovers: SessionCleaner) -> None:
+    def __init__(self, engine: PodmanEngine, cleaner: SessionCleaner) -> None:
         self._engine = engine
-        self._leftovers = leftovers
+        self._cleaner = cleaner
 
     async def execute(self, container: ContainerId, request: ExecRequest, channel: Channel) -> int:
         """Run a command in a container, connected to the client, and return its exit code.
@@ -78,7 +81,7 @@ class InteractiveSessions:
         A container that is frozen for a snapshot refuses commands, so the start is repeated for a while.
         """
         loop = asyncio.get_running_loop()
-        retry_until = loop.time() + THAW_TIMEOUT_S
+        retry_until = loop.time() + UNFREEZE_TIMEOUT_S
         while (exit_code := await self._try_execute(container, request, channel)) is None:
             if loop.time() >= retry_until:
                 raise SessionFailed("the task is frozen for a snapshot or a backup: try again when that has ended")
@@ -102,9 +105,10 @@ class InteractiveSessions:
         exec_id = await self._engine.create_exec(container, config)
         session = SessionRecord(tag, container, exec_id)
         with closing(EngineConnection(self._engine)) as connection:
-            async with self._leftovers.track_session(session):
+            async with self._cleaner.track_session(session):
                 await session.run_shielded(connection.start_exec(exec_id, request.tty, request.rows, request.columns))
                 started = await self._engine.inspect_exec(exec_id)  # returns only once the program has started
+                # The engine could not start the command. If the container is frozen, let the caller try again.
                 if started and not started.running and started.exit_code == ENGINE_FAILED:
                     session.has_exited = bool(FROZEN.search(await connection.peek_output()))
                     if session.has_exited:
@@ -123,13 +127,14 @@ class InteractiveSessions:
 
         The code comes from `events`, because the task may restart before it could be inspected.
         """
+        # The first event (RESYNC) shows that the subscription is active, so the exit cannot be missed.
         await anext(events)
         resize = partial(self._engine.resize_container, container)
         with closing(EngineConnection(self._engine)) as connection:
             await connection.attach(container, request.stdin, request.with_log)
             if request.tty and request.stdin:
                 await _try_resize(resize, request.rows, request.columns)
-            exit_code_task = asyncio.create_task(_exit_code(container, events))
+            exit_code_task = asyncio.create_task(_wait_for_exit_code(container, events))
             try:
                 await self._relay_streams(connection, resize, request, channel, ATTACH_STALLED_S)
                 async with asyncio.timeout(EXIT_EVENT_TIMEOUT_S):
@@ -151,7 +156,7 @@ class InteractiveSessions:
         payload["image"] = await short_names.resolve_image_name(self._engine, template.image)
 
         with closing(EngineConnection(self._engine)) as connection:
-            async with self._leftovers.track_session(session):
+            async with self._cleaner.track_session(session):
                 await session.run_shielded(self._engine.create_container(payload))
                 await check_created_container(self._engine, session.container)
                 await session.run_shielded(self._engine.init_container(session.container))
@@ -174,12 +179,12 @@ class InteractiveSessions:
         resize: Resize,
         request: AttachRequest,
         channel: Channel,
-        stalled_s: float | None = None,
+        stall_timeout_s: float | None = None,
     ) -> None:
         """Relay input and output until the output ends."""
         has_output = asyncio.Event()
 
-        async def take_input() -> None:
+        async def forward_input() -> None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(INPUT_DELAY_S):
                     await has_output.wait()
@@ -190,24 +195,28 @@ class InteractiveSessions:
             async for descriptor, data in connection.read_output(request.tty):
                 has_output.set()
                 is_stdout = descriptor == 1
+                # Replace the engine's error about a broken stream with a warning. If the program never started, no
+                # output was lost, so the error is dropped instead.
                 if START_FAILURE_PATTERN.match(data):
                     warning = b""
                 output = warning if not is_stdout and BROKEN_STREAM_PATTERN.fullmatch(data) else data
                 frame_type = FrameType.OUTPUT if is_stdout else FrameType.ERROR_OUTPUT
-                async with asyncio.timeout(stalled_s):
+                async with asyncio.timeout(stall_timeout_s):
                     await channel.send(frame_type.frame(output))
 
         await channel.accept()
-        await run_with_background(send_output(), take_input())
+        await run_with_background(send_output(), forward_input())
 
     async def _forward_input(
         self, connection: EngineConnection, resize: Resize, request: AttachRequest, channel: Channel
     ) -> None:
+        """Pass the client's input, end of input and terminal resizes to the program, until cancelled."""
         while True:
             match SessionFrame.parse(await channel.receive()):
                 case FrameType.INPUT, data if request.stdin:
                     await connection.write(data)
                 case FrameType.EOF, _ if request.stdin and request.tty:
+                    # On a terminal, the end of input is Ctrl-D.
                     await connection.write(END_OF_TRANSMISSION)
                 case FrameType.EOF, _ if request.stdin:
                     connection.write_eof()
@@ -222,7 +231,7 @@ async def _try_resize(resize: Resize, rows: int, columns: int) -> None:
         log.info("terminal_not_resized", reason=str(refused))
 
 
-async def _exit_code(container: ContainerId, events: AsyncIterator[ContainerEvent]) -> int:
+async def _wait_for_exit_code(container: ContainerId, events: AsyncIterator[ContainerEvent]) -> int:
     """Wait for a container's exit code. Return -1 if it was not observed."""
     async for event in events:
         if event.container_id == container and event.kind is EventKind.EXITED:
@@ -231,11 +240,12 @@ async def _exit_code(container: ContainerId, events: AsyncIterator[ContainerEven
 
 
 def _debug_payload(name: str, template: TaskTemplate, target: ContainerInspection) -> dict[str, Any]:
+    """Return the request for a debug container that joins the network and PID namespaces of `target`."""
     payload = container_payload(ContainerSpec(TaskId(""), ServiceId(""), name, template), "", NodeId(""), "")
     target_namespace = {"nsmode": "container", "value": target.id}
     payload = {key: value for key, value in payload.items() if key not in ("Networks", "idmappings")}
     return payload | {
-        # Blank these, or the image's labels could make it pass for a task's container.
+        # Blank the identity labels, or labels in the image could make this container look like a task's.
         "labels": {CLUSTER_LABEL: "", NODE_LABEL: "", DEBUG_LABEL: target.id, **declared_annotations_label(template)},
         "netns": target_namespace,
         "pidns": target_namespace,

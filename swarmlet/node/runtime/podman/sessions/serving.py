@@ -42,40 +42,41 @@ class PodmanSessions:
         self._observer = observer
         self._directories = directories
         self.cleaner = SessionCleaner(engine, execs, folder)
-        self._programs = InteractiveSessions(engine, self.cleaner)
+        self._interactive_sessions = InteractiveSessions(engine, self.cleaner)
         self._thread = ThreadPoolExecutor(1, "port-forward")
         """A dedicated thread, because it enters containers' network namespaces."""
 
-    async def serve(self, container: ContainerId, order: AuthorizedSessionRequest, channel: Channel) -> int:
+    async def serve(self, container: ContainerId, request: AuthorizedSessionRequest, channel: Channel) -> int:
         """Run a session and return its exit code. Raises `SessionFailed`, `ContainerRuntimeError`, `TimeoutError`."""
-        if order.download:
-            await download_from_container(self._engine, container, order.download, channel)
+        # A download also works for a container that has exited. Every other session needs a running container.
+        if request.download:
+            await download_from_container(self._engine, container, request.download, channel)
             return 0
-        if order.debug:
-            await self._ensure_image(order.debug.template)
+        if request.debug:
+            await self._ensure_image(request.debug.template)
 
-        observation = self._observer.ledger.last_observation(container)
+        observation = self._observer.state_cache.last_observation(container)
         if observation is None or not observation.running:
-            raise SessionFailed(f"task {order.task} is not running: see 'swarmlet diagnose {order.task}'")
+            raise SessionFailed(f"task {request.task} is not running: see 'swarmlet diagnose {request.task}'")
 
-        if order.execute:
-            return await self._programs.execute(container, order.execute, channel)
-        if order.attach:
+        if request.execute:
+            return await self._interactive_sessions.execute(container, request.execute, channel)
+        if request.attach:
             async with aclosing(self._runtime.events()) as events:
-                return await self._programs.attach(container, order.attach, channel, events)
-        if order.debug:
-            return await self._programs.debug(container, order.debug, channel)
-        assert order.upload, "a port is forwarded without the engine"
-        await upload_to_container(self._engine, container, order.upload, channel)
+                return await self._interactive_sessions.attach(container, request.attach, channel, events)
+        if request.debug:
+            return await self._interactive_sessions.debug(container, request.debug, channel)
+        assert request.upload, "a port is forwarded without the engine"
+        await upload_to_container(self._engine, container, request.upload, channel)
         return 0
 
     async def execute(self, container: ContainerId, request: ExecRequest, channel: Channel) -> int:
         """Run a command in any running container, and return its exit code."""
-        return await self._programs.execute(container, request, channel)
+        return await self._interactive_sessions.execute(container, request, channel)
 
     @asynccontextmanager
     async def run_temporary(self, spec: ContainerSpec) -> AsyncIterator[ContainerId]:
-        """Run a container that is no task for the duration of a block."""
+        """Run a temporary container, which belongs to no task, for the duration of a block."""
         await self._ensure_image(spec.template)
         async with run_temporary_container(self._engine, self.cleaner, self._directories, spec) as container:
             yield container
@@ -89,9 +90,11 @@ class PodmanSessions:
 
     async def open_socket_in_container(self, container: ContainerId, family: socket.AddressFamily) -> socket.socket:
         """Create a TCP socket in a container's network namespace. Needs root; raises `OSError`."""
-        if (observation := self._observer.ledger.last_observation(container)) is None:
+        if (observation := self._observer.state_cache.last_observation(container)) is None:
             raise FileNotFoundError
-        return await asyncio.get_running_loop().run_in_executor(self._thread, _socket_inside, observation, family)
+        return await asyncio.get_running_loop().run_in_executor(
+            self._thread, _create_socket_in_container, observation, family
+        )
 
     async def close(self) -> None:
         """Release the worker thread and finish pending cleanups."""
@@ -99,6 +102,6 @@ class PodmanSessions:
         await self.cleaner.close()
 
 
-def _socket_inside(seen: ContainerObservation, family: socket.AddressFamily) -> socket.socket:
-    with container_network_namespace(seen):
+def _create_socket_in_container(observation: ContainerObservation, family: socket.AddressFamily) -> socket.socket:
+    with container_network_namespace(observation):
         return socket.socket(family)

@@ -38,7 +38,7 @@ async def run_temporary_container(
         if mount.target in spec.volume_dirs:
             await directories.populate(spec.volume_dirs[mount.target], mount, template, limits, is_new=True)
 
-    # Blank the identity labels, or the image's could make it pass for a task's container.
+    # Blank the identity labels, or labels in the image could make this container look like a task's.
     labels = {CLUSTER_LABEL: "", NODE_LABEL: "", **declared_annotations_label(template)}
     payload = container_payload(spec, "", NodeId(""), "", file_mounts(spec)) | {"labels": labels}
     async with cleaner.track_session(session):
@@ -55,5 +55,5 @@ async def run_temporary_container(
                 await engine.kill_container(container, signal.SIGKILL)
                 await asyncio.wait_for(engine.streams.wait(container), STOP_GRACE_MIN_S)
         finally:
-            with suppress(ContainerRuntimeError):  # the cleaner keeps trying
+            with suppress(ContainerRuntimeError):  # if this fails, the session cleaner retries the removal
                 await session.run_shielded(engine.remove_container(container))
