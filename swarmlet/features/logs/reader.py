@@ -152,7 +152,7 @@ class LogReader:
         """Note the container's state. Return True if it has changed, or if the task's secrets are still needed."""
         self.task = task_state.task
         previous_state = self._observed_state
-        self._observed_state = (task_state.state, task_state.last_end)
+        self._observed_state = (task_state.container_state, task_state.last_end)
         if previous_state != self._observed_state:
             # A running container's log is being followed already. Any other change may have added lines.
             was_running = previous_state[0] is ContainerState.RUNNING

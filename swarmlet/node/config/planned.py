@@ -30,10 +30,11 @@ class PlannedConfig:
 
     def __init__(self, path: Path, settings: Sequence[str], cluster: str = "", join: Sequence[Address] = ()) -> None:
         """Build the configuration from `KEY=VALUE` settings without writing it. Raises `ConfigError`."""
-        settings = _advertise_foreign_address(settings)
+        settings = _advertise_non_local_address(settings)
         self._new_file_text = "" if strict_paths.exists(path) else _render_config(settings, cluster, join)
-        """The content of the file to write. Empty if the file exists already."""
+        """The content to write, or "" if the file already exists."""
         self.config = Config.parse(ConfigFile(path, self._new_file_text)) if self._new_file_text else Config.load(path)
+        # An existing file is never changed, so the options must not contradict it.
         if not self._new_file_text and dict(Config.load(path, settings)) != dict(self.config):
             raise ConfigError(path, "", "", "already exists and differs from the options: edit it, or delete it")
 
@@ -45,7 +46,7 @@ class PlannedConfig:
 
 
 def _render_config(settings: Sequence[str], cluster: str, join: Sequence[Address]) -> str:
-    """Return the TOML text of a new config file: defaults for this host, overridden by `KEY=VALUE` settings."""
+    """Return the text of a new config file: defaults for this host, overridden by the `KEY=VALUE` settings."""
     document: dict[str, Any] = {"name": _host_name(), "address": _wildcard_address()}
     document |= {"cluster": cluster or None, "join": join or None}
     apply_overrides(document, settings)
@@ -66,7 +67,7 @@ def _render_config(settings: Sequence[str], cluster: str, join: Sequence[Address
 
 
 def _render_keys(keys: dict[str, Any]) -> str:
-    """Return a `key = value` line of TOML for each value that is not None."""
+    """Return one TOML assignment per line, leaving out the keys whose value is None."""
     lines = []
     for key, value in keys.items():
         is_bare_key = re.fullmatch(r"[\w-]+", key, re.ASCII)
@@ -77,7 +78,7 @@ def _render_keys(keys: dict[str, Any]) -> str:
 
 
 def _host_name() -> str:
-    """Return this host's short hostname, converted to a valid node name."""
+    """Return the host's short name, reduced to the characters and length that a node name may have."""
     return re.sub(r"[^a-z0-9_-]", "-", socket.gethostname().partition(".")[0].lower())[:NAME_LENGTH_MAX].strip("-_")
 
 
@@ -85,15 +86,12 @@ def _wildcard_address() -> str:
     return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
 
 
-def _advertise_foreign_address(settings: Sequence[str]) -> Sequence[str]:
-    """Return the settings, adjusted if their `address` is on no local interface, as behind 1:1 NAT.
-
-    The node cannot bind such an address, so it listens on all addresses and advertises the given one to its peers.
-    """
-    parsed_settings: dict[str, Any] = {}
-    apply_overrides(parsed_settings, settings)
+def _advertise_non_local_address(settings: Sequence[str]) -> Sequence[str]:
+    """If `address` is on none of this host's interfaces (as behind 1:1 NAT), advertise it and listen on a wildcard."""
+    overrides: dict[str, Any] = {}
+    apply_overrides(overrides, settings)
     with suppress(ValueError):  # a malformed address is reported with the other keys
-        address = parse_address(parsed_settings.get("address"), PEER_PORT)
+        address = parse_address(overrides.get("address"), PEER_PORT)
         if not is_local_ip(address.host):
             return [f'advertise="{address}"', *settings, f'address="{Address(_wildcard_address(), address.port)}"']
     return settings

@@ -127,9 +127,9 @@ class CrashRecorder:
 
     def _update_history(self, history: TaskRunHistory, local_state: LocalTaskState, event: events.Event) -> None:
         """Record in a run's history what one step of the task's state machine reveals: start, probe result or stop."""
-        if isinstance(local_state.busy, events.StartContainer) and history.start_requested_at is None:
+        if isinstance(local_state.pending_operation, events.StartContainer) and history.start_requested_at is None:
             history.start_requested_at = time.time()
-        if local_state.state is not ContainerState.RUNNING:
+        if local_state.container_state is not ContainerState.RUNNING:
             return
         history.address = local_state.address or history.address
         if history.next_sample_at is None:
@@ -137,8 +137,8 @@ class CrashRecorder:
             self._run_began.set()
         if isinstance(event, events.ProbeFinished) and event.run == local_state.run.number:
             history.record_probe(event, time.time())
-        if isinstance(local_state.busy, events.StopContainer) and local_state.busy.grace_s and history.kill_at is None:
-            history.kill_at = time.monotonic() + local_state.busy.grace_s
+        if isinstance(local_state.pending_operation, events.StopContainer) and local_state.pending_operation.grace_s and history.kill_at is None:
+            history.kill_at = time.monotonic() + local_state.pending_operation.grace_s
 
     async def _load_earlier_records(self, watched: _WatchedTask, task: Task) -> None:
         """Publish the crash records that the archive already has for a newly watched task."""
