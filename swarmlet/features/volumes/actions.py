@@ -1,4 +1,4 @@
-"""Carry out the planner's actions with the store and the other nodes."""
+"""Carry out actions on this node's copies of volumes, such as replicating, moving, restoring and sealing them."""
 
 import asyncio
 import time
@@ -38,9 +38,9 @@ It gets the volume at its next epoch. The incoming copy already exists, and is m
 """
 
 BULK_TRANSFERS_MAX = 3
-"""Full copies that a node makes at once. Final passes and replication never wait, because tasks depend on them."""
+"""The most full copies that a node makes at once. Final passes and replication are exempt, since tasks need them."""
 STACK_BULK_TRANSFERS_MAX = 2
-"""Fewer, so that the slow restore hooks of one stack cannot keep the others waiting."""
+"""The limit for one stack. It is lower, so that one stack's slow restore hooks cannot block all other stacks."""
 
 
 async def _refuse_backup(_operation: VolumeOperation, _ref: VolumeRef, _progress: Progress) -> None:
@@ -87,12 +87,16 @@ class ActionRunner:
             case ActionKind.DISCARD_SYNC_SNAPSHOTS:
                 await store.discard_sync_snapshots(volume.id)
             case _:
-                is_bulk = _is_bulk(action, volume, operation)
-                async with self._claim_slot(volume.stack) if is_bulk else nullcontext():
+                is_full_copy = _is_full_copy(action, volume, operation)
+                async with self._claim_transfer_slot(volume.stack) if is_full_copy else nullcontext():
                     await self._transfer(action, assignment, progress)
 
     @asynccontextmanager
-    async def _claim_slot(self, stack: StackName) -> AsyncIterator[None]:
+    async def _claim_transfer_slot(self, stack: StackName) -> AsyncIterator[None]:
+        """Wait until the stack and the node are below their limits of full copies.
+
+        A stack's test copies count as it.
+        """
         stack_transfers = self._stack_transfers.setdefault(
             identify_original(stack), asyncio.Semaphore(STACK_BULK_TRANSFERS_MAX)
         )
@@ -100,6 +104,7 @@ class ActionRunner:
             yield
 
     async def _transfer(self, action: Action, assignment: Assignment, progress: Progress) -> None:
+        """Run an action that copies data."""
         volume = assignment.volume
         operation = assignment.operation
         assert volume is not None
@@ -109,22 +114,25 @@ class ActionRunner:
             case ActionKind.STAGE_REPLICA if operation:
                 await self._stage_replica(volume, operation, _ids_of(assignment.group))
             case ActionKind.FILL if operation:
-                await self._fill(volume, operation, progress)
+                await self._fill_for_restore(volume, operation, progress)
             case ActionKind.COPY if operation:
-                copy = partial(self._copy, volume, operation, assignment.group, progress, is_final=action.is_final)
-                await _repeat(copy, action)
+                copy = partial(
+                    self._run_move_pass, volume, operation, assignment.group, progress, is_final=action.is_final
+                )
+                await _repeat_until_quick(copy, action)
             case ActionKind.SNAPSHOT if operation:
                 await self._take_snapshots(operation.volumes, operation.snapshot, operation.id, progress)
             case _:
                 raise AssertionError(f"{action} does not fit its assignment")
 
     async def _take_snapshots(self, refs: Sequence[VolumeRef], name: str, set_id: str, progress: Progress) -> None:
+        """Flush the databases that write to the volumes, and then snapshot all the volumes at one instant."""
         ids = [ref.id for ref in refs]
         request = SnapshotRequest(name, set_id, await self.writers.flush(ids))
         await self._store.take_snapshots(refs, request, partial(self.writers.freeze, ids), progress)
 
     async def _snapshot_origins(self, refs: Sequence[VolumeRef], name: str, progress: Progress) -> None:
-        """Take the snapshot that the volumes of a clone are filled from, unless another of them has done so."""
+        """Snapshot the volumes that a clone copies, unless the worker of another volume of the clone has done so."""
         async with self._origin_locks.setdefault(name, asyncio.Lock()):
             copy = await self._store.find_copy(refs[0].id)
             if copy is None or all(info.name != name for info in copy.snapshots):
@@ -137,32 +145,39 @@ class ActionRunner:
         copies = {member.id: await self._store.find_copy(member.id) for member in group}
         # A volume without a replica comes last, so that the others have a common snapshot while it is filled.
         first, *others = sorted(group, key=lambda member: not _is_replica(copies[member.id]))
+        # The first request makes the primary snapshot the whole group. The other requests name that snapshot.
         name = await self._fetch_replica(first, ids, progress, group=tuple(member.ref for member in others))
         for member in others:
             await self._fetch_replica(member, ids, progress, name=name)
 
-    async def _begin(self, volume: Volume, operation: VolumeOperation) -> None:
+    async def _begin_incoming(self, volume: Volume, operation: VolumeOperation) -> None:
+        """Create the empty copy that an operation will fill, for the volume's next epoch."""
         await self._store.begin_incoming(operation.next_ref(volume.ref), class_after(operation, volume), operation.id)
 
     async def _fetch_replica(self, volume: Volume, ids: Sequence[VolumeId], progress: Progress, **request: Any) -> str:
+        """Fetch a btrfs snapshot from the primary and return its name. `request` has fields of `VolumeRequest`."""
         receive = partial(self._store.receive_replica, volume.ref, group=ids, progress=progress)
         return await self._calls.connect(volume.node, FETCH_REPLICA, volume.ref, receive, **request)
 
     async def _stage_replica(self, volume: Volume, operation: VolumeOperation, group: Sequence[VolumeId]) -> None:
+        """Make a writable copy of the replica, which becomes the primary when the operation commits."""
+        # The operator chose existing data instead of a replica. Staging is planned only if that data has vanished.
         if volume.name in operation.adopted:
             raise StorageError(f"the copy of volume {volume.name} that was to be promoted is gone")
-        await self._begin(volume, operation)
+        await self._begin_incoming(volume, operation)
         await self._store.stage_replica(volume.id, operation.id, group)
 
-    async def _copy(
+    async def _run_move_pass(
         self, volume: Volume, operation: VolumeOperation, group: Sequence[Volume], progress: Progress, *, is_final: bool
     ) -> None:
+        """Copy a volume to the target of its move once: as a btrfs snapshot, or else with rsync."""
         if volume.volume_class is VolumeClass.BTRFS:
             await self._fetch_replica(volume, _ids_of(group), progress, is_final=is_final)
-            if is_final:  # nothing writes any more, so each volume's own last snapshot fits the others
-                await self._stage_replica(volume, operation, ())
+            # No task writes any more, so the last snapshots of the volumes are consistent without sharing a name.
+            if is_final:
+                await self._stage_replica(volume, operation, group=())
             return
-        await self._begin(volume, operation)
+        await self._begin_incoming(volume, operation)
         copy: Coroutine[Any, Any, object]
         if operation.source == operation.target:
             copy = self._store.copy_to_incoming(volume.ref, operation.id, is_final=is_final, progress=progress)
@@ -171,11 +186,12 @@ class ActionRunner:
             copy = self._calls.connect(volume.node, FETCH_DATA, volume.ref, receive, is_final=is_final)
         await run_with_background(copy, self._store.watch_space(class_after(operation, volume)))
 
-    async def _fill(self, volume: Volume, operation: VolumeOperation, progress: Progress) -> None:
+    async def _fill_for_restore(self, volume: Volume, operation: VolumeOperation, progress: Progress) -> None:
+        """Create a restore's incoming copy and fill it. An upload arrives separately, so its copy is left empty."""
         store = self._store
         source = operation.restore_from
         assert source is not None
-        await self._begin(volume, operation)
+        await self._begin_incoming(volume, operation)
         if source.kind is RestoreSourceKind.EMPTY:
             await store.finish_incoming(volume.id, operation.id)
         elif source.kind is not RestoreSourceKind.UPLOAD:
@@ -184,6 +200,7 @@ class ActionRunner:
             )
 
     async def _restore(self, volume: Volume, operation: VolumeOperation, progress: Progress) -> None:
+        """Fill the incoming copy from a backup, from a snapshot on this node, or from a snapshot on another node."""
         store = self._store
         source = operation.restore_from
         assert source is not None
@@ -220,7 +237,8 @@ def _is_replica(copy: Copy | None) -> bool:
     return copy is not None and copy.role is CopyRole.REPLICA
 
 
-def _is_bulk(action: Action, volume: Volume, operation: VolumeOperation | None) -> bool:
+def _is_full_copy(action: Action, volume: Volume, operation: VolumeOperation | None) -> bool:
+    """Return whether an action may copy a whole volume, and so counts towards `BULK_TRANSFERS_MAX`."""
     if action.kind is ActionKind.FILL and operation and operation.restore_from:
         is_instant = volume.volume_class is VolumeClass.BTRFS and operation.restore_from.node == operation.target
         return not is_instant and operation.restore_from.kind in (RestoreSourceKind.SNAPSHOT, RestoreSourceKind.BACKUP)
@@ -229,7 +247,8 @@ def _is_bulk(action: Action, volume: Volume, operation: VolumeOperation | None) 
     return action.kind is ActionKind.COPY and not action.is_final
 
 
-async def _repeat(run_pass: Callable[[], Awaitable[None]], action: Action) -> None:
+async def _repeat_until_quick(run_pass: Callable[[], Awaitable[None]], action: Action) -> None:
+    """Repeat a copy pass until one is quick, which means that little is left to copy. A final pass runs once."""
     for _ in range(1 if action.is_final else PASSES_MAX):
         began = time.monotonic()
         await run_pass()

@@ -1,6 +1,7 @@
-"""The read-only relative paths of this node's tasks, unpacked once on its disk however often they are mounted.
+"""The files that a deploy has sent for read-only bind mounts (bundles), unpacked once per node.
 
-A directory is named `VALUE-BOOT-BYTES`. Nothing is synced, so one from an earlier boot is not trusted, and is removed.
+A directory is named `VALUE-BOOT-BYTES`: the id of the bundle's version, the id of the boot, and the size. Nothing is
+synced to disk, so a directory from an earlier boot is not trusted, and is removed.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ class BundleCache:
         self._folder = folder
         self._reader = reader
         self._bytes_max = bytes_max
-        self._boot = BOOT_ID.read_text()[:8]
+        self._boot_id = BOOT_ID.read_text()[:8]
         self._lock = asyncio.Lock()
         """Makes the check for space and the unpacking one step."""
         self._pinned: Counter[str] = Counter()
@@ -61,25 +62,27 @@ class BundleCache:
         return sources
 
     async def _unpack(self, file: FileMount, encoded_index: bytes) -> Path:
+        """Return the path to mount for a bundle, and download and unpack the bundle first if it is not cached."""
         index = BundleIndex.model_validate_json(encoded_index)
-        home = self._folder / f"{file.value}-{self._boot}-{index.disk_bytes}"
-        async with self._lock:  # a removal that was decided before the task arrived ends first
-            exists = await asyncio.to_thread(strict_paths.exists, home)
+        directory = self._folder / f"{file.value}-{self._boot_id}-{index.disk_bytes}"
+        # The lock waits for any removal that began before this task arrived.
+        async with self._lock:
+            exists = await asyncio.to_thread(strict_paths.exists, directory)
         if not exists:
             try:
-                await self._fill(home, index)
+                await self._download_and_unpack(directory, index)
             except (InvalidBundle, Refused) as error:
                 raise ContainerFailed(f"cannot unpack {file.path}: {error}; deploy the stack again") from None
 
-        source = home if file.is_directory else home / SINGLE_FILE
-        # The engine would mount what a link points to on this host.
+        source = directory if file.is_directory else directory / SINGLE_FILE
+        # A link is refused, because the container engine would follow it and mount a path of this host.
         if await asyncio.to_thread(strict_paths.is_symlink, source):
             raise ContainerFailed(f"cannot unpack {file.path}: it is a link; deploy the stack again")
         return source
 
     @contextmanager
     def pin(self, values: Collection[str]) -> Iterator[None]:
-        """Keep bundles that no task mounts during the block."""
+        """Protect bundles from removal during the block, even if no task mounts them."""
         self._pinned += Counter(values)
         try:
             yield
@@ -89,15 +92,15 @@ class BundleCache:
     async def remove_all_except(self, values: Collection[str]) -> None:
         """Remove the bundles that are neither named nor pinned."""
         async with self._lock:
-            needed_bundles = {(value, self._boot) for value in (*values, *self._pinned)}
-            for path in await asyncio.to_thread(self._list):
+            needed_bundles = {(value, self._boot_id) for value in (*values, *self._pinned)}
+            for path in await asyncio.to_thread(self._list_directories):
                 value_and_boot = tuple(path.name.split("-")[:-1])
                 if value_and_boot not in needed_bundles:
-                    # A partly removed directory must not keep its name.
+                    # Rename first, so that a partly removed directory cannot be taken for a complete bundle.
                     trash = await asyncio.to_thread(path.rename, self._folder / f"{secrets.token_hex(8)}-0")
                     await asyncio.to_thread(remove_tree, trash)
 
-    async def _fill(self, home: Path, index: BundleIndex) -> None:
+    async def _download_and_unpack(self, directory: Path, index: BundleIndex) -> None:
         steps = MergePlanner().plan_first(await self._reader.read_listing(index), is_unused=True)
         await asyncio.to_thread(self._check_space, index.disk_bytes)
 
@@ -107,15 +110,15 @@ class BundleCache:
                 await asyncio.to_thread(contents.write, content)
 
             def unpack() -> None:
-                if strict_paths.exists(home):
+                if strict_paths.exists(directory):
                     return
                 self._check_space(index.disk_bytes)
                 staging = self._folder / f"{secrets.token_hex(8)}-{index.disk_bytes}"
                 staging.mkdir()
                 try:
                     contents.seek(0)
-                    Merge(staging, contents).run(steps, 0)
-                    staging.rename(home)
+                    Merge(staging, contents).run(steps, deletions_max=0)
+                    staging.rename(directory)
                 finally:
                     remove_tree(staging)
 
@@ -123,14 +126,17 @@ class BundleCache:
                 await asyncio.to_thread(unpack)
 
     def _check_space(self, needed_bytes: int) -> None:
+        """Raise `OSError` if a bundle would exceed the cache's limit or fill the disk."""
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        used_bytes = sum(int(path.name.rpartition("-")[2]) for path in self._list())
+        used_bytes = sum(int(path.name.rpartition("-")[2]) for path in self._list_directories())
         if used_bytes + needed_bytes > self._bytes_max:
             raise OSError(f"relative paths may take {format_size(self._bytes_max)} per node: build some into images")
+        # The size counts twice: for the downloaded temporary file, and for the unpacked files.
         if shutil.disk_usage(self._folder).free < 2 * needed_bytes + DISK_RESERVE_BYTES:
             raise OSError(f"{self._folder} has too little free space for {format_size(needed_bytes)}")
 
-    def _list(self) -> list[Path]:
+    def _list_directories(self) -> list[Path]:
+        """Return the cache's directories, whose names end with their size in bytes."""
         with suppress(FileNotFoundError):
             return [path for path in self._folder.iterdir() if path.name.rpartition("-")[2].isdigit()]
         return []
@@ -144,6 +150,7 @@ def _create_mount_points(source: Path, directory: FileMount, template: TaskTempl
     for file in template.files:
         is_directory[file.target] = file.is_directory
 
+    # For each mount below the directory, create the missing components of its path.
     for target in is_directory:
         names = relpath(target, directory.target).split("/")
         path = source

@@ -61,14 +61,16 @@ class VolumeController:
 
 
 class _Passes:
-    """The passes of one term."""
+    """The controller's passes during one leadership term."""
 
     def __init__(self, build_input: Callable[[], ReconcileInput]) -> None:
         self._build_input = build_input
         self._maintained_at = -inf
-        self._maintenance = Decisions()
+        self._last_maintenance = Decisions()
+        """The latest maintenance's decisions, whose problems are also reported by passes that skip maintenance."""
 
     async def step(self) -> StepResult:
+        """Advance operations and start failovers, and run the routine maintenance if it is due."""
         inputs = self._build_input()
         urgent = Decisions()
         routine = Decisions()
@@ -77,7 +79,7 @@ class _Passes:
 
         if time.monotonic() - self._maintained_at >= MAINTENANCE_INTERVAL_S:
             maintain_volumes(inputs, routine)
-            self._maintenance = routine
+            self._last_maintenance = routine
             self._maintained_at = time.monotonic()
         else:
             urgent.wake_at.append(inputs.now + MAINTENANCE_INTERVAL_S)
@@ -85,6 +87,6 @@ class _Passes:
         return StepResult(
             urgent.transactions + routine.transactions,
             min(urgent.wake_at, default=inf),
-            urgent.problems + self._maintenance.problems,
-            urgent.faults | self._maintenance.faults,
+            urgent.problems + self._last_maintenance.problems,
+            urgent.faults | self._last_maintenance.faults,
         )

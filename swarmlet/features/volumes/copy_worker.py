@@ -1,4 +1,4 @@
-"""The shell around one `CopyPlanner`: read the disk, run one action at a time, and publish the report."""
+"""The worker for this node's copy of one volume: read the disk, run the planned action, and publish a report."""
 
 import asyncio
 import time
@@ -34,6 +34,7 @@ MEASURE_INTERVAL_S = 60.0
 MEASURE_SHARE = 0.002
 """A copy is measured for at most this share of the time."""
 USAGE_TOLERANCE = 0.05
+"""A new measurement is published only if it differs from the last one by more than this fraction."""
 EXPORT_KEPT_S = 600.0
 """The time that a client has to begin the download of an export's snapshot."""
 
@@ -41,7 +42,7 @@ log = structlog.get_logger()
 
 
 class WorkerContext(Struct):
-    """What the workers of a node share."""
+    """The services and state that all copy workers of a node share."""
 
     store: VolumeStore
     runner: ActionRunner
@@ -53,6 +54,7 @@ class WorkerContext(Struct):
     """Set after a copy has changed on disk."""
     counters: Counter[str] = field(default_factory=Counter)
     measuring: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held while a copy is measured, so that a node measures one copy at a time."""
 
 
 class CopyWorker:
@@ -68,6 +70,7 @@ class CopyWorker:
         self._writing = asyncio.Lock()
         """Held by the running action or upload."""
         self._progress = ("", 0, 0)
+        """The id of the operation that last reported progress, its copied bytes and its total bytes."""
         self._progress_published_at = 0.0
         self._usage: Usage | None = None
         self._needs_measuring = asyncio.Event()
@@ -78,8 +81,11 @@ class CopyWorker:
 
     def assign(self, assignment: Assignment) -> None:
         """Take the current assignment, and wake the worker if that or the use of the volume has changed."""
-        is_waiting = assignment.is_deleted or (assignment.operation is not None and assignment.operation.blocks_tasks)
-        is_mounted = not is_waiting or self._context.is_mounted(self._id)
+        # Mounts matter only to a deletion and to an operation that stops tasks. Otherwise the volume counts as mounted.
+        needs_unmount = assignment.is_deleted or (
+            assignment.operation is not None and assignment.operation.blocks_tasks
+        )
+        is_mounted = not needs_unmount or self._context.is_mounted(self._id)
         if assignment != self._assignment or is_mounted != self._is_mounted:
             self._assignment = assignment
             self._is_mounted = is_mounted
@@ -100,13 +106,14 @@ class CopyWorker:
             self._record_usage(Usage(self._usage.used_bytes, free_bytes, capacity_bytes))
 
     async def run(self) -> Assignment:
-        """Work until there is nothing to do or report, and return the assignment for which that was so."""
+        """Work until there is nothing to do or report, and return the assignment at that time."""
         try:
             return await run_with_background(
-                self._work(), self._measure(), self._expire_exports(), self._watch_first_start()
+                self._work(), self._measure_periodically(), self._expire_exports(), self._watch_first_start()
             )
         except Exception:
-            self._publish(None)  # until it runs again, the leader must not rely on a report that no longer changes
+            # Withdraw the report, which is no longer updated, so that the leader does not rely on it.
+            self._publish(None)
             raise
 
     async def receive_upload(self, operation: str, chunks: AsyncIterable[bytes]) -> None:
@@ -124,6 +131,7 @@ class CopyWorker:
             raise TransferFailed(f"operation {operation} is not waiting for an upload")
 
         async def extract() -> None:
+            # Wait until the main loop has created the incoming copy for this operation.
             with subscribe_to_signals(self._context.changed) as changed:
                 while not (self.copy and self.copy.incoming and self.copy.incoming.operation == operation):
                     if not await wait_for_event(changed, QUICK_JOB_TIMEOUT_S):
@@ -134,8 +142,8 @@ class CopyWorker:
                 counted = count_bytes(chunks, partial(self._record_progress, operation))
                 store = self._context.store
                 volume = self._assignment.volume
-                guards = [store.watch_space(volume.volume_class)] if volume else []
-                await run_with_background(store.import_tar(self._id, operation, counted), *guards)
+                space_watchers = [store.watch_space(volume.volume_class)] if volume else []
+                await run_with_background(store.import_tar(self._id, operation, counted), *space_watchers)
 
         try:
             await run_with_background(extract(), abort_when_cancelled())
@@ -148,11 +156,13 @@ class CopyWorker:
             self.refresh()
 
     async def _work(self) -> Assignment:
+        """Read the disk, publish a report and run the planned action, until there is nothing to do or report."""
         with subscribe_to_signals(self._woken) as woken:
             while True:
                 self.assign(self._assignment)
                 woken.clear()
-                # The disk is read after the state, or a volume that was just provisioned would seem to be missing.
+                # Read the cluster state before the disk. In the other order, a volume that is provisioned in between
+                # would seem to have lost its data.
                 assignment = self._assignment
                 is_mounted = self._is_mounted
                 self._set_copy(await self._context.store.find_copy(self._id))
@@ -182,6 +192,7 @@ class CopyWorker:
                 await wait_for_event(woken, wait_s)
 
     async def _run_unless_superseded(self, action: Action, assignment: Assignment, woken: asyncio.Event) -> None:
+        """Run an action, and cancel it if a change makes the planner choose another one."""
         async with asyncio.TaskGroup() as group:
             running = group.create_task(self._run_action(action, assignment))
             running.add_done_callback(lambda _: woken.set())
@@ -190,24 +201,31 @@ class CopyWorker:
                 woken.clear()
                 facts = self._build_facts(self._assignment, self._is_mounted)
                 planned = self._planner.plan(facts)
-                # A transfer from a primary that is only suspected may succeed, and a large one is costly to repeat.
-                may_finish = action.kind is ActionKind.REPLICATE and planned is None and self._is_replica(action)
+                # Replication is no longer planned while the primary is suspected to be down. A running transfer goes
+                # on, because it may still succeed, and a large one is costly to repeat.
+                may_finish = (
+                    action.kind is ActionKind.REPLICATE and planned is None and self._is_still_assigned_replica(action)
+                )
                 if planned != action and not may_finish:
                     running.cancel()
                     return
-                if not running.done() and self._assignment.volume == assignment.volume:  # else the disk must be read
+                # If the volume's record has changed, a correct report needs a new read of the disk, so none is
+                # published.
+                if not running.done() and self._assignment.volume == assignment.volume:
                     self._publish(self._planner.report(facts, _now()))
 
     def _build_facts(self, assignment: Assignment, is_mounted: bool) -> CopyFacts:
         return CopyFacts(assignment, self.copy, is_mounted, self._promotable, self._have_writers_started)
 
-    def _is_replica(self, action: Action) -> bool:
+    def _is_still_assigned_replica(self, action: Action) -> bool:
+        """Return whether this node should still replicate the volume at the action's epoch, outside any operation."""
         assignment = self._assignment
         volume = self._assignment.volume
         is_assigned = volume is not None and volume.epoch == action.epoch and assignment.node in volume.replica_nodes
         return is_assigned and assignment.operation is None
 
     async def _run_action(self, action: Action, assignment: Assignment) -> None:
+        """Run an action, and record its success or failure with the planner."""
         context = self._context
         kind = action.kind.name.lower()
         name = assignment.volume.name if assignment.volume else self._id
@@ -245,6 +263,7 @@ class CopyWorker:
             self._context.refresh(id_)
 
     async def _watch_first_start(self) -> None:
+        """On the primary, poll until the volume's services have finished their first start, and then report that."""
         with subscribe_to_signals(self._woken) as woken:
             while not self._have_writers_started:
                 woken.clear()
@@ -257,6 +276,7 @@ class CopyWorker:
         self.refresh()
 
     def _set_copy(self, copy: Copy | None) -> None:
+        """Store what was read from the disk, and announce any change. New data triggers a measurement."""
         before, self.copy = self.copy, copy
         if copy and (before is None or (before.epoch, before.has_data) != (copy.epoch, copy.has_data)):
             self._needs_measuring.set()
@@ -264,6 +284,7 @@ class CopyWorker:
             self._context.changed.notify()
 
     def _record_progress(self, operation: str, copied_bytes: int, total_bytes: int) -> None:
+        """Store an operation's progress, and publish it at most once per `PROGRESS_INTERVAL_S`."""
         self._progress = operation, copied_bytes, total_bytes
         if operation and _now() - self._progress_published_at >= PROGRESS_INTERVAL_S:
             self._progress_published_at = _now()
@@ -300,7 +321,8 @@ class CopyWorker:
                 self.refresh()
             previous_names = names
 
-    async def _measure(self) -> None:
+    async def _measure_periodically(self) -> None:
+        """Measure the copy's size at intervals, which are longer for a copy that takes long to measure."""
         interval_s = MEASURE_INTERVAL_S
         while True:
             await wait_for_event(self._needs_measuring, interval_s)
@@ -318,12 +340,12 @@ class CopyWorker:
             self._record_usage(usage)
 
     def _record_usage(self, usage: Usage) -> None:
-        if self._usage is None or _differs(self._usage, usage):
+        if self._usage is None or _differs_noticeably(self._usage, usage):
             self._usage = usage
             self._publish(self.report)
 
 
-def _differs(before: Usage, after: Usage) -> bool:
+def _differs_noticeably(before: Usage, after: Usage) -> bool:
     pairs = ((before.used_bytes, after.used_bytes), (before.free_bytes, after.free_bytes))
     return any(abs(new - old) > USAGE_TOLERANCE * old for old, new in pairs)
 

@@ -10,6 +10,8 @@ from swarmlet.model.spec import TaskTemplate
 NOT_YET = 3
 """The exit status of a server that is still starting. Any other means that it has started, or that nothing is known."""
 
+# `setting NAME...` prints the first of the variables that is set, or the file that its `NAME_FILE` variable names.
+# `find_mount PATH` sets `mount` and `mount_type` to the mount that contains the path.
 FUNCTIONS = r"""
 fail() { echo "$*" >&2; exit 1; }
 setting() {
@@ -25,12 +27,14 @@ find_mount() {
   done </proc/mounts
 }
 """
+# Sets the login and the port (line 4 of postmaster.pid), and defines `sql`, which runs psql with them.
 POSTGRES = r"""
 PGUSER=$(setting POSTGRES_USER POSTGRESQL_USERNAME) PGPASSWORD=$(setting POSTGRES_PASSWORD POSTGRESQL_PASSWORD)
 port=$(sed -n 4p "${PGDATA:-}/postmaster.pid" 2>/dev/null || true)
 export PGUSER="${PGUSER:-postgres}" PGPASSWORD PGPORT="${port:-${PGPORT:-5432}}"
 sql() { psql -X -q -t -A -w -v ON_ERROR_STOP=1 -d postgres "$@"; }
 """
+# `is_listening PATTERN` looks for a local ADDRESS:PORT, in hexadecimal, in the state LISTEN (0A).
 _CHECKS = r"""
 is_running() { grep -qsxE "$1" /proc/[0-9]*/comm; }
 is_listening() { grep -qsE "^ *[0-9]+: $1 [0:]+ 0A " /proc/net/tcp /proc/net/tcp6; }
@@ -39,7 +43,8 @@ require_volume() {
   [ "$mount" != / ] && [ "$mount_type" != tmpfs ] || fail "its data is in $1, which is not on a volume"
 }
 """
-# The arguments are the words of the service's command.
+# Finds the password, port and socket in the variables, in the service's command (the script's arguments) and in any
+# configuration file that the command names. Defines `cli`, which runs the client, and `has`, which tests a status.
 _REDIS = r"""
 password=$(setting REDISCLI_AUTH REDIS_PASSWORD VALKEY_PASSWORD) port=6379 socket= previous=
 option() {
@@ -64,8 +69,9 @@ program=$(command -v redis-cli || echo valkey-cli)
 cli() { "$program" -p "$port" ${socket:+-s "$socket"} "$@" 2>&1; }
 has() { cli info persistence | grep -q "^$1"; }
 """
-# Redis may hold back writes to its append-only file for two seconds. It refuses BGSAVE beside another child process.
-# It also refuses all writes after a save has failed, so none is tried on a nearly full disk.
+# With an append-only file, wait for the two seconds for which Redis may hold back writes. Otherwise run BGSAVE, which
+# Redis refuses while it has another child process. After a failed save Redis refuses all writes, so no save is tried
+# unless the disk has room for its memory plus 32 MiB.
 _REDIS_FLUSH = r"""
 is_running '(redis|valkey)-server' || exit 0
 case $(cli ping) in *PONG*) ;; *LOADING*) exit 0 ;; *) fail "cannot log in to save it: $(cli ping)" ;; esac
@@ -88,7 +94,8 @@ done
 while has rdb_bgsave_in_progress:1; do sleep 0.2; done
 has rdb_last_bgsave_status:ok || fail "BGSAVE has failed: see its log"
 """
-# The files are consistent without it. It shortens the recovery, and writes commits that were not synchronous.
+# PostgreSQL's files are consistent without a checkpoint, so its failure is ignored. A checkpoint shortens the recovery,
+# and writes asynchronous commits to disk.
 _POSTGRES_FLUSH = r"""
 is_running postgres || exit 0
 [ ! -f "${PGDATA:-}/PG_VERSION" ] || require_volume "$PGDATA"
@@ -109,6 +116,7 @@ HAS_STARTED: dict[DatabaseKind | None, str] = {
     DatabaseKind.MYSQL: f"is_listening '[0-9A-F:]+' || exit {NOT_YET}",
     DatabaseKind.REDIS: _REDIS + _REDIS_HAS_STARTED,
     DatabaseKind.MONGODB: f"is_listening '0+:[0-9A-F]+' || exit {NOT_YET}",
+    # The hexadecimal ports 1627 and 1628 are 5671 and 5672, the ports of AMQP.
     DatabaseKind.RABBITMQ: f"is_listening '[0-9A-F]+:162[78]' || exit {NOT_YET}",
 }
 

@@ -1,8 +1,9 @@
-"""This node's copies of volumes: one `CopyWorker` for each, fed with committed state and gossip."""
+"""This node's copies of volumes: one `CopyWorker` for each, which gets its assignment from the state and gossip."""
 
 import asyncio
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 from swarmlet._util.supervision import LoopSupervisor
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
@@ -21,6 +22,14 @@ from swarmlet.node.local_tasks import LocalTaskTable
 RETRY_S = 0.5
 
 LISTING_RETRY_S = 10.0
+
+
+class _CachedAssignments(NamedTuple):
+    """This node's assignments, with the cluster state and the revision from which they were built."""
+
+    state: object
+    revision: int
+    assignments: Assignments
 
 
 class LocalCopies:
@@ -52,8 +61,9 @@ class LocalCopies:
         self._assignments: dict[VolumeId, Assignment] = {}
         self._idle: dict[VolumeId, Assignment] = {}
         """Assignments that needed no worker, such as a volume that is not provisioned yet."""
-        self._index: tuple[object, int, Assignments] | None = None
+        self._cached: _CachedAssignments | None = None
         self._on_disk: list[VolumeId] = []
+        """The volumes that were found on disk and have not been handed to a worker yet."""
         self._listing_error = ""
 
     async def run(self) -> None:
@@ -91,17 +101,19 @@ class LocalCopies:
         state = self._consensus.replica.state
         if not (state.volumes or self.workers or self._on_disk) or not are_volumes_readable(state):
             return
-        if self._index is None or self._index[0] is not state or self._index[1] != state.revision:
-            self._index = state, state.revision, Assignments(state, self._consensus.node_id)
+        if self._cached is None or self._cached.state is not state or self._cached.revision != state.revision:
+            self._cached = _CachedAssignments(state, state.revision, Assignments(state, self._consensus.node_id))
 
-        # A volume that is not provisioned may get its copy from a task at any time, and be deleted right afterwards.
+        # Keep tracking the unprovisioned volumes that have no worker. A task may create such a volume's copy at any
+        # time, and if the volume is deleted right afterwards, that copy must be deleted too.
         unprovisioned = []
         for id_, idle in self._idle.items():
             if idle.volume and not idle.volume.is_provisioned:
                 unprovisioned.append(id_)
-        known = (*self._on_disk, *self.workers, *unprovisioned)
-        self._assignments = self._index[2].find(self._membership.observed(), known)
+        tracked_ids = (*self._on_disk, *self.workers, *unprovisioned)
+        self._assignments = self._cached.assignments.find(self._membership.observed(), tracked_ids)
         self._on_disk = []
+        # A volume stays without a worker only while its assignment is unchanged.
         self._idle = {id_: idle for id_, idle in self._idle.items() if self._assignments.get(id_) == idle}
 
         for id_, assignment in self._assignments.items():
@@ -133,6 +145,7 @@ class LocalCopies:
         return problems
 
     async def _catch_up(self) -> None:
+        """Wait until this node has applied everything that the leader has committed."""
         while True:
             with suppress(SwarmletError, TimeoutError):
                 await self._consensus.read_barrier()
@@ -140,6 +153,7 @@ class LocalCopies:
             await asyncio.sleep(RETRY_S)
 
     async def _run_worker(self, id_: VolumeId) -> None:
+        """Run a worker until it has nothing to do, and remember the assignment that needs no worker."""
         self._idle[id_] = await self.workers[id_].run()
         del self.workers[id_]
         self._needs_update.notify()  # the assignment may have changed while the worker was ending

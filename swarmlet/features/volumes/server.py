@@ -48,6 +48,7 @@ class VolumeServer:
             await self._consensus.read_barrier(CATCH_UP_TIMEOUT_S)
 
     async def _accept_fetch(self, caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
+        """Accept the channel if the cluster state sends all the requested volumes to the caller, or else raise."""
         await self._catch_up(request)
         state = self._consensus.replica.state
         node = self._consensus.node_id
@@ -63,16 +64,19 @@ class VolumeServer:
 
     async def _send_replica(self, caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
         await self._accept_fetch(caller, request, channel)
-        # Every round gets new snapshots, because the caller takes the time of its request as their age.
+        # Every round of replication gets new snapshots, because the caller assumes that they are newer than its
+        # request.
         name = request.name or await self._take_sync_snapshots(caller, request)
         await self._store.send_replica(request.ref, channel, caller, name)
 
     async def _take_sync_snapshots(self, caller: NodeId, request: VolumeRequest) -> str:
+        """Snapshot the requested volumes at one instant for replication, and return the snapshots' name."""
         state = self._consensus.replica.state
         refs = (request.ref, *request.group)
         volumes = {ref: state.volumes[ref.name].value for ref in refs if ref.name in state.volumes}
 
-        # A move may copy a database that is still initializing, since it ends with a copy of the stopped one.
+        # A copy of a database that is still initializing cannot be recovered. A move may take one anyway, because it
+        # ends with another copy after the database has stopped.
         operations = map(state.operation_of, volumes.values())
         is_move = any(operation and operation.target == caller for operation in operations)
         ids = [ref.id for ref in refs]

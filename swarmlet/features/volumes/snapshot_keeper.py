@@ -1,7 +1,7 @@
-"""A node's upkeep of its volumes: points in time, the expiry of automatic snapshots, and size limits.
+"""A node's upkeep of its volumes: periodic snapshots ("points in time"), the expiry of snapshots, and size limits.
 
 None of it is recorded in the cluster state, so it goes on without a leader, and adds nothing to the Raft log. A point
-is like a power cut: databases are not flushed for it, which every minute would cost too much.
+is only crash-consistent: flushing the databases every minute would cost too much.
 """
 
 import asyncio
@@ -35,9 +35,10 @@ from swarmlet.model.volumes import (
 ROUND_S = 2.0
 RETRY_S = 15.0
 FREEING_S = 30.0
-"""btrfs frees the space of a deleted snapshot with its next commit."""
+"""The wait between two drops of snapshots, since btrfs frees their space only with its next commit."""
 LIMIT_RENEWAL_S = 3600.0
 DROP_SHOWN_S = 3600.0
+"""For how long a drop of snapshots for lack of space is reported as a problem."""
 
 log = structlog.get_logger()
 
@@ -52,19 +53,24 @@ class SnapshotKeeper:
         self._errors: dict[tuple[VolumeId, str], tuple[float, str]] = {}
         """The monotonic time and the message of each failure, by volume and purpose."""
         self._dropped_at: dict[VolumeId, float] = {}
+        """The monotonic time at which each volume last lost snapshots for lack of space."""
         self._limits: dict[VolumeId, tuple[VolumeRef, int, float]] = {}
-        """The size limit that was last set on each volume, and when."""
+        """For each volume: the epoch's reference, the size limit that was last set on it, and the monotonic time."""
         self._incomplete_groups: dict[str, str] = {}
-        """By volume: another of its group that is not on btrfs."""
+        """For each volume that gets no points in time: the volume of its group that is not on btrfs."""
         self._usage: tuple[int, VolumeUsage] | None = None
+        """The cached index of volume users, with the revision of the cluster state that it was built from."""
 
     async def run(self) -> None:
-        """Work until cancelled. A failure concerns one volume, and becomes a problem."""
+        """Maintain all copies in rounds, until cancelled.
+
+        A failure affects one volume, and is reported as a problem.
+        """
         while True:
             await wait_until(lambda: self._copies.workers, self._copies.context.changed)
             for id_, worker in list(self._copies.workers.items()):
                 if volume := worker.assignment.volume:
-                    await self._keep(worker, volume)
+                    await self._maintain_volume(worker, volume)
                 elif id_ in self._limits:
                     del self._limits[id_]
             await asyncio.sleep(ROUND_S)
@@ -86,7 +92,8 @@ class SnapshotKeeper:
                 problems.append(f"volume {volume.name} has no points in time, because {cause}")
         return problems
 
-    async def _keep(self, worker: CopyWorker, volume: Volume) -> None:
+    async def _maintain_volume(self, worker: CopyWorker, volume: Volume) -> None:
+        """Run each upkeep step that applies to a volume, except for steps that failed within the last `RETRY_S`."""
         steps: dict[str, Callable[[Volume], Awaitable[None]]] = {"expire its snapshots": partial(self._expire, worker)}
         is_primary = worker.report is not None and worker.report.role is CopyRole.PRIMARY
         if is_primary and volume.volume_class is VolumeClass.BTRFS and not volume.operation:
@@ -97,7 +104,10 @@ class SnapshotKeeper:
                 await self._attempt(volume, purpose, step(volume))
 
     async def _attempt(self, volume: Volume, purpose: str, work: Awaitable[None]) -> None:
-        """Run work, and report its second failure in a row: a task that is starting is enough to cause one."""
+        """Run one upkeep step, and record its failure.
+
+        The first failure in a row is not shown as a problem, because a task that is just starting can cause one.
+        """
         key = volume.id, purpose
         try:
             await work
@@ -109,19 +119,21 @@ class SnapshotKeeper:
             self._errors.pop(key, None)
 
     async def _expire(self, worker: CopyWorker, volume: Volume) -> None:
+        """Delete a copy's snapshots that are too old, are left over, or must make room on a full disk."""
         copy = worker.copy
         counters = self._copies.context.counters
         if copy is None or copy.role is CopyRole.MISSING:
             return
 
         # Host clock: this node's disk records the times of its snapshots.
-        names = select_expired(copy.snapshots, volume.options, time.time())
+        names_to_delete = select_expired(copy.snapshots, volume.options, time.time())
+        # Snapshots for clones are temporary, and a point without a time in its name was interrupted.
         for name in copy.partial_snapshots:
             if name.startswith(CLONE_SNAPSHOT_PREFIX) or name == POINT_SNAPSHOT_PREFIX:
-                names.append(name)
+                names_to_delete.append(name)
         for info in copy.snapshots:
             if info.name.startswith(CLONE_SNAPSHOT_PREFIX):
-                names.append(info.name)
+                names_to_delete.append(info.name)
 
         if copy.snapshots or copy.volume_class is VolumeClass.BTRFS:
             space = await self._store.read_space(copy.volume_class)
@@ -131,23 +143,25 @@ class SnapshotKeeper:
                 log.warning("snapshots_dropped_for_space", volume=volume.name, snapshots=dropped)
                 counters["snapshots_dropped"] += len(dropped)
                 self._dropped_at[volume.id] = time.monotonic()
-                names = names + dropped
+                names_to_delete = names_to_delete + dropped
 
-        in_use = self._list_snapshots_in_use() if names else ()
-        for name in set(names).difference(in_use):
+        in_use = self._list_snapshots_in_use() if names_to_delete else ()
+        for name in set(names_to_delete).difference(in_use):
             await self._store.delete_snapshot(volume.id, name)
             worker.refresh()
 
     def _list_snapshots_in_use(self) -> Iterator[str]:
+        """Yield the names of the snapshots that unfinished restores are reading."""
         for stored in self._consensus.replica.state.volume_operations.values():
             if stored.value.restore_from and not stored.value.is_finished:
                 yield from stored.value.restore_from.names.values()
 
     async def _limit_size(self, volume: Volume) -> None:
+        """Set a volume's btrfs quota if its size or epoch has changed, and renew a quota periodically."""
         ref, size_bytes, set_at = self._limits.get(volume.id, (None, 0, -inf))
-        is_old = size_bytes and time.monotonic() - set_at > LIMIT_RENEWAL_S
-        # A restored or cloned subvolume has the limit of the one that it was made from.
-        if (ref, size_bytes) != (volume.ref, volume.options.size_bytes) or is_old:
+        needs_renewal = size_bytes and time.monotonic() - set_at > LIMIT_RENEWAL_S
+        # A new epoch needs its limit set again, because a restored or cloned subvolume has that of its origin.
+        if (ref, size_bytes) != (volume.ref, volume.options.size_bytes) or needs_renewal:
             await self._store.limit_size(volume.ref, volume.options.size_bytes)
             self._limits[volume.id] = volume.ref, volume.options.size_bytes, time.monotonic()
 
@@ -156,20 +170,22 @@ class SnapshotKeeper:
         options = volume.options
         worker = self._copies.workers.get(volume.id)
         self._incomplete_groups.pop(volume.name, None)
-        is_wanted = options.volume_class is VolumeClass.BTRFS and options.keep_snapshots_s
-        if not (is_wanted and worker and worker.copy) or worker.assignment.is_initializing:
+        keeps_points = options.volume_class is VolumeClass.BTRFS and options.keep_snapshots_s
+        if not (keeps_points and worker and worker.copy) or worker.assignment.is_initializing:
             return
         if not _is_due(list_points(worker.copy.snapshots), options.snapshot_interval_s):
             return
 
+        # A point covers the whole group at one instant, so all its volumes must be on btrfs.
         group = self._find_group(volume)
         for member in group:
             if member.options.volume_class is not VolumeClass.BTRFS:
-                if options.replicas == 1:  # a replicated volume already has a problem about that
+                if options.replicas == 1:  # for a replicated volume, another check reports this
                     self._incomplete_groups[volume.name] = member.name
                 return
 
-        copy = await self._store.find_copy(volume.id)  # the worker may not have seen the group's last point yet
+        # Read the disk again, because the worker may not have seen a point that was just taken for another member.
+        copy = await self._store.find_copy(volume.id)
         is_busy = any(member.operation or member.volume_class is not VolumeClass.BTRFS for member in group)
         if is_busy or copy is None or not _is_due(list_points(copy.snapshots), options.snapshot_interval_s):
             return
@@ -191,6 +207,7 @@ class SnapshotKeeper:
 
 
 def _is_due(points: Sequence[SnapshotInfo], interval_s: float) -> bool:
+    """Return whether no point in time was taken within the interval."""
     # A point that lies in the future, after the clock was set back, must not prevent new ones.
     # Host clock: this node's disk records the times of its snapshots.
     return all(abs(time.time() - info.created_at) >= interval_s for info in points)

@@ -1,6 +1,6 @@
 """Flush and freeze the containers that write to a group of volumes, so that a snapshot is from one instant.
 
-Nothing keeps a container from starting during a freeze. Instead the work counts only if none has started meanwhile.
+Nothing keeps a container from starting during a freeze. Instead, the freeze fails afterwards if one has started.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ WARNING_CHARACTERS_MAX = 300
 
 
 class VolumeWriters:
-    """The `features.volumes.writers.Writers` of a node."""
+    """Finds, flushes and freezes the containers on this node that write to volumes."""
 
     def __init__(self, tasks: LocalTaskTable, runtime: Runtime, freezer: Freezer) -> None:
         self._tasks = tasks
@@ -43,7 +43,7 @@ class VolumeWriters:
         self._locks: WeakValueDictionary[TaskId, asyncio.Lock] = WeakValueDictionary()
 
     async def flush(self, volumes: Collection[VolumeId]) -> str:
-        """Have known databases write their memory to disk. Return why the volumes may still lack data, if they may."""
+        """Have known databases write their memory to disk. Return a warning if the volumes may still lack data."""
         warnings = []
         for runner in await self._wait_until_settled(volumes):
             task = runner.task_state.task
@@ -54,10 +54,11 @@ class VolumeWriters:
         return "; ".join(warnings)
 
     async def freeze(self, volumes: Collection[VolumeId], work: Work, limit_s: float) -> None:
-        """Run work while no container writes to the volumes. Raises `StorageError` if one may have."""
+        """Run work while the volumes' writers are frozen. Raises `StorageError` if a container may have written."""
         async with AsyncExitStack() as frozen:
             runners = await self._wait_until_settled(volumes)
-            for runner in runners:  # the end of one freeze would also end another
+            # Freeze a task for one caller at a time, because the first thaw would also end a second freeze.
+            for runner in runners:
                 await frozen.enter_async_context(self._locks.setdefault(runner.task_state.task_id, asyncio.Lock()))
 
             runs_before = _list_runs(runners)
@@ -66,20 +67,24 @@ class VolumeWriters:
                 raise StorageError("a task of the volumes is starting")
 
             cgroups = [await self._require_cgroup(runner) for runner in running]
-            leased = []
+            leased_task_ids = []
             for runner in running:
                 task = runner.task_state.task
                 if task and task.template.needs_lease:
-                    leased.append(task.id)
-            limit = time.monotonic() + limit_s
+                    leased_task_ids.append(task.id)
+            deadline = time.monotonic() + limit_s
             for runner in running:
                 frozen.enter_context(runner.frozen_time.running())
             if cgroups:
-                # A frozen container cannot end itself when its lease expires, and would then write after the thaw.
-                await self._freezer.run_frozen(cgroups, work, lambda: min([limit, *map(self._tasks.lease_end, leased)]))
+                # Thaw before any lease expires. A frozen container cannot stop itself at the end of its lease, and
+                # would write without a lease after the thaw.
+                await self._freezer.run_frozen(
+                    cgroups, work, lambda: min([deadline, *map(self._tasks.lease_end, leased_task_ids)])
+                )
             else:
                 await work()
 
+            # A container that has started in the meantime was not frozen.
             runners_after = self._tasks.find_writers(volumes) or []
             if not _list_runs(runners_after) <= runs_before or not all(map(_is_settled, runners_after)):
                 raise StorageError("a task of the volumes has started during the snapshot")
@@ -87,22 +92,23 @@ class VolumeWriters:
     async def have_started(self, volume: VolumeId) -> bool:
         """Return whether a volume has writers, and all have finished their start."""
         statuses = self._tasks.statuses
-        is_served = False
+        has_started_writer = False
         for runner in self._tasks.find_writers([volume]) or ():
             task = runner.task_state.task
             container = _running_container(runner)
             status = statuses.get(runner.task_state.task_id)
+            # Job runs, and tasks that are stopping or have exited, do not count.
             if task is None or task.run or not task.may_start or (status and status.phase is Phase.EXITED):
                 continue
             if not (container and status and status.ready):
                 return False
             if not await self._has_database_started(runner, task, container):
                 return False
-            is_served = True
-        return is_served
+            has_started_writer = True
+        return has_started_writer
 
     async def _flush(self, runner: TaskRunner, task: Task, container: ContainerId) -> str:
-        """Flush a container if it runs a known database, and return why that failed."""
+        """Flush a container if it runs a known database. Return the reason for a failure, or ""."""
         try:
             script = scripts.FLUSH.get(await self._identify(runner, task, container))
             result = await self._run_script(runner, task, container, script, FLUSH_TIMEOUT_S) if script else None
@@ -111,7 +117,10 @@ class VolumeWriters:
         return (result.output.strip() or "no message") if result and result.exit_code else ""
 
     async def _has_database_started(self, runner: TaskRunner, task: Task, container: ContainerId) -> bool:
-        """Return False while a known database initializes or recovers. Without a health check it counts as ready."""
+        """Return False while a known database initializes or recovers, and True for any other container.
+
+        The task's readiness is not enough, because a container without a health check is ready at once.
+        """
         if time.monotonic() - runner.task_state.run.started_at > FIRST_START_MAX_S:
             return True
         with suppress(SwarmletError):
@@ -135,6 +144,7 @@ class VolumeWriters:
         return await self._runtime.execute(container, argv, timeout_s)
 
     async def _wait_until_settled(self, volumes: Collection[VolumeId]) -> list[TaskRunner]:
+        """Wait until no writer of the volumes is starting or in an unknown state, and return the writers' runners."""
         for _ in range(int(SETTLE_TIMEOUT_S / SETTLE_POLL_S)):
             if (runners := self._tasks.find_writers(volumes)) is not None and all(map(_is_settled, runners)):
                 return runners
@@ -154,7 +164,7 @@ def _running_container(runner: TaskRunner) -> ContainerId | None:
 
 
 def _is_settled(runner: TaskRunner) -> bool:
-    """Return whether it is known if a task's container runs, and that is not about to change."""
+    """Return whether a task's container is known to be running or inactive, and is not being created or started."""
     state = runner.task_state
     is_starting = isinstance(state.busy, events.CreateContainer | events.StartContainer)
     return not is_starting and (not state.is_active or state.state is ContainerState.RUNNING)

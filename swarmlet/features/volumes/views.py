@@ -111,6 +111,7 @@ def _collect_reports(snapshot: ClusterSnapshot, volume: Volume) -> dict[NodeId, 
 
 
 def _summarize_state(volume: Volume, operation: VolumeOperation | None, faults: Sequence[VolumeFault]) -> str:
+    """Return the one word that describes a volume's state, choosing the most important one."""
     if operation and not operation.is_finished:
         return operation.kind
     if any(fault.kind in health.UNAVAILABLE_KINDS for fault in faults):

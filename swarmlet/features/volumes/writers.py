@@ -11,10 +11,10 @@ class Writers(Protocol):
     """The containers on this node that write to volumes."""
 
     async def flush(self, volumes: Collection[VolumeId]) -> str:
-        """Have known databases write their memory to disk. Return why the volumes may still lack data, if they may."""
+        """Have known databases write their memory to disk. Return a warning if the volumes may still lack data."""
 
     async def freeze(self, volumes: Collection[VolumeId], work: Work, limit_s: float) -> None:
-        """Run work while no container writes to the volumes. Raises `StorageError` if one may have."""
+        """Run work while the volumes' writers are frozen. Raises `StorageError` if a container may have written."""
 
     async def have_started(self, volume: VolumeId) -> bool:
         """Return whether a volume has writers, and all have finished their start."""

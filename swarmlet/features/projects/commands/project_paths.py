@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from swarmlet._util import strict_paths
 from swarmlet._util.no_follow import open_regular_file
 from swarmlet.errors import ActionFailed
-from swarmlet.features.volumes.storage.helper.merge import INCOMING
+from swarmlet.features.volumes.storage.helper.merge import TEMPORARY_NAME
 from swarmlet.model import bundles
 from swarmlet.model.bundles import Bundle, BundleRequest, Entry, Listing, PathKind
 from swarmlet.model.quantities import format_size
@@ -156,7 +156,7 @@ class ProjectPaths:
             path, name, is_in_database = pending.pop()
             if name.count("/") >= bundles.BUNDLE_DEPTH_MAX or len(name.encode()) > bundles.PATH_BYTES_MAX:
                 raise _CannotSend(f"is more than {bundles.BUNDLE_DEPTH_MAX} directories deep, or has too long a path")
-            if path.name == INCOMING:
+            if path.name == TEMPORARY_NAME:
                 raise _CannotSend(f"contains {name}, whose name is reserved")
             entry = self._describe_entry(path, name)
             disk_bytes += entry.disk_bytes

@@ -156,7 +156,8 @@ def remove(
 
     volumes = [client.latest.call(GET_VOLUME, name) for name in dict.fromkeys(names)]
     if not DRY_RUN.get():
-        for volume in volumes:  # a refusal comes before the question, and before any volume is deleted
+        # Try all removals as dry runs, so that any refusal comes before the question and before any deletion.
+        for volume in volumes:
             client.plan(REMOVE_VOLUME, volume.name, query=VolumeRemovalQuery(id=volume.id, force=force))
 
     count = format_count(len(volumes), "volume")
@@ -240,7 +241,7 @@ def promote(
         plan = client.plan(PROMOTE_VOLUME, volume, body=VolumeNodeRequest(node=node))
         planned = [change for change in plan.volumes if change.action == "promote"]
         confirm_data_loss(format_volume_changes(planned), "Promote this copy?", yes)
-        node = node or planned[0].target  # the copy that was confirmed
+        node = node or planned[0].target  # promote exactly the copy that the user has confirmed
     started = client.call(PROMOTE_VOLUME, volume, body=VolumeNodeRequest(node=node))
     finish_operation(client, started, f"promoted on {started.target}", detach=detach)
 

@@ -45,7 +45,8 @@ def read_source(source: str) -> Generator[bytes, None, None]:
 
 
 def _read_archive(archive: IO[bytes]) -> Iterator[bytes]:
-    # Unlike a buffered read, this holds no lock that would keep the interpreter from exiting after an error.
+    """Return the chunks of an archive, through a decompressor if its first bytes show that it needs one."""
+    # Use `os.read`, because a buffered read holds a lock that could keep the interpreter from exiting after an error.
     read = partial(os.read, archive.fileno(), CHUNK_BYTES)
     head = b""
     while len(head) < max(map(len, DECOMPRESSORS)) and (chunk := read()):
@@ -76,6 +77,7 @@ def _build_engine_command(engine: str, name: str) -> list[str]:
 
 
 def _query(*command: str) -> str:
+    """Run a command and return its output. Raises `ActionFailed`."""
     _require_program(command[0])
     try:
         process = subprocess.run(command, capture_output=True, text=True, timeout=ENGINE_TIMEOUT_S, check=False)  # nosec B603
@@ -105,7 +107,8 @@ def _run(command: Sequence[str], stdin: Iterator[bytes] | None = None) -> Iterat
 
 
 def _feed(chunks: Iterator[bytes], pipe: IO[bytes]) -> None:
-    with suppress(OSError, ValueError), pipe:  # the decompressor reports truncated input
+    """Write chunks to a decompressor's input. Errors are ignored, because the decompressor reports truncated input."""
+    with suppress(OSError, ValueError), pipe:
         for chunk in chunks:
             pipe.write(chunk)
 

@@ -87,11 +87,13 @@ def import_volume(
         if not replace:
             raise ActionFailed("VolumeExists", f"volume {volume} exists: pass --replace to replace its content")
         confirm_data_loss([describe_replacement(existing)], f"Import {source} into it?", yes)
-    request.replace = existing is not None  # a volume that appears in the meantime was not confirmed
+    # Replace only a volume that the user has confirmed, and not one that is created in the meantime.
+    request.replace = existing is not None
 
     chunks = read_source(source)
     progress = ProgressPrinter()
-    # The node gives up on a silent upload, and a source such as 'volume export' may take long to begin.
+    # Wait for the first data before starting the import. The node gives up on an upload that sends nothing, and a
+    # source such as 'volume export' may take long to begin.
     first_chunk = b"" if DRY_RUN.get() else next(chunks, b"")
     if not (first_chunk or DRY_RUN.get()):
         raise ActionFailed("SourceFailed", "the source is empty, so nothing was imported: expected a tar archive")
@@ -131,8 +133,10 @@ def _upload(client: ApiClient, operation: VolumeOperationView, chunks: Iterable[
         with suppress(SwarmletError):
             client.call(CANCEL_VOLUME_OPERATION, operation.id)
             is_cancelled = True
-        # Otherwise only the response may have been lost, and the operation has the outcome.
-        if is_cancelled or not (is_sent and isinstance(error, SwarmletError)):
+        # If all data was sent and cancelling has failed, perhaps only the response was lost. The caller then learns
+        # the outcome from the operation.
+        may_have_succeeded = not is_cancelled and is_sent and isinstance(error, SwarmletError)
+        if not may_have_succeeded:
             raise
 
 
@@ -152,6 +156,7 @@ def export_volume(
     client = connect()
     progress = ProgressPrinter()
     if DRY_RUN.get():
+        # The call only checks that the export would be accepted.
         _ = client.call(START_VOLUME_EXPORT, volume) if snapshot is None else client.call(GET_VOLUME, volume)
         print("dry run: exporting a snapshot changes nothing")
         return

@@ -30,12 +30,12 @@ class Assignment(Struct, frozen=True):
     operation: VolumeOperation | None = None
     """The unfinished operation, if this node is its source or target."""
     origin: VolumeOperation | None = None
-    """The operation that began the current epoch."""
+    """The finished move, failover or restore that began the volume's current epoch."""
     is_deleted: bool = False
     group: tuple[Volume, ...] = ()
     """The volumes of its placement group that this node replicates, or receives as replicas in an operation.
 
-    The first one fetches the snapshots of all, so that they are from one instant.
+    The worker of the first volume fetches the snapshots of all of them, so that they are from one instant.
     """
     is_initializing: bool = False
     """A service is starting on the volume for the first time."""
@@ -62,34 +62,35 @@ class Assignments:
             if stored.value.volume_class in MANAGED_CLASSES:
                 self._volumes[stored.value.id] = stored.value
 
-        self._expected = list[VolumeId]()
+        # The volumes of which this node is the primary, a replica, or the source or target of an operation.
+        self._expected_ids = list[VolumeId]()
         for volume in self._volumes.values():
             if node in (volume.node, *volume.replica_nodes) or self._operation_of(volume):
-                self._expected.append(volume.id)
-        self._initializing = find_initializing_volumes(state) if self._expected else set()
+                self._expected_ids.append(volume.id)
+        self._initializing = find_initializing_volumes(state) if self._expected_ids else set()
         self._groups = self._find_groups()
 
     def find(self, observed: ObservedState, on_disk: Iterable[VolumeId]) -> dict[VolumeId, Assignment]:
         """Return the assignments for the volumes that the node has or should have."""
-        return {id_: self._assign(observed, id_) for id_ in dict.fromkeys((*self._expected, *on_disk))}
+        return {id_: self._build_assignment(observed, id_) for id_ in dict.fromkeys((*self._expected_ids, *on_disk))}
 
     def _find_groups(self) -> dict[VolumeId, tuple[Volume, ...]]:
         """Group the volumes that this node receives as replicas, by placement group and primary."""
-        received = dict[str, Volume]()
-        for id_ in self._expected:
+        replicas_by_name = dict[str, Volume]()
+        for id_ in self._expected_ids:
             volume = self._volumes[id_]
             if self._is_received_as_replica(volume):
-                received[volume.name] = volume
+                replicas_by_name[volume.name] = volume
 
-        usage = VolumeUsage(self._state) if len(received) > 1 else None
+        usage = VolumeUsage(self._state) if len(replicas_by_name) > 1 else None
         groups = dict[VolumeId, tuple[Volume, ...]]()
-        for name, volume in received.items():
+        for name, volume in replicas_by_name.items():
             if volume.id in groups:
                 continue
             names = usage.group_of(volumes=(name,)).volumes if usage else (name,)
             members = []
             for member_name in names:
-                member = received.get(member_name)
+                member = replicas_by_name.get(member_name)
                 if member and member.node == volume.node:
                     members.append(member)
             group = tuple(members)
@@ -98,24 +99,30 @@ class Assignments:
         return groups
 
     def _is_received_as_replica(self, volume: Volume) -> bool:
+        """Return whether this node receives btrfs snapshots of a volume, as a replica or as an operation's target."""
         operation = self._operation_of(volume)
         is_target = operation is not None and operation.kind is not OperationKind.RESTORE and volume.node != self._node
         return volume.volume_class is VolumeClass.BTRFS and (self._node in volume.replica_nodes or is_target)
 
     def _operation_of(self, volume: Volume) -> VolumeOperation | None:
+        """Return a volume's unfinished operation if this node is its source or target."""
         operation = self._state.operation_of(volume)
         return operation if operation and self._node in (operation.source, operation.target) else None
 
-    def _assign(self, observed: ObservedState, id_: VolumeId) -> Assignment:
+    def _build_assignment(self, observed: ObservedState, id_: VolumeId) -> Assignment:
         volume = self._volumes.get(id_)
         if volume is None:
             return Assignment(self._node, is_deleted=id_ in self._deleted)
 
         operation = self._operation_of(volume)
         group = self._groups.get(id_, ())
-        report = observed.copy_report(volume.node, id_)
-        peer = operation.restore_from.node if operation and operation.restore_from else volume.node
-        is_intact = report is not None and report.role is CopyRole.PRIMARY and report.epoch == volume.epoch
+        primary_report = observed.copy_report(volume.node, id_)
+        data_source = operation.restore_from.node if operation and operation.restore_from else volume.node
+        is_intact = (
+            primary_report is not None
+            and primary_report.role is CopyRole.PRIMARY
+            and primary_report.epoch == volume.epoch
+        )
         return Assignment(
             self._node,
             volume,
@@ -124,7 +131,7 @@ class Assignments:
             group=group,
             is_initializing=any(member.id in self._initializing for member in (volume, *group)),
             is_primary_active=is_intact and observed.liveness(volume.node) is Liveness.ALIVE,
-            is_peer_alive=not peer or observed.liveness(peer) is Liveness.ALIVE,
+            is_peer_alive=not data_source or observed.liveness(data_source) is Liveness.ALIVE,
         )
 
 
@@ -135,6 +142,7 @@ def may_fetch_data(state: ClusterState, node: NodeId, caller: NodeId, ref: Volum
         return False
     operation = state.operation_of(stored.value)
     if operation and operation.kind is OperationKind.MOVE and operation.target == caller:
+        # The final pass is allowed only in the step in which the volume's tasks have stopped.
         return not is_final or operation.step is OperationStep.FINALIZING
     return not is_final and caller in stored.value.replica_nodes
 

@@ -22,8 +22,8 @@ from swarmlet.workloads.scheduler import ClusterTopology, PlacementRequest, Sche
 from swarmlet.workloads.scheduler.filters import ELIGIBILITY_FILTERS, FILTERS
 from swarmlet.workloads.scheduler.rules import PreparedRules, SchedulerRules
 
-_RULES = SchedulerRules(FILTERS, ())
-_DATA_RULES = SchedulerRules(ELIGIBILITY_FILTERS, ())
+_ALL_FILTERS = SchedulerRules(FILTERS, ())
+_ELIGIBILITY_RULES = SchedulerRules(ELIGIBILITY_FILTERS, ())
 
 
 def node_name(state: ClusterState, node: NodeId) -> str:
@@ -46,7 +46,10 @@ def absence_s(inputs: ReconcileInput, node: NodeId) -> float | None:
 
 
 def is_lost(inputs: ReconcileInput, node: NodeId, grace_s: float) -> bool:
-    """Return whether a node has been away for `grace_s`. A silent host gets no more time than it does for its tasks."""
+    """Return whether a node has been away for `grace_s`.
+
+    If the whole host is down, and not only its agent, the wait is at most the time after which its tasks are replaced.
+    """
     if inputs.state.is_down(node):
         grace_s = min(grace_s, inputs.settings.replace_after_s)
     away_s = absence_s(inputs, node)
@@ -78,7 +81,7 @@ def zone_of(inputs: ReconcileInput, node: NodeId) -> str:
     return stored.value.labels.get(ZONE_LABEL, declared_zone) if stored else declared_zone
 
 
-def volumes_beside(state: ClusterState, group: PlacementGroup, node: NodeId) -> list[Volume]:
+def group_volumes_on_node(state: ClusterState, group: PlacementGroup, node: NodeId) -> list[Volume]:
     """Return the volumes of a group that have data on a node."""
     volumes = []
     for name in group.volumes:
@@ -89,23 +92,25 @@ def volumes_beside(state: ClusterState, group: PlacementGroup, node: NodeId) -> 
 
 
 def find_refusals(inputs: ReconcileInput, group: PlacementGroup) -> dict[NodeId, str]:
-    """Return why each node could not run all replicas of a group. The reason is empty for a node that could."""
+    """Return why each node could not run all service replicas of a placement group, or "" if it could."""
     state = inputs.state
-    members = {(replica.service, replica.slot) for replica in group.replicas}
-    accounts = {node: _build_account(inputs, node) for node in state.nodes}
+    group_slots = {(replica.service, replica.slot) for replica in group.replicas}
+    scheduler_nodes = {node: _build_scheduler_node(inputs, node) for node in state.nodes}
 
     # Reserve the resources of all tasks but the group's own, which would move with it.
     for stored in state.tasks.values():
         task = stored.value
-        if task.may_start and task.node in accounts and (task.service, task.slot) not in members:
+        if task.may_start and task.node in scheduler_nodes and (task.service, task.slot) not in group_slots:
             service = state.services.get(task.service)
             request = build_placement_request(task.service, task.template, service.value.spec if service else None)
-            accounts[task.node].update_reservations(replace(request, allocated=task.devices))
+            scheduler_nodes[task.node].update_reservations(replace(request, allocated=task.devices))
 
-    rules = PreparedRules.for_request(_build_request(state, group), ClusterTopology(accounts.values()), _RULES)
+    rules = PreparedRules.for_request(
+        _build_request(state, group), ClusterTopology(scheduler_nodes.values()), _ALL_FILTERS
+    )
     refusals = {}
-    for node, account in accounts.items():
-        refusals[node] = rules.rejection_reason(account) or ""
+    for node, scheduler_node in scheduler_nodes.items():
+        refusals[node] = rules.rejection_reason(scheduler_node) or ""
     return refusals
 
 
@@ -119,35 +124,36 @@ def may_hold_data(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -
     if not constraints or node not in state.nodes:
         return node in state.nodes
 
-    account = _build_account(inputs, node)
+    scheduler_node = _build_scheduler_node(inputs, node)
     request = PlacementRequest(service=ServiceId(""), placement=Placement(constraints=tuple(constraints)))
-    rules = PreparedRules.for_request(request, ClusterTopology([account]), _DATA_RULES)
-    return not rules.rejection_reason(account)
+    rules = PreparedRules.for_request(request, ClusterTopology([scheduler_node]), _ELIGIBILITY_RULES)
+    return not rules.rejection_reason(scheduler_node)
 
 
 def rank_targets(inputs: ReconcileInput, nodes: Iterable[NodeId], volumes: Sequence[Volume]) -> list[NodeId]:
     """Sort nodes as targets for volumes: those with replicas of them first, then those with the fewest volumes."""
 
     def rank(node: NodeId) -> tuple[int, int, str]:
-        replicas = sum(has_role(inputs, node, volume, CopyRole.REPLICA) for volume in volumes)
-        return -replicas, len(inputs.state.volumes_on(node)), node_name(inputs.state, node)
+        replica_count = sum(has_role(inputs, node, volume, CopyRole.REPLICA) for volume in volumes)
+        return -replica_count, len(inputs.state.volumes_on(node)), node_name(inputs.state, node)
 
     return sorted(nodes, key=rank)
 
 
-def _build_account(inputs: ReconcileInput, node: NodeId) -> SchedulerNode:
+def _build_scheduler_node(inputs: ReconcileInput, node: NodeId) -> SchedulerNode:
     state = inputs.state
     observed_node = inputs.observed.nodes.get(node)
-    level = state.active_feature_level
-    return build_scheduler_node(state.nodes[node].value, observed_node, inputs.voters, inputs.now, level)
+    feature_level = state.active_feature_level
+    return build_scheduler_node(state.nodes[node].value, observed_node, inputs.voters, inputs.now, feature_level)
 
 
 def _build_request(state: ClusterState, group: PlacementGroup) -> PlacementRequest:
+    """Return one scheduling request for all service replicas of a group, as if they were a single pod."""
     services = [state.services[replica.service].value for replica in group.replicas]
     if not services:
         return PlacementRequest(service=ServiceId(""))
     first = services[0]
     request = merge_pod_request(build_placement_request(first.id, first.spec.template, first.spec), services)
-    # The other members are not on the target yet, but they move along.
+    # Drop the affinities to services of the same group. Those are not on the target yet, but will move there too.
     affinities = tuple(rule for rule in request.placement.affinities if rule.anti or rule.service not in group.services)
     return replace(request, placement=request.placement.model_copy(update={"affinities": affinities}))

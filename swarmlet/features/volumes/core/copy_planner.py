@@ -9,6 +9,7 @@ or it is a replica or an incoming copy that is no longer needed. Any other outda
 
 import math
 from enum import Enum, auto
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -33,6 +34,7 @@ RETRY_BACKOFF = Backoff(0.5, 30.0)
 ATTEMPTS_MAX = 6
 """Failures in a row after which a node gives up an operation, or reports that replication is failing."""
 DISK_FULL = ("No space left on device", "Disk quota exceeded")
+"""Error texts after which an operation is given up at once."""
 SNAPSHOTS_REPORTED_MAX = 200
 
 
@@ -43,17 +45,21 @@ class ActionKind(Enum):
     ACTIVATE = auto()
     """Make the incoming copy of a committed operation the primary."""
     ADOPT = auto()
+    """Make this node's data of an earlier epoch the primary, because an operator has promoted it."""
     SEAL = auto()
+    """Mark the copy on disk as not mountable."""
     UNSEAL = auto()
+    """Make a sealed primary mountable again."""
     DISCARD_INCOMING = auto()
     DISCARD_PARTIAL_SNAPSHOT = auto()
     DISCARD_MOVED_DATA = auto()
     KEEP_DIVERGED_DATA = auto()
+    """Turn outdated data, which may have writes that the new primary lacks, into a snapshot."""
     DISCARD_SYNC_SNAPSHOTS = auto()
     REPLICATE = auto()
     """Fetch a new snapshot of the group from the primary."""
     COPY = auto()
-    """Run a pass of a move."""
+    """Copy the data for a move once. The final pass runs after the tasks have stopped."""
     STAGE_REPLICA = auto()
     """Turn the replica into the incoming copy of a failover."""
     FILL = auto()
@@ -82,29 +88,39 @@ class CopyFacts(Struct, frozen=True):
     is_mounted: bool
     """A container on this node may be using the volume."""
     promotable: SyncSnapshot | None = None
-    """The copy's newest sync snapshot that the rest of `assignment.group` has too."""
+    """The newest replicated snapshot that all volumes of `assignment.group` have. A failover would promote it."""
     have_writers_started: bool = False
+
+
+class _ReplicaFetch(NamedTuple):
+    """A successful fetch of a snapshot from the primary."""
+
+    epoch: int
+    requested_at: float
+    """When this node requested the snapshot. The primary took it after that time."""
 
 
 class CopyPlanner:
     """The planner for one copy. Times are from a monotonic clock that includes suspension."""
 
     def __init__(self) -> None:
-        self._prepared = ""
-        """The operation whose first pass has finished."""
-        self._given_up = ("", "")
-        """An operation that this node cannot complete, and why."""
-        self._failed: Action | None = None
-        self._failures = 0
+        self._precopied_operation_id = ""
+        """The move whose data this node has copied while the tasks were still running."""
+        self._abandoned_operation_id = ""
+        """An operation that this node cannot complete. `_abandon_reason` says why."""
+        self._abandon_reason = ""
+        self._failed_action: Action | None = None
+        self._failure_count = 0
         self._error = ""
         self._retry_at = 0.0
-        self._fetched: tuple[int, float] | None = None
-        """The epoch of the newest replica, and when it was requested. The primary took it after that."""
-        self._replica_age: tuple[str, float | None] = ("", None)
+        self._last_fetch: _ReplicaFetch | None = None
+        self._measured_failover_id = ""
+        """The failover for which `_replica_age_s` was measured."""
+        self._replica_age_s: float | None = None
         self._reported_synced_at = 0.0
 
     def plan(self, facts: CopyFacts) -> Action | None:
-        """Return what the copy needs next. Start it at `due_at`."""
+        """Return the next action on the copy, or None if it needs none. `due_at` says when to start the action."""
         assignment = facts.assignment
         copy = facts.copy
         volume = facts.assignment.volume
@@ -112,31 +128,34 @@ class CopyPlanner:
             # An unknown volume is not a deleted one: the cluster state may have been restored from a backup.
             return Action(ActionKind.DELETE) if assignment.is_deleted and copy and not facts.is_mounted else None
 
-        # The role comes first, so that sealing never waits behind a cleanup or a transfer.
+        # A change of role comes first, so that making the copy unmountable never waits for a cleanup or a transfer.
         action = None
         if copy:
             action = _plan_role(assignment, volume, copy) or _plan_cleanup(assignment, volume, copy)
-        if action is None and assignment.operation and self._given_up[0] != assignment.operation.id:
+        if action is None and assignment.operation and self._abandoned_operation_id != assignment.operation.id:
             action = self._plan_operation(assignment, volume, assignment.operation, copy)
         if action is not None:
             return action
 
+        # With nothing else to do, fetch a new snapshot from the primary if this node is a replica.
         is_target = assignment.operation is not None and assignment.operation.target == assignment.node
-        # The target of an operation must not change its replica after it has staged it.
-        is_frozen = is_target and assignment.operation is not None and assignment.operation.blocks_tasks
+        # Once the tasks are being stopped, an operation's target must not change the replica that it will promote.
+        must_keep_replica = is_target and assignment.operation is not None and assignment.operation.blocks_tasks
+        # The first volume of a group fetches the snapshots of all, so that they are from one instant.
         fetches_for_group = find_replicated_group(assignment)[:1] == [volume]
-        if fetches_for_group and not is_frozen:
-            # After a failover, an entry point would take a half-initialized directory for a finished one.
+        if fetches_for_group and not must_keep_replica:
+            # A volume is not replicated during its service's first start. After a failover, the image's entry point
+            # would take the half-initialized directory for a finished one.
             is_ready = assignment.is_primary_active and not assignment.is_initializing
             return Action(ActionKind.REPLICATE, volume.epoch) if is_ready else None
         return None
 
     def due_at(self, action: Action, assignment: Assignment) -> float:
         """Return the earliest time at which to start an action."""
-        if action == self._failed:
+        if action == self._failed_action:
             return self._retry_at
-        if action.kind is ActionKind.REPLICATE and assignment.volume and self._fetched:
-            epoch, requested_at = self._fetched
+        if action.kind is ActionKind.REPLICATE and assignment.volume and self._last_fetch:
+            epoch, requested_at = self._last_fetch
             group = (assignment.volume, *find_replicated_group(assignment))
             interval_s = min(member.options.sync_interval_s for member in group)
             return requested_at + interval_s if epoch == action.epoch else 0.0
@@ -144,34 +163,37 @@ class CopyPlanner:
 
     def record_success(self, action: Action, started_at: float) -> None:
         """Record that an action has completed."""
-        self._failed = None
-        self._failures = 0
+        self._failed_action = None
+        self._failure_count = 0
         self._error = ""
         if action.kind is ActionKind.REPLICATE:
-            self._fetched = action.epoch, started_at
+            self._last_fetch = _ReplicaFetch(action.epoch, started_at)
         elif action.kind is ActionKind.DISCARD_SYNC_SNAPSHOTS:
-            self._fetched = None
+            self._last_fetch = None
         elif action.kind is ActionKind.COPY:
-            self._prepared = action.name
+            self._precopied_operation_id = action.name
 
     def record_failure(
         self, action: Action, assignment: Assignment, error: str, now: float, *, is_permanent: bool = False
     ) -> None:
         """Record that an action has failed, and give up the operation if it keeps failing."""
-        self._failures = self._failures + 1 if action == self._failed else 1
+        self._failure_count = self._failure_count + 1 if action == self._failed_action else 1
+        # While the source node is unreachable, stay below the limit of attempts. The leader decides when a node is
+        # lost.
         if action.kind in (ActionKind.COPY, ActionKind.FILL) and not assignment.is_peer_alive:
-            self._failures = min(self._failures, ATTEMPTS_MAX // 2)  # the leader decides when a node is lost
-        self._failed = action
+            self._failure_count = min(self._failure_count, ATTEMPTS_MAX // 2)  # the leader decides when a node is lost
+        self._failed_action = action
         self._error = error
-        self._retry_at = now + RETRY_BACKOFF.delay_s(self._failures)
+        self._retry_at = now + RETRY_BACKOFF.delay_s(self._failure_count)
 
-        is_hopeless = self._failures >= ATTEMPTS_MAX or is_permanent or any(text in error for text in DISK_FULL)
+        is_hopeless = self._failure_count >= ATTEMPTS_MAX or is_permanent or any(text in error for text in DISK_FULL)
         if is_hopeless and assignment.operation and action.kind is not ActionKind.REPLICATE:
             self.give_up(assignment.operation.id, error)
 
     def give_up(self, operation: str, error: str) -> None:
         """Stop working on an operation, and report why. The leader then fails it."""
-        self._given_up = operation, error
+        self._abandoned_operation_id = operation
+        self._abandon_reason = error
 
     def report(self, facts: CopyFacts, now: float) -> CopyReport | None:
         """Return the report on the copy, without sizes; None if there is nothing to report."""
@@ -190,6 +212,7 @@ class CopyPlanner:
                 fields["replica_age_s"] = self._measure_replica_age(facts, operation, now)
 
         if copy:
+            # Periodic snapshots ("points") are reported only by their times, which keeps the report small.
             named = [info for info in copy.snapshots if not info.name.startswith(POINT_SNAPSHOT_PREFIX)]
             named.sort(key=lambda info: info.created_at)
             fields |= {
@@ -203,14 +226,15 @@ class CopyPlanner:
         if role is CopyRole.REPLICA and (promotable := facts.promotable):
             fields |= {"epoch": promotable.epoch, "synced_at": self._throttle_synced_at(assignment, promotable)}
         elif role is CopyRole.REPLICA:
-            role = CopyRole.STALE  # it does not fit the other replicas of its group
+            # The replica has no snapshot in common with the rest of its group, so it cannot be promoted.
+            role = CopyRole.STALE
         return CopyReport.model_validate({"role": role, "error": error[:ERROR_CHARACTERS_MAX], **fields})
 
     def _find_error(self, facts: CopyFacts, role: CopyRole) -> str:
         """Return the error to report, or an empty string."""
         volume = facts.assignment.volume
         operation = facts.assignment.operation
-        is_failing = self._failures >= ATTEMPTS_MAX and self._failed == self.plan(facts)
+        is_failing = self._failure_count >= ATTEMPTS_MAX and self._failed_action == self.plan(facts)
         error = self._error if is_failing else ""
         if facts.copy and not error:
             error = facts.copy.error
@@ -219,16 +243,16 @@ class CopyPlanner:
         if operation is None:
             return error
 
-        # The leader fails an operation on any reported error, so only one that prevents it is reported.
-        given_up_operation, cause = self._given_up
-        if given_up_operation == operation.id:
-            return cause
+        # The leader fails an operation on any reported error, so report only an error that prevents the operation.
+        if self._abandoned_operation_id == operation.id:
+            return self._abandon_reason
         needs_data = role is CopyRole.MISSING and operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT)
         return error if needs_data else ""
 
     def _plan_operation(
         self, assignment: Assignment, volume: Volume, operation: VolumeOperation, copy: Copy | None
     ) -> Action | None:
+        """Return the next action for an operation whose target is this node, or None if there is nothing to do."""
         if operation.target != assignment.node or _is_staged(operation, volume, copy):
             return None
         if operation.kind is OperationKind.FAILOVER:
@@ -240,15 +264,17 @@ class CopyPlanner:
             return None if awaits_upload else Action(ActionKind.FILL, volume.epoch, operation.id)
 
         if operation.kind is OperationKind.SNAPSHOT:
+            # The action on the first volume takes the snapshots of all volumes of the operation.
             is_due = operation.volumes[0].id == volume.id and operation.step is not OperationStep.STOPPING
             return Action(ActionKind.SNAPSHOT, volume.epoch, operation.id) if is_due else None
 
         if operation.step is OperationStep.FINALIZING:
             return Action(ActionKind.COPY, volume.epoch, operation.id, is_final=True)
-        needs_pass = operation.step is OperationStep.PREPARING and self._prepared != operation.id
+        needs_pass = operation.step is OperationStep.PREPARING and self._precopied_operation_id != operation.id
         return Action(ActionKind.COPY, volume.epoch, operation.id) if needs_pass else None
 
     def _find_completed_step(self, facts: CopyFacts, operation: VolumeOperation) -> OperationStep | None:
+        """Return the step of the operation that this node has finished, which the leader waits for; None if none."""
         assignment = facts.assignment
         copy = facts.copy
         is_target = operation.target == assignment.node
@@ -264,28 +290,33 @@ class CopyPlanner:
             awaits_own_copy = is_restore and is_target and not is_staged
             is_done = is_sealed and not facts.is_mounted and not awaits_own_copy
             return OperationStep.STOPPING if is_done else None
-        return OperationStep.PREPARING if is_staged or self._prepared == operation.id else None
+        return OperationStep.PREPARING if is_staged or self._precopied_operation_id == operation.id else None
 
     def _measure_replica_age(self, facts: CopyFacts, operation: VolumeOperation, now: float) -> float | None:
-        """Bound the writes that a failover loses, with this node's clock alone.
+        """Return an upper bound on the seconds of writes that a failover loses, using only this node's clock.
 
         The snapshot was taken after this node requested it, and the primary was fenced before this node saw the step
         FINALIZING. The time between those two local events therefore covers every write that the replica lacks.
         """
         # Measure only once: the primary is fenced, so the time that passes from now on loses no writes.
-        if self._replica_age[0] != operation.id:
+        if self._measured_failover_id != operation.id:
             volume = facts.assignment.volume
             age_s = None
-            if self._fetched and volume and self._fetched[0] == volume.epoch:
-                age_s = now - self._fetched[1]
-            self._replica_age = operation.id, age_s
-        return self._replica_age[1]
+            if self._last_fetch and volume and self._last_fetch.epoch == volume.epoch:
+                age_s = now - self._last_fetch.requested_at
+            self._measured_failover_id = operation.id
+            self._replica_age_s = age_s
+        return self._replica_age_s
 
     def _throttle_synced_at(self, assignment: Assignment, snapshot: SyncSnapshot) -> float:
-        """Leave small advances unreported while replication works, because every report goes to every node."""
-        is_routine = assignment.is_primary_active and not assignment.operation and not self._failures
-        step_s = assignment.volume.options.max_lag_s / 3 if assignment.volume and is_routine else 0.0
-        if abs(snapshot.created_at - self._reported_synced_at) >= step_s:
+        """Return the snapshot time to report.
+
+        Every change of a report is gossiped to every node. While replication works, the time therefore advances only in
+        steps of a third of the allowed lag.
+        """
+        is_routine = assignment.is_primary_active and not assignment.operation and not self._failure_count
+        min_change_s = assignment.volume.options.max_lag_s / 3 if assignment.volume and is_routine else 0.0
+        if abs(snapshot.created_at - self._reported_synced_at) >= min_change_s:
             self._reported_synced_at = snapshot.created_at
         return self._reported_synced_at
 
@@ -296,7 +327,7 @@ def find_replicated_group(assignment: Assignment) -> list[Volume]:
 
 
 def _plan_role(assignment: Assignment, volume: Volume, copy: Copy) -> Action | None:
-    """Make the marker agree with the committed record on whether the copy may be mounted."""
+    """Return the action that makes the copy mountable or unmountable, as the cluster state requires; None if none."""
     operation = assignment.operation
     if activation := _plan_activation(assignment, volume, copy):
         return activation
@@ -311,6 +342,7 @@ def _plan_role(assignment: Assignment, volume: Volume, copy: Copy) -> Action | N
 
 
 def _plan_activation(assignment: Assignment, volume: Volume, copy: Copy) -> Action | None:
+    """Return the action that makes this copy the primary, if a committed operation has chosen this node."""
     origin = assignment.origin
     incoming = copy.incoming
     if origin is None or volume.node != assignment.node or copy.epoch >= volume.epoch:
@@ -322,34 +354,37 @@ def _plan_activation(assignment: Assignment, volume: Volume, copy: Copy) -> Acti
 
 
 def _plan_cleanup(assignment: Assignment, volume: Volume, copy: Copy) -> Action | None:
-    """Remove the remains of finished operations and of earlier roles."""
+    """Return the next action that removes the remains of a finished operation or of an earlier role."""
     operation = assignment.operation
     origin = assignment.origin
     incoming = copy.incoming
     if copy.epoch > volume.epoch:
         return None  # the cluster state was restored from an older backup, so only an operator can judge this copy
     if incoming and incoming.operation not in (CREATE, operation and operation.id):
-        # This may be the copy that an operation has committed, so it stays until the primary is known to be intact.
+        # The incoming copy belongs to an operation that has ended. If that operation committed, this may be the only
+        # copy of the current epoch, so it stays until the primary is known to be intact.
         may_have_committed = incoming.is_complete and incoming.epoch == volume.epoch
         if assignment.is_primary_active or not may_have_committed:
             return Action(ActionKind.DISCARD_INCOMING, volume.epoch, incoming.operation)
 
     for name in copy.partial_snapshots:
-        # These are taken outside the volume's operations, and `snapshot_keeper` removes their remains.
-        is_foreign = name.startswith((POINT_SNAPSHOT_PREFIX, CLONE_SNAPSHOT_PREFIX))
-        if not is_foreign and (operation is None or name != operation.snapshot):
+        # Periodic snapshots and those for clones belong to no operation. `snapshot_keeper` removes their remains.
+        is_automatic = name.startswith((POINT_SNAPSHOT_PREFIX, CLONE_SNAPSHOT_PREFIX))
+        if not is_automatic and (operation is None or name != operation.snapshot):
             return Action(ActionKind.DISCARD_PARTIAL_SNAPSHOT, volume.epoch, name)
 
     if not assignment.is_primary_active or (operation and operation.kind is OperationKind.FAILOVER):
-        return None  # an outdated copy may turn out to be the last one
+        return None  # without an intact primary, an outdated copy may turn out to be the only one
     if copy.has_data and copy.epoch < volume.epoch:
         was_moved = origin is not None and origin.kind is OperationKind.MOVE and origin.source == assignment.node
-        # Only the source of the latest move is contained in the new copy. Other data may exist nowhere else.
+        # Data may be deleted only if the latest move has copied it. Other outdated data may exist nowhere else.
         is_redundant = was_moved and copy.epoch == volume.epoch - 1
         return Action(ActionKind.DISCARD_MOVED_DATA if is_redundant else ActionKind.KEEP_DIVERGED_DATA, volume.epoch)
 
-    replicates = assignment.node in volume.replica_nodes or (assignment.node == volume.node and volume.replica_nodes)
-    if copy.sync_snapshots and not replicates and operation is None:
+    takes_part_in_replication = assignment.node in volume.replica_nodes or (
+        assignment.node == volume.node and volume.replica_nodes
+    )
+    if copy.sync_snapshots and not takes_part_in_replication and operation is None:
         return Action(ActionKind.DISCARD_SYNC_SNAPSHOTS, volume.epoch)
     return None
 
@@ -366,7 +401,7 @@ def _is_staged(operation: VolumeOperation, volume: Volume, copy: Copy | None) ->
 
 
 def _find_role(assignment: Assignment, copy: Copy | None) -> CopyRole | None:
-    """Return the copy's role in the cluster, which is not always the one in its marker."""
+    """Return the role to report for the copy, or None to report nothing. It may differ from the role on disk."""
     volume = assignment.volume
     if volume and volume.node == assignment.node and volume.is_provisioned:
         if copy and _plan_activation(assignment, volume, copy):

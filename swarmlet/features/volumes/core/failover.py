@@ -1,22 +1,22 @@
 """The leader starts a failover for each placement group whose primary is lost and that has a common replica.
 
-It first waits for the writers' leases to expire. By then they have stopped themselves, so a primary that returns, even
-during the failover, finds nothing stopped that could have kept running.
+It first waits until the leases of the writing tasks have expired. By then those tasks have stopped themselves, so the
+failover never stops a task that could have kept running on a primary that returns.
 
-Whether the loss is acceptable is known only once the primary is fenced (see `progress`). Each replica is tried once per
-outage; after that the volume waits for its primary or for an operator.
+Whether the loss of writes is acceptable is known only once the primary is fenced (see `progress`). Each replica is
+tried once per outage; after that the volume waits for its primary or for an operator.
 """
 
 from collections.abc import Sequence
 
 from swarmlet.features.volumes.core.cluster import (
     find_refusals,
+    group_volumes_on_node,
     has_role,
     is_lost,
     is_missing,
     live_report,
     node_name,
-    volumes_beside,
 )
 from swarmlet.features.volumes.core.operations import build_failure, find_failures, start_operation
 from swarmlet.features.volumes.core.progress import Decisions
@@ -28,7 +28,7 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 
 def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:
-    """Add a failover for each lost group that can have one, and a problem for each that cannot."""
+    """Start a failover for each group of volumes whose primary is lost, or report why it cannot fail over."""
     state = inputs.state
     lost_names = []
     for stored in state.volumes.values():
@@ -45,36 +45,44 @@ def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:
             continue
         with decisions.isolate(f"volume {name}"):
             group = usage.group_of(volumes=(name,))
-            volumes = volumes_beside(state, group, state.volumes[name].value.node)
+            volumes = group_volumes_on_node(state, group, state.volumes[name].value.node)
             handled_names.update(volume.name for volume in volumes)
             if (due_at := _failover_due_at(inputs, volumes)) > inputs.now:
                 decisions.wake_at.append(due_at)
-            elif running := next(filter(None, map(state.operation_of, volumes)), None):
-                if running.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT) and not running.blocks_tasks:
-                    # It would wait for the primary until the replicas are too old to take over.
-                    error = f"{node_name(state, running.source)}, which has the data, was lost"
-                    decisions.transactions.append(build_failure(state, running, error, inputs.now))
+            elif running_operation := next(filter(None, map(state.operation_of, volumes)), None):
+                if (
+                    running_operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT)
+                    and not running_operation.blocks_tasks
+                ):
+                    # This operation would wait for the lost primary until the replicas are too old to take over, so
+                    # fail it now.
+                    error = f"{node_name(state, running_operation.source)}, which has the data, was lost"
+                    decisions.transactions.append(build_failure(state, running_operation, error, inputs.now))
             elif obstacle := _start_failover(inputs, group, volumes, decisions):
                 decisions.problems.append(f"volume {name} has lost its primary and cannot fail over: {obstacle}")
 
 
 def _needs_failover(inputs: ReconcileInput, volume: Volume) -> bool:
-    return is_lost(inputs, volume.node, 0) or is_missing(inputs, volume)
+    return is_lost(inputs, volume.node, grace_s=0) or is_missing(inputs, volume)
 
 
 def _failover_due_at(inputs: ReconcileInput, volumes: Sequence[Volume]) -> float:
-    """Return until when a group waits for its primary. Without a writer, that is as long as a lease would last."""
+    """Return the time at which a group may fail over, which is when the last lease of its writers expires.
+
+    Without a writer, the group waits for as long as a lease would last.
+    """
     node = inputs.state.nodes.get(volumes[0].node)
     if node is None or node.value.status is NodeStatus.UP:
-        return inputs.now  # it was removed, or has lost the data
+        return inputs.now  # the node was removed, or is up but has lost the data
     tasks = tasks_using(inputs.state, (volume.name for volume in volumes))
-    # A writer is told to stop once its lease has expired. It still counts, so that the failover follows at once.
+    # Tasks that should stop count too. A task is told to stop when its lease expires, and leaving it out would then
+    # postpone the failover to the default below.
     lease_ends = []
     for task in tasks:
         if task.template.needs_lease and task.node == node.value.id:
             lease_ends.append(inputs.leases.expiry_of(task.id))
-    unused_until = node.value.status_since + min(volume.options.lease_s for volume in volumes)
-    return max(lease_ends, default=unused_until)
+    due_without_writers = node.value.status_since + min(volume.options.lease_s for volume in volumes)
+    return max(lease_ends, default=due_without_writers)
 
 
 def _start_failover(
@@ -90,16 +98,17 @@ def _start_failover(
         if not volume.replica_nodes or not _needs_failover(inputs, volume):
             return f"it must stay beside volume {volume.name}: {next_step}"
 
-    complete = []
+    nodes_with_all_replicas = []
     for node in first.replica_nodes:
         if all(has_role(inputs, node, volume, CopyRole.REPLICA) for volume in volumes):
-            complete.append(node)
-    if not complete:
+            nodes_with_all_replicas.append(node)
+    if not nodes_with_all_replicas:
         return f"no available node has a current replica: {next_step}"
 
+    # Each node is tried only once per outage.
     attempts = _find_attempts(inputs, first)
     tried = {attempt.target for attempt in attempts}
-    untried = [node for node in complete if node not in tried]
+    untried = [node for node in nodes_with_all_replicas if node not in tried]
     if not untried:
         return attempts[-1].error
     refusals = find_refusals(inputs, group)

@@ -13,7 +13,8 @@ def forecast_operations(inputs: ReconcileInput) -> list[Transaction]:
     state = inputs.state
     decisions = Decisions()
     maintain_volumes(inputs, decisions)
-    for fault in decisions.faults.values():  # a plan that lacks a volume would mislead
+    # Raise the first unexpected exception, because a plan that silently omits a volume would mislead.
+    for fault in decisions.faults.values():
         raise fault
 
     for stored in state.volume_operations.values():

@@ -9,11 +9,11 @@ from swarmlet.errors import escape_unprintable
 from swarmlet.features.volumes.core.cluster import (
     absence_s,
     find_refusals,
+    group_volumes_on_node,
     has_role,
     is_missing,
     live_report,
     node_name,
-    volumes_beside,
 )
 from swarmlet.features.volumes.core.operations import describe_operation, find_failures
 from swarmlet.model.ids import VolumeId
@@ -39,6 +39,7 @@ NEARLY_FULL_BYTES = 5 << 30
 FULL_SHARE = 0.02
 FULL_BYTES = 256 << 20
 LOSS_SHOWN_S = 24 * 3600.0
+"""For how long after a failover its lost writes are reported as a fault."""
 
 
 class FaultKind(StrEnum):
@@ -187,6 +188,7 @@ def describe_drain_progress(inputs: ReconcileInput, volume: Volume) -> str:
 
 
 def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault]:
+    """Yield a fault if a volume's primary node is lost or no longer has the data."""
     if not volume.is_provisioned or volume.volume_class is VolumeClass.NETWORK:
         return
     name = volume.name
@@ -197,6 +199,7 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
         yield VolumeFault(FaultKind.DATA_MISSING, f"volume {name} has no data until its backup is restored", advice)
         return
 
+    # Offer only the remedies that can work for this volume.
     remedies = []
     for other in inputs.state.nodes:
         report = live_report(inputs, other, volume) if other != volume.node else None
@@ -208,8 +211,8 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
 
     if absence_s(inputs, volume.node) is not None:
         summary = f"volume {name} is on {node}, which {'is not up' if is_member else 'was removed'}"
-        give_up = f"give it up with 'swarmlet volume rm {name}' (remove its service first, or pass --force)"
-        remedies = [f"bring {node} back", *remedies] if is_member else [*remedies, give_up]
+        removal_advice = f"give it up with 'swarmlet volume rm {name}' (remove its service first, or pass --force)"
+        remedies = [f"bring {node} back", *remedies] if is_member else [*remedies, removal_advice]
         yield VolumeFault(FaultKind.NODE_LOST, summary, ", or ".join(remedies))
     elif is_missing(inputs, volume):
         advice = ", or ".join([f"check that the disk with volumes.dir is mounted on {node}", *remedies])
@@ -217,6 +220,7 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
 
 
 def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault]:
+    """Yield a fault if a volume is close to its size limit, and one for each copy whose disk is nearly full."""
     limit_bytes = volume.options.size_bytes
     used_bytes = find_used_bytes(inputs, volume) or 0
     if limit_bytes - used_bytes < NEARLY_FULL_SHARE * limit_bytes and limit_bytes:
@@ -243,11 +247,13 @@ def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault
 
 
 def _check_replicas(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault]:
+    """Yield a fault if fewer copies than configured are complete and recent, with the reason for each node."""
     options = volume.options
     if not volume.is_provisioned or options.replicas == 1:
         return
-    lag_limit_s = options.max_lag_s * 4 / 3 + options.sync_interval_s  # reports trail by a third of `max_lag_s`
-    good_copies = 1
+    # A replica reports its progress only every third of `max_lag_s`, so its reported lag may be that much too high.
+    lag_limit_s = options.max_lag_s * 4 / 3 + options.sync_interval_s
+    good_copies = 1  # the primary
     reasons = []
     for node in volume.replica_nodes:
         report = live_report(inputs, node, volume)
@@ -278,7 +284,7 @@ def _check_failover(inputs: ReconcileInput, volume: Volume, usage: VolumeUsage) 
     group = usage.group_of(volumes=(volume.name,))
     summary = f"volume {volume.name} cannot fail over"
 
-    for member in volumes_beside(state, group, volume.node):
+    for member in group_volumes_on_node(state, group, volume.node):
         if member.options.replicas == 1:
             cause = f"its services also need {member.path or f'volume {member.name}'}, which is only on one node"
             advice = "make that a named volume with 'replicas: 2', or remove it from them"

@@ -8,13 +8,13 @@ from swarmlet._util.backoff import Backoff
 from swarmlet.features.volumes.core.cluster import (
     absence_s,
     find_refusals,
+    group_volumes_on_node,
     has_role,
     is_available,
     live_report,
     may_hold_data,
     node_name,
     rank_targets,
-    volumes_beside,
     zone_of,
 )
 from swarmlet.features.volumes.core.operations import deleted_volumes, find_failures, find_origins, start_operation
@@ -35,22 +35,22 @@ FAILING_REPLICAS_MAX = 2
 FINISHED_KEPT_S = 3600.0
 FINISHED_KEPT_MAX = 200
 DELETIONS_KEPT_MAX = 2000
-"""Beyond this, a node that returns keeps its copies of the oldest deleted volumes, and reports them."""
+"""The most deletion records to keep. A node that has missed an older deletion keeps its copy and reports it."""
 REPORTING_S = 600.0
 """After this time, a node that is up has certainly reported its copies."""
 
 
 def maintain_volumes(inputs: ReconcileInput, decisions: Decisions) -> None:
     """Add the moves and replica changes that the volumes need, and prune finished operations."""
-    moves = 0
+    running_move_count = 0
     for stored in inputs.state.volume_operations.values():
         if stored.value.kind is OperationKind.MOVE and not stored.value.is_finished:
-            moves += 1
+            running_move_count += 1
 
-    for group, volumes in _find_settled_groups(inputs):
+    for group, volumes in _find_idle_groups(inputs):
         with decisions.isolate(f"volume {volumes[0].name}"):
-            if moves < MOVES_MAX and _start_move(inputs, group, volumes, decisions):
-                moves += 1
+            if running_move_count < MOVES_MAX and _start_move(inputs, group, volumes, decisions):
+                running_move_count += 1
             else:
                 _assign_replicas(inputs, group, volumes, decisions)
     _record_first_starts(inputs, decisions)
@@ -58,6 +58,7 @@ def maintain_volumes(inputs: ReconcileInput, decisions: Decisions) -> None:
 
 
 def _record_first_starts(inputs: ReconcileInput, decisions: Decisions) -> None:
+    """Mark a volume as initialized once its primary reports that its services have finished their first start."""
     for name, stored in inputs.state.volumes.items():
         volume = stored.value
         if volume.is_initialized:
@@ -67,7 +68,7 @@ def _record_first_starts(inputs: ReconcileInput, decisions: Decisions) -> None:
             decisions.transactions.append(stored.build_update(f"volume {name} is initialized", is_initialized=True))
 
 
-def _find_settled_groups(inputs: ReconcileInput) -> Iterator[tuple[PlacementGroup, list[Volume]]]:
+def _find_idle_groups(inputs: ReconcileInput) -> Iterator[tuple[PlacementGroup, list[Volume]]]:
     """Yield the groups that may need work, have no operation, and whose primary is intact."""
     state = inputs.state
     usage = None
@@ -77,18 +78,21 @@ def _find_settled_groups(inputs: ReconcileInput) -> Iterator[tuple[PlacementGrou
         is_replicated = volume.options.replicas > 1 or volume.replica_nodes
         needs_work = is_replicated or _needs_conversion(volume) or _is_draining(inputs, volume.node)
         if state.find_unsanitized_clone(volume.stack):
-            continue  # a move would interrupt the sanitizer, and leave a copy that it has not seen
+            # This is a clone whose private data has not been scrubbed yet. A move would interrupt the sanitizer, and
+            # leave a copy that the sanitizer has not seen.
+            continue
         # Without an intact primary, the replicas may be all that is left, and must not be reassigned.
         if needs_work and name not in handled_names and has_role(inputs, volume.node, volume, CopyRole.PRIMARY):
             usage = usage or VolumeUsage(state)
             group = usage.group_of(volumes=(name,))
-            volumes = volumes_beside(state, group, volume.node)
+            volumes = group_volumes_on_node(state, group, volume.node)
             handled_names.update(member.name for member in volumes)
             if volumes and not any(map(state.operation_of, volumes)):
                 yield group, volumes
 
 
 def _needs_conversion(volume: Volume) -> bool:
+    """Return whether a volume is a plain directory although its settings now require btrfs."""
     return volume.volume_class is VolumeClass.LOCAL and volume.options.volume_class is VolumeClass.BTRFS
 
 
@@ -114,6 +118,7 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
         decisions.problems.append(f"volume {name} could not {goal}, which will be retried: {failures[-1].error}")
         return False
 
+    # A conversion to btrfs is a move within one node. A drain takes the best other node with the fewest failed moves.
     target = source
     reason = "it needs btrfs"
     if is_leaving:
@@ -149,10 +154,10 @@ def _assign_replicas(
                 f"volume {volume.name} has nodes for only {len(nodes) + 1} of its {count + 1} copies: add a node that "
                 f"its placement constraints allow, or see 'swarmlet volume inspect {volume.name}'"
             )
-        if len(nodes) < count or not all(_is_current(inputs, node, volume) for node in nodes):
+        if len(nodes) < count or not all(_has_current_replica(inputs, node, volume) for node in nodes):
             # An old replica may be the last good one until its successors are complete.
             for node in volume.replica_nodes:
-                if node not in chosen[:count] and _may_keep(inputs, group, node):
+                if node not in chosen[:count] and _may_keep_replica(inputs, group, node):
                     nodes.append(node)
         if set(nodes) != set(volume.replica_nodes):
             node_names = ", ".join(node_name(state, node) for node in nodes)
@@ -161,30 +166,30 @@ def _assign_replicas(
 
 
 def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume]) -> list[NodeId]:
-    """Return the nodes that should have a group's replicas: the sound present ones, and then the best new ones."""
+    """Return the nodes that should have a group's replicas: its healthy replica nodes first, then new nodes."""
     state = inputs.state
     primary = volumes[0].node
     count = max(volume.options.replicas for volume in volumes) - 1
     assigned = list(dict.fromkeys(chain.from_iterable(volume.replica_nodes for volume in volumes)))
 
-    # Keep the present nodes where possible, those with the most current replicas first.
+    # Keep the present replica nodes where possible, and prefer the nodes with the most up-to-date replicas.
     failing_count = 0
-    sound_nodes = []
+    healthy_nodes = []
     for node in assigned:
         if any(_has_error(inputs, node, volume) for volume in volumes):
             failing_count += 1
-        elif _may_keep(inputs, group, node) and not _is_draining(inputs, node):
+        elif _may_keep_replica(inputs, group, node) and not _is_draining(inputs, node):
             away_s = absence_s(inputs, node) or 0
             if away_s < REBUILD_AFTER_S:
-                sound_nodes.append(node)
-    sound_nodes.sort(key=lambda node: -sum(_is_current(inputs, node, volume) for volume in volumes))
-    chosen = sound_nodes[:count]
+                healthy_nodes.append(node)
+    healthy_nodes.sort(key=lambda node: -sum(_has_current_replica(inputs, node, volume) for volume in volumes))
+    chosen = healthy_nodes[:count]
 
     candidates = []
     for node, stored_node in state.nodes.items():
         if node not in (primary, *assigned) and is_available(inputs, node) and not stored_node.value.cordoned:
             candidates.append(node)
-    # The constraints of a removed stack are no longer known.
+    # Add no replicas to the volumes of a removed stack, because its placement constraints are no longer known.
     is_orphaned = not group.replicas and not all(volume.is_external for volume in volumes)
     if len(chosen) == count or not candidates or failing_count >= FAILING_REPLICAS_MAX or is_orphaned:
         return chosen
@@ -192,14 +197,14 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
     # Fill the remaining places one at a time, since each choice changes the zones that are taken.
     candidates = [node for node in candidates if may_hold_data(inputs, group, node)]
     refusals = find_refusals(inputs, group)
-    load = Counter[NodeId]()
+    copies_per_node = Counter[NodeId]()
     for stored in state.volumes.values():
-        load.update((stored.value.node, *stored.value.replica_nodes))
+        copies_per_node.update((stored.value.node, *stored.value.replica_nodes))
 
     def rank(node: NodeId) -> tuple[bool, bool, int, str]:
         # A node without room for the services is a last resort: it protects the data, but cannot take over.
         zones = {zone_of(inputs, holder) for holder in (primary, *chosen)}
-        return bool(refusals[node]), zone_of(inputs, node) in zones, load[node], node_name(state, node)
+        return bool(refusals[node]), zone_of(inputs, node) in zones, copies_per_node[node], node_name(state, node)
 
     while candidates and len(chosen) < count:
         best = min(candidates, key=rank)
@@ -208,8 +213,11 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
     return chosen
 
 
-def _may_keep(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -> bool:
-    """Return whether a node may keep its replica. One whose attributes are not known at the moment may."""
+def _may_keep_replica(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -> bool:
+    """Return whether the placement constraints let a node keep its replica.
+
+    A member whose attributes are not known at the moment keeps it.
+    """
     observed_node = inputs.observed.nodes.get(node)
     return may_hold_data(inputs, group, node) if observed_node and observed_node.facts else node in inputs.state.nodes
 
@@ -219,7 +227,7 @@ def _has_error(inputs: ReconcileInput, node: NodeId, volume: Volume) -> bool:
     return report is not None and bool(report.error)
 
 
-def _is_current(inputs: ReconcileInput, node: NodeId, volume: Volume) -> bool:
+def _has_current_replica(inputs: ReconcileInput, node: NodeId, volume: Volume) -> bool:
     return has_role(inputs, node, volume, CopyRole.REPLICA) and not _has_error(inputs, node, volume)
 
 
@@ -232,6 +240,7 @@ def _prune_operations(inputs: ReconcileInput, decisions: Decisions) -> None:
     """Delete old operations, except those that a node may still need when it returns."""
     state = inputs.state
     now = inputs.now
+    # Nodes need the operation that began a volume's current epoch in order to activate or retire their copies.
     origins = {operation.id for operation in find_origins(state).values()}
     finished = [stored for stored in state.volume_operations.values() if stored.value.is_finished]
     have_all_reported = all(
@@ -240,11 +249,13 @@ def _prune_operations(inputs: ReconcileInput, decisions: Decisions) -> None:
     )
 
     newest_first = sorted(finished, key=lambda stored: -stored.revision)
-    for rank, stored in enumerate(newest_first):
+    for newer_count, stored in enumerate(newest_first):
         deleted = deleted_volumes(stored.value)
         is_reported = any(_is_reported(inputs, ref) for ref in deleted)
-        # A deletion's record is its tombstone. A node that returns deletes its copy only if it finds that.
-        is_awaited = bool(deleted) and (is_reported or not have_all_reported) and rank < DELETIONS_KEPT_MAX
-        is_old = now - stored.value.step_since >= FINISHED_KEPT_S or rank >= FINISHED_KEPT_MAX
-        if is_old and not is_awaited and stored.value.id not in origins:
+        # The record of a deletion is a tombstone: a node that returns deletes its copy only if it finds the record.
+        is_tombstone_needed = (
+            bool(deleted) and (is_reported or not have_all_reported) and newer_count < DELETIONS_KEPT_MAX
+        )
+        is_old = now - stored.value.step_since >= FINISHED_KEPT_S or newer_count >= FINISHED_KEPT_MAX
+        if is_old and not is_tombstone_needed and stored.value.id not in origins:
             decisions.transactions.append(stored.build_delete("finished volume operation pruned"))

@@ -1,9 +1,9 @@
-"""Plan how a bundle gets into a directory that programs write as well: a three-way merge. Pure.
+"""Plan the three-way merge of a deploy's files (a bundle) into a volume to which programs write as well. Pure.
 
 The three sides are the bundle, the bundle that was last delivered, and the disk, which `storage.helper.merge` reads.
 The disk may be behind the cluster's record after a failover or a restore, and ahead of it after an interrupted merge.
-So a file is also the user's if it has the content and the exact modification time of any other version that was sent.
-The time shows that a merge wrote it, rather than a program that happened to write the same.
+A file may therefore also be replaced if it has the content and exact modification time of any other deployed version.
+The time shows that a merge wrote the file, rather than a program that happened to write the same content.
 """
 
 from collections import defaultdict
@@ -19,20 +19,21 @@ class MergePlanner:
     """Collects the bundles that were sent to a directory, and plans the delivery of one."""
 
     def __init__(self) -> None:
-        self._sent: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
-        """The signatures and modification times of each path's versions."""
-        self._databases: set[str] = set()
-        self._last: dict[str, Entry] = {}
+        self._versions_by_path: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
+        """The signature (type and content hash) and the modification time of each deployed version of a path."""
+        self._database_paths: set[str] = set()
+        self._last_entries: dict[str, Entry] = {}
+        """The entries of the bundle that was delivered last, by path."""
         self._last_owner: tuple[int, int] | None = None
 
     def add_sent(self, listing: Listing, *, is_last: bool = False) -> None:
-        """Take a bundle that may have been delivered. `is_last` marks the one that certainly was, most recently."""
+        """Record a bundle that may have been delivered. `is_last` marks the latest one that is known to have been."""
         for entry in listing.entries:
-            self._sent[entry.path].add((entry.signature, entry.mtime_ns))
+            self._versions_by_path[entry.path].add((entry.signature, entry.mtime_ns))
             if entry.is_database:
-                self._databases.add(entry.path)
+                self._database_paths.add(entry.path)
         if is_last:
-            self._last = {entry.path: entry for entry in listing.entries}
+            self._last_entries = {entry.path: entry for entry in listing.entries}
             self._last_owner = listing.owner
 
     def plan_first(self, listing: Listing, *, is_unused: bool) -> list[Step]:
@@ -40,21 +41,34 @@ class MergePlanner:
         steps = []
         for entry, offset in _with_offsets(listing):
             access = _resolve_access(entry, listing.owner)
+            # If the entry exists already, set its mode, owner and group whatever they are now (-1).
             changes = [(index, -1, value) for index, value in enumerate(access) if value >= 0]
             replaces = None if is_unused else [ABSENT]
-            fields = offset, entry.size_bytes, entry.mtime_ns, access, changes
-            steps.append(Step(entry.path, entry.signature, replaces, True, *fields))
+            step = Step(
+                entry.path,
+                entry.signature,
+                replaces,
+                is_changed=True,
+                offset=offset,
+                size_bytes=entry.size_bytes,
+                mtime_ns=entry.mtime_ns,
+                access=access,
+                access_changes=changes,
+            )
+            steps.append(step)
         return steps
 
     def plan_update(self, listing: Listing, conflicts: Collection[str], *, is_rollback: bool = False) -> list[Step]:
         """Return the steps that deliver the user's changes, and check the paths of earlier conflicts again.
 
-        A rollback undoes only what merges wrote: the last bundle may have had copies of a program's files.
+        A rollback replaces only files that a merge wrote, because the last bundle may contain copies of a program's.
         """
         steps = []
         for entry, offset in _with_offsets(listing):
-            last = self._last.get(entry.path)
-            other_signatures = {signature for signature, _ in self._sent.get(entry.path, ())} - {entry.signature}
+            last = self._last_entries.get(entry.path)
+            other_signatures = {signature for signature, _ in self._versions_by_path.get(entry.path, ())} - {
+                entry.signature
+            }
             is_changed = last is None or last.signature != entry.signature or entry.path in conflicts
             changes = self._find_access_changes(entry, listing.owner)
             if entry.is_database or not (is_changed or changes or other_signatures):
@@ -65,25 +79,38 @@ class MergePlanner:
                 replaces.append(ABSENT)
             if DIRECTORY in other_signatures:
                 replaces.append(DIRECTORY)
-            fields = offset, entry.size_bytes, entry.mtime_ns, _resolve_access(entry, None), changes
-            steps.append(Step(entry.path, entry.signature, replaces, is_changed, *fields))
+            step = Step(
+                entry.path,
+                entry.signature,
+                replaces,
+                is_changed,
+                offset=offset,
+                size_bytes=entry.size_bytes,
+                mtime_ns=entry.mtime_ns,
+                access=_resolve_access(entry, owner=None),
+                access_changes=changes,
+            )
+            steps.append(step)
 
         # Delete the paths that only earlier bundles had.
-        for path in sorted(self._sent.keys() - {entry.path for entry in listing.entries}):
-            is_changed = path in self._last or path in conflicts
+        for path in sorted(self._versions_by_path.keys() - {entry.path for entry in listing.entries}):
+            is_changed = path in self._last_entries or path in conflicts
             steps.append(Step(path, ABSENT, self._list_replaceable(path, is_rollback), is_changed))
-        return [step for step in steps if step.path not in self._databases]
+        return [step for step in steps if step.path not in self._database_paths]
 
     def _list_replaceable(self, path: str, is_rollback: bool) -> list[str]:
-        last = self._last.get(path)
-        replaceable = sorted(add_time(*version) for version in self._sent.get(path, ()))
-        # The last version may be replaced whatever its time. In a rollback, that holds only for a directory.
+        """Return the signatures that a path may have on disk for the merge to overwrite or delete it."""
+        last = self._last_entries.get(path)
+        replaceable = sorted(add_time(*version) for version in self._versions_by_path.get(path, ()))
+        # The last delivered version may be replaced whatever its modification time. In a rollback, that applies only to
+        # a directory.
         if last is not None and (last.signature == DIRECTORY or not is_rollback):
             replaceable.append(last.signature)
         return replaceable
 
     def _find_access_changes(self, entry: Entry, owner: tuple[int, int] | None) -> list[tuple[int, int, int]]:
-        if (last := self._last.get(entry.path)) is None:
+        """Return the changes of an entry's mode, owner and group since the last delivery, for `Step.access_changes`."""
+        if (last := self._last_entries.get(entry.path)) is None:
             return []
         is_changed = (last.mode != entry.mode, last.uid != entry.uid, last.gid != entry.gid)
         before = _resolve_access(last, self._last_owner)
@@ -98,13 +125,14 @@ class MergePlanner:
 def count_allowed_deletions(listing: Listing) -> int:
     """Return how many files a delivery may delete.
 
-    A checkout that lacks most of a directory usually never had it, as with uploads that were sent once from the old
+    If a deploy lacks most files of a directory, its checkout probably never had them, like uploads from an old
     server. A build that renames all its files stays within the limit.
     """
     return DELETIONS_ALWAYS_ALLOWED + 2 * sum(entry.signature != DIRECTORY for entry in listing.entries)
 
 
 def _with_offsets(listing: Listing) -> Iterator[tuple[Entry, int]]:
+    """Yield each entry with the position of its content in the bundle's stream of contents."""
     offset = 0
     for entry in listing.entries:
         yield entry, offset
@@ -112,4 +140,5 @@ def _with_offsets(listing: Listing) -> Iterator[tuple[Entry, int]]:
 
 
 def _resolve_access(entry: Entry, owner: tuple[int, int] | None) -> tuple[int, int, int]:
+    """Return an entry's mode, user id and group id. An id of -1 stands for that of the parent directory."""
     return entry.mode, *entry.resolve_owner(owner or (-1, -1))

@@ -101,14 +101,15 @@ def build_failure(
         stored = state.volumes[volume.name]
         # A volume has epoch 0 only while an operation is creating it.
         if volume.epoch:
-            step = stored.build_update(operation="")
+            volume_change = stored.build_update(operation="")
         elif source and source.kind is not RestoreSourceKind.EMPTY and VolumeUsage(state).services_of(volume):
-            # It needs another id, because nodes delete the copies of a creation that has failed.
+            # Services wait for this volume's data, so it stays as a volume whose data is missing. It needs a new id,
+            # because nodes delete all copies with the id of a failed creation.
             id_ = hashlib.sha256(f"{volume.id} {operation.id}".encode()).hexdigest()[:16]
-            step = stored.build_update(operation="", id=VolumeId(id_), epoch=1, is_provisioned=True)
+            volume_change = stored.build_update(operation="", id=VolumeId(id_), epoch=1, is_provisioned=True)
         else:
-            step = stored.build_delete()
-        transaction = transaction.merge(step)
+            volume_change = stored.build_delete()
+        transaction = transaction.merge(volume_change)
     return transaction
 
 
@@ -120,7 +121,9 @@ def build_success(
     for volume in volumes_of(state, operation):
         changes = _find_changes(state, operation, volume) if operation.kind in EPOCH_CHANGING_KINDS else {}
         if operation.kind is OperationKind.RESTORE:
-            changes["delivery"] = None  # the files that the restored data lacks were not deleted by a service
+            # Forget the last merge of deployed files. Otherwise the next merge would assume that a service had deleted
+            # the files that the restored data lacks.
+            changes["delivery"] = None
         if losses and volume.name in losses:
             changes["last_loss"] = losses[volume.name]
         transaction = transaction.merge(state.volumes[volume.name].build_update(operation="", **changes))
@@ -179,6 +182,7 @@ def class_after(operation: VolumeOperation, volume: Volume) -> VolumeClass:
 
 
 def _find_changes(state: ClusterState, operation: VolumeOperation, volume: Volume) -> dict[str, object]:
+    """Return the fields of a volume that a successful move, failover or restore changes."""
     # The former primary becomes a replica, because it needs only an incremental transfer.
     holders = (*volume.replica_nodes, volume.node) if volume.replica_nodes else ()
     return {

@@ -39,7 +39,7 @@ from swarmlet.workloads.controllers.volumes.fencing import check_fencing
 RESPONSE_TIMEOUT_S = 120.0
 """How long a node may take to begin its part, an upload to arrive, or a task to stop after its own timeout."""
 BLOCKED_GRACE_S = 20.0
-"""How long stopped tasks wait for the agent of a target to restart."""
+"""How long an operation that has already stopped its tasks waits for the agent on its target to restart."""
 CLOCK_SLACK_S = 60.0
 """Widens a loss window that has to be derived from the former primary's clock."""
 
@@ -52,6 +52,7 @@ class Decisions(Struct):
     wake_at: list[float] = field(default_factory=list)
     """Wall-clock times at which a lease expires, so that a failover does not wait for the next regular pass."""
     faults: dict[str, Exception] = field(default_factory=dict)
+    """Unexpected exceptions, by the volume or operation for which they were raised."""
 
     def isolate(self, subject: str) -> AbstractContextManager[None]:
         """Return a context in which an unexpected exception fails only this object."""
@@ -66,7 +67,8 @@ def advance_operations(inputs: ReconcileInput, decisions: Decisions) -> None:
         with decisions.isolate(f"operation {stored.value.id}"):
             progress = _Progress(inputs, stored.value, decisions)
             step = progress.decide()
-            # A joint operation fails alone, but proceeds only with the others: see `advance_jointly`.
+            # Joint operations must all succeed in one transaction, so `advance_jointly` advances them. Only a failure
+            # is committed here.
             if step and (progress.has_failed or not stored.value.is_joint):
                 decisions.transactions.append(step)
 
@@ -84,7 +86,7 @@ def advance_jointly(inputs: ReconcileInput, operations: Sequence[VolumeOperation
 
 
 class _Progress:
-    """One unfinished operation, as one pass sees it."""
+    """Decides the next step of one unfinished operation, in one pass of the controller."""
 
     def __init__(self, inputs: ReconcileInput, operation: VolumeOperation, decisions: Decisions) -> None:
         self._inputs = inputs
@@ -98,6 +100,7 @@ class _Progress:
         self._elapsed_s = inputs.now - max(operation.step_since, inputs.clock_jumped_at)
 
     def decide(self) -> Transaction | None:
+        """Return the transaction that advances, completes or fails the operation, or None if it must wait."""
         operation = self._operation
         if operation.kind is OperationKind.DELETE:
             return self._decide_deletion()
@@ -111,7 +114,7 @@ class _Progress:
         if step is None and (obstacle := self._find_obstacle()):
             return self._fail(obstacle)
 
-        # The decision depends on which of the two nodes are up.
+        # The decision depends on which of the two nodes are up, so it commits only if their records are unchanged.
         keys = (NODES + operation.source, NODES + operation.target)
         return step and step.with_preconditions(
             *(RevisionPrecondition(key, self._state.revision_of(key)) for key in keys)
@@ -135,8 +138,9 @@ class _Progress:
                 return self._go_to(OperationStep.STOPPING)
             case OperationStep.STOPPING if operation.kind is OperationKind.RESTORE:
                 is_ready = self._has_completed(operation.target, OperationStep.PREPARING, OperationStep.STOPPING)
-                # A lost source cannot confirm anything. Its data is being replaced, and the new epoch voids it.
-                if is_lost(self._inputs, operation.source, 0):
+                # A lost source cannot confirm that its tasks have stopped. That is acceptable, because its data is
+                # being replaced, and the new epoch keeps that data from being used again.
+                if is_lost(self._inputs, operation.source, grace_s=0):
                     return self._succeed() if self._is_fenced(is_forced=True) and is_ready else None
                 return self._succeed() if self._is_source_sealed() and is_ready else None
             case OperationStep.STOPPING if self._is_source_sealed():
@@ -146,9 +150,10 @@ class _Progress:
         return None
 
     def _decide_failover(self) -> Transaction | None:
+        """Decide on a failover: fence the primary, wait for the target, check the loss of writes, and commit."""
         inputs = self._inputs
         operation = self._operation
-        # At every step up to the commit, because the primary has writes that the replica lacks.
+        # Abort at any step if the primary returns with its data, because it has writes that the replica lacks.
         for volume in self._volumes:
             report = live_report(inputs, operation.source, volume)
             if report is not None and report.role is not CopyRole.MISSING:
@@ -160,14 +165,14 @@ class _Progress:
             return None
 
         reports = self._reports(operation.target)
-        # The group's snapshots are from one instant. Only the volume that fetches them knows their age.
+        # All snapshots of the group are from one instant. Only the first volume, which fetches them, reports their age.
         age_s = min((report.replica_age_s for report in reports if report.replica_age_s is not None), default=None)
         if not operation.is_forced and (refusal := self._find_excessive_loss(age_s)):
             return self._fail(refusal)
 
-        # An agent that restarts, or a host that reboots, returns with all its data.
-        is_final = operation.is_forced or self._state.is_down(operation.source)
-        grace_s = 0.0 if is_final else inputs.settings.agent_grace_s
+        # If only the agent is away, wait for it a while: after a restart or a reboot it returns with all its data.
+        skips_grace_period = operation.is_forced or self._state.is_down(operation.source)
+        grace_s = 0.0 if skips_grace_period else inputs.settings.agent_grace_s
         is_primary_lost = is_lost(inputs, operation.source, grace_s)
         if not is_primary_lost and not all(is_missing(inputs, volume) for volume in self._volumes):
             return None
@@ -179,6 +184,7 @@ class _Progress:
         return build_success(self._state, operation, self._now, losses)
 
     def _find_excessive_loss(self, age_s: float | None) -> str:
+        """Return why a replica of this age is too old for an automatic failover, or "" if it is recent enough."""
         for volume in self._volumes:
             limit_s = volume.options.max_lag_s
             if age_s is None or age_s > limit_s:
@@ -190,10 +196,12 @@ class _Progress:
         return ""
 
     def _find_loss(self, volume: Volume, report: CopyReport, age_s: float | None) -> DataLoss | None:
+        """Return the time window of the writes that the failover loses in a volume, or None if it loses none."""
         fenced_at = self._operation.step_since
+        # An operator may promote ("adopt") data that the target already has, instead of a replica.
         adopted_epoch = self._operation.adopted.get(volume.name)
         if adopted_epoch is not None and adopted_epoch >= volume.epoch:
-            return None  # the primary's own disk
+            return None  # the target has the current data, on the former primary's own disk
         if adopted_epoch is not None:
             since = volume.created_at
         elif age_s is None:
@@ -203,26 +211,32 @@ class _Progress:
         return DataLoss(since=since, until=fenced_at, former_node=volume.node)
 
     def _is_fenced(self, *, is_forced: bool) -> bool:
-        """Return whether no task can write on the lost primary. An operator vouches for tasks without a lease."""
+        """Return whether no task can still write on the lost primary.
+
+        An unreachable task without a lease may run forever. `is_forced` means that the operator vouches for its end.
+        """
         fencing = check_fencing(self._inputs, self._volumes)
         if fencing.recheck_at is not None:
             self._decisions.wake_at.append(fencing.recheck_at)
-        unproven = [id_ for id_ in fencing.unreachable if self._is_writer(self._state.tasks[id_].value)]
-        # Force does not skip pending tasks. They are certain to stop soon, and may be writing until then.
-        return not fencing.pending and (is_forced or not unproven)
+        unfenced_writers = [id_ for id_ in fencing.unreachable if self._is_writer(self._state.tasks[id_].value)]
+        # Even a forced operation waits for pending tasks. They are certain to stop soon, and may write until then.
+        return not fencing.pending and (is_forced or not unfenced_writers)
 
     def _is_writer(self, task: Task) -> bool:
         return any(ref in task.volumes.values() and writes_to(task, ref.id) for ref in self._operation.volumes)
 
     def _is_source_sealed(self) -> bool:
+        """Return whether the source reports that its tasks have stopped and its copies can no longer be mounted."""
         return self._has_completed(self._operation.source, OperationStep.STOPPING)
 
     def _has_completed(self, node: NodeId, *steps: OperationStep) -> bool:
+        """Return whether a node reports one of the steps as completed for every volume of the operation."""
         reports = self._reports(node)
         # Count the reports, because `all` is also true for a node that has sent none.
         return len(reports) == len(self._volumes) and all(report.completed_step in steps for report in reports)
 
     def _reports(self, node: NodeId) -> list[CopyReport]:
+        """Return an available node's reports about this operation, at most one for each volume."""
         reports = []
         for volume in self._volumes:
             report = live_report(self._inputs, node, volume)
@@ -246,17 +260,18 @@ class _Progress:
         if is_lost(inputs, operation.target, grace_s):
             return f"{self._name(operation.target)} was lost: try again when it is back, or choose another node"
 
-        holder = None
+        data_node = None
         restore_from = operation.restore_from
         if operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT):
-            holder = operation.source
+            data_node = operation.source
         elif restore_from and operation.step is OperationStep.PREPARING:
-            holder = restore_from.node  # empty unless the restore reads a snapshot
-        if holder and is_lost(inputs, holder, inputs.settings.agent_grace_s):
-            return f"{self._name(holder)}, which has the data, was lost: try again when it is back"
+            data_node = restore_from.node  # empty unless the restore reads a snapshot
+        if data_node and is_lost(inputs, data_node, inputs.settings.agent_grace_s):
+            return f"{self._name(data_node)}, which has the data, was lost: try again when it is back"
         return self._find_timeout() if self._elapsed_s >= RESPONSE_TIMEOUT_S else ""
 
     def _find_timeout(self) -> str:
+        """Return which party has failed to respond within `RESPONSE_TIMEOUT_S`, or "" if the wait should go on."""
         operation = self._operation
         reports = self._reports(self._operation.target)
         if operation.step is OperationStep.STOPPING:
@@ -268,7 +283,7 @@ class _Progress:
 
         target = self._inputs.observed.nodes.get(operation.target)
         if not is_available(self._inputs, operation.target) or not (target and target.facts) or target.facts.is_new:
-            return ""  # its reports are on their way
+            return ""  # the target is away or has just started, so its reports may still arrive
         if len(reports) < len(self._volumes):
             return f"{self._name(operation.target)} did not begin its part: see its agent's log"
         is_upload = operation.restore_from is not None and operation.restore_from.kind is RestoreSourceKind.UPLOAD

@@ -11,13 +11,13 @@ from contextlib import suppress
 
 from swarmlet.features.volumes.core.cluster import (
     find_refusals,
+    group_volumes_on_node,
     is_available,
     is_lost,
     is_missing,
     live_report,
     node_name,
     rank_targets,
-    volumes_beside,
 )
 from swarmlet.features.volumes.core.operations import (
     CANCELLED,
@@ -61,7 +61,7 @@ from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 NAME_CHARACTERS_MAX = 200
 SNAPSHOT_NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 SNAPSHOTS_MAX = 100
-"""Per volume and node, because the node gossips their names."""
+"""The limit per volume and node. It exists because each node gossips the names of its snapshots."""
 RESERVED_PREFIXES = (
     BACKUP_SNAPSHOT_PREFIX,
     EXPORT_SNAPSHOT_PREFIX,
@@ -88,7 +88,7 @@ def build_create(
     options: VolumeOptions = DEFAULT_OPTIONS,
     source: RestoreSource | None = None,
 ) -> NewOperation:
-    """Create a volume, empty or from an upload or a backup. See `build_failure` for what a failure leaves."""
+    """Create a volume, empty or from an upload or a backup. `build_failure` describes the result of a failure."""
     source = source or RestoreSource(kind=RestoreSourceKind.EMPTY)
     return build_restore(inputs, [new_volume(inputs, name, stack, options)], source, node=node)
 
@@ -120,9 +120,9 @@ def build_restore(
     node: NodeId = NO_NODE,
     is_joint: bool = False,
 ) -> NewOperation:
-    """Replace the content of volumes, which is kept as snapshots. If their node is lost, they get a new one.
+    """Start the operation that replaces the content of volumes. Their old content is kept as snapshots.
 
-    Volumes with epoch 0 are created.
+    Volumes whose node is lost get a new one. Volumes with epoch 0 do not exist yet, and are created.
     """
     existing = [_require_idle(inputs.state, volume) for volume in volumes if volume.epoch]
     for volume in existing:
@@ -131,16 +131,17 @@ def build_restore(
         if volume.node != existing[0].node:
             raise _refusal(volume.name, f"it is not on the node of volume {existing[0].name}: move it there first")
 
-    # One lost volume does not take the others away from a node that is up.
-    first = min(existing, key=lambda volume: _is_data_lost(inputs, volume), default=volumes[0])
-    target = _choose_restore_target(inputs, first, node)
+    # A volume with intact data decides the target node, if there is one. Otherwise a single lost volume could take the
+    # others away from a node that is up.
+    deciding_volume = min(existing, key=lambda volume: _is_data_lost(inputs, volume), default=volumes[0])
+    target = _choose_restore_target(inputs, deciding_volume, node)
     created = [volume.model_copy(update={"node": target}) for volume in volumes if not volume.epoch]
     fields = {"target": target, "restore_from": source, "is_joint": is_joint}
     return start_operation(inputs.state, OperationKind.RESTORE, [*existing, *created], inputs.now, **fields)
 
 
 def build_snapshot_restore(inputs: ReconcileInput, name: str, snapshot: str, node: NodeId = NO_NODE) -> NewOperation:
-    """Restore a volume's snapshot, and those that the rest of its placement group took at the same instant."""
+    """Restore a volume's snapshot, together with the snapshots that its placement group took at the same instant."""
     volume = require_volume(inputs.state, name)
     holder = find_snapshot_node(inputs, volume, snapshot)
     names = find_snapshot_set(inputs, volume, snapshot, holder)
@@ -149,7 +150,7 @@ def build_snapshot_restore(inputs: ReconcileInput, name: str, snapshot: str, nod
 
 
 def find_snapshot_set(inputs: ReconcileInput, volume: Volume, snapshot: str, node: NodeId) -> dict[str, str]:
-    """Return the snapshots on a node that a volume's group took at the instant of one of its own, by volume."""
+    """Return the names of the snapshots on a node that were taken together with the given one, by volume name."""
 
     def list_snapshots(member: Volume) -> Sequence[SnapshotInfo]:
         report = live_report(inputs, node, member)
@@ -170,7 +171,7 @@ def find_group_volumes(state: ClusterState, volume: Volume, usage: VolumeUsage |
     """Return a volume, and then the other managed volumes of its stack that are in its placement group."""
     group = (usage or VolumeUsage(state)).group_of(volumes=(volume.name,))
     members = [volume]
-    for member in volumes_beside(state, group, volume.node):
+    for member in group_volumes_on_node(state, group, volume.node):
         if member.name != volume.name and member.stack == volume.stack and member.volume_class in MANAGED_CLASSES:
             members.append(member)
     return members
@@ -186,7 +187,7 @@ def build_move(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> New
     if node == volume.node:
         raise _refusal(name, f"it is already on {node_name(state, node)}")
 
-    volumes = [_require_data(inputs, member) for member in volumes_beside(state, group, volume.node)]
+    volumes = [_require_data(inputs, member) for member in group_volumes_on_node(state, group, volume.node)]
     refusals = find_refusals(inputs, group)
     refusals.pop(volume.node, None)
     target = choose_node(inputs, volumes, refusals, node)
@@ -219,18 +220,20 @@ def build_snapshot(
         if len(existing) >= SNAPSHOTS_MAX:
             raise _refusal(volume.name, f"it has {SNAPSHOTS_MAX} snapshots: delete some first")
 
-    # The snapshot of a locked volume must have its very last write, so it waits until the tasks have stopped.
+    # A volume is locked while it is migrated elsewhere. Its snapshot must then contain the very last write, so the
+    # operation first waits until the tasks have stopped.
     step = OperationStep.STOPPING if any(volume.lock for volume in volumes) else OperationStep.PREPARING
     fields = {"target": volumes[0].node, "snapshot": snapshot, "step": step}
     return start_operation(inputs.state, OperationKind.SNAPSHOT, volumes, inputs.now, **fields)
 
 
 def build_lock(state: ClusterState, stack: StackName, lock: str, expected: str | None) -> Transaction:
-    """Lock all of a stack's volumes that no other stack uses, or with an empty `lock` unlock them.
+    """Lock all of a stack's volumes that no other stack uses, so that no task may run on them.
 
-    Unless `expected` is None, it must be their present lock. Repeating the request is harmless.
+    `lock` is a token that the caller chooses, and an empty one unlocks the volumes. Unless `expected` is None, it must
+    be their present token. Repeating the request is harmless.
     """
-    step = Transaction((), (), reason=f"{'lock' if lock else 'unlock'} the volumes of {stack}")
+    transaction = Transaction((), (), reason=f"{'lock' if lock else 'unlock'} the volumes of {stack}")
     stack_volumes = [stored for _, stored in sorted(state.volumes.items()) if stored.value.stack == stack]
     usage = VolumeUsage(state)
     present_lock = max((stored.value.lock for stored in stack_volumes), default="")
@@ -240,13 +243,14 @@ def build_lock(state: ClusterState, stack: StackName, lock: str, expected: str |
 
     for stored in stack_volumes:
         volume = stored.value
+        # A locked volume always gets the new token. An unlocked one is locked only if no other stack uses it.
         if volume.lock or (lock and all(user.stack == stack for user in usage.services_of(volume))):
-            step = step.merge(stored.build_update(lock=lock))
-    return step
+            transaction = transaction.merge(stored.build_update(lock=lock))
+    return transaction
 
 
 def build_promote(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> NewOperation:
-    """Make another copy the primary of a lost volume, however many writes that loses.
+    """Start a forced failover, which makes another copy the primary of a lost volume whatever writes that loses.
 
     The copy is the newest replica, or data with the volume's id on another node, such as a host that has rejoined under
     a new identity. The lost volumes of the same placement group follow if that node has copies of them.
@@ -258,34 +262,38 @@ def build_promote(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> 
     if not _is_data_lost(inputs, volume):
         raise _refusal(name, f"its primary {node_name(state, volume.node)} is up: use 'swarmlet volume move {name}'")
 
-    copies = dict[NodeId, CopyReport]()
-    for holder in state.nodes:
-        if copy := _find_promotable(inputs, holder, volume):
-            copies[holder] = copy
-    if not copies or (node and node not in copies):
+    # Find the available nodes that have a complete copy of the volume.
+    promotable_copies = dict[NodeId, CopyReport]()
+    for candidate in state.nodes:
+        if copy := _find_promotable(inputs, candidate, volume):
+            promotable_copies[candidate] = copy
+    if not promotable_copies or (node and node not in promotable_copies):
         where = f"{node_name(state, node)} has no" if node else "no available node has a"
         raise _refusal(name, f"{where} complete copy: bring its node back, or use 'swarmlet volume restore {name}'")
 
     group = placement_group(state, volume)
     refusals = find_refusals(inputs, group)
 
-    def rank(holder: NodeId) -> tuple[int, bool, float, bool]:
-        report = copies[holder]
-        return report.epoch, report.has_data, report.synced_at, not refusals[holder]
+    def rank(candidate: NodeId) -> tuple[int, bool, float, bool]:
+        """Prefer the latest epoch, then once-mounted data, then the newest replica, then room for the services."""
+        report = promotable_copies[candidate]
+        return report.epoch, report.has_data, report.synced_at, not refusals[candidate]
 
-    target = node or max(sorted(copies), key=rank)
+    target = node or max(sorted(promotable_copies), key=rank)
 
-    promoted = []
+    # The group's other lost volumes fail over too, if the target has copies of them. Where such a copy is data that was
+    # once mounted, and not a replica, the target uses ("adopts") it as it is.
+    promoted_volumes = []
     adopted_epochs = {}
-    for member in volumes_beside(state, group, volume.node):
+    for member in group_volumes_on_node(state, group, volume.node):
         if _is_data_lost(inputs, member) and (copy := _find_promotable(inputs, target, member)):
-            promoted.append(_require_idle(state, member))
+            promoted_volumes.append(_require_idle(state, member))
             if copy.has_data:
                 adopted_epochs[member.name] = copy.epoch
     return start_operation(
         state,
         OperationKind.FAILOVER,
-        promoted,
+        promoted_volumes,
         inputs.now,
         target=target,
         step=OperationStep.STOPPING,
@@ -295,18 +303,24 @@ def build_promote(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> 
 
 
 def is_prunable(volume: Volume, *, is_used: bool) -> bool:
-    """Return whether `volume prune` takes a volume. `is_used`: a service, a job or any stored task refers to it."""
+    """Return whether `swarmlet volume prune` deletes a volume.
+
+    `is_used` says whether a service, a job or any stored task refers to the volume.
+    """
     return volume.volume_class in MANAGED_CLASSES and not (is_used or volume.is_external or volume.operation)
 
 
 def build_delete(inputs: ReconcileInput, name: str, *, is_prune: bool = False, force: bool = False) -> NewOperation:
-    """Delete an unused volume. Its record goes at once, and nodes delete their copies even if they return later.
+    """Delete an unused volume. Its record is removed at once, and nodes delete their copies even if they return later.
 
-    Data that swarmlet does not manage, or that is only on a removed node, is left alone. The operation is then already
-    done and lists no volume. With `force`, a volume whose data is lost may be in use: its services start afresh.
+    Data that swarmlet does not manage, or that is only on a removed node, is not deleted. The returned operation is
+    then already done and lists no volume.
+
+    `force` allows deleting a volume that is in use if its data is lost. Its services then start on an empty volume.
     """
     state = inputs.state
     volume = _require_idle(state, require_volume(state, name))
+    # Refuse if a service or a task may still use the volume.
     users = users_of(state, volume)
     services = {service.id for service in users.services}
     services.update(task.service for task in users.tasks if task.may_start)
@@ -321,12 +335,13 @@ def build_delete(inputs: ReconcileInput, name: str, *, is_prune: bool = False, f
         raise _refusal(name, "a service or task of a newer release may use it: upgrade this node, or use another one")
 
     operation = new_operation(state, OperationKind.DELETE, [volume], inputs.now)
-    holders_in_cluster = state.nodes.keys() & {volume.node, *volume.replica_nodes}
-    if volume.volume_class not in MANAGED_CLASSES or not holders_in_cluster:
+    members_with_copies = state.nodes.keys() & {volume.node, *volume.replica_nodes}
+    if volume.volume_class not in MANAGED_CLASSES or not members_with_copies:
         reason = f"volume {name} was forgotten; its data was not deleted"
         operation = operation.model_copy(update={"volumes": (), "step": OperationStep.DONE, "reason": reason})
 
-    stack_key = STACKS + volume.stack  # a concurrent deploy may use the volume
+    # A concurrent deploy may begin to use the volume, so the deletion commits only if the stack is unchanged.
+    stack_key = STACKS + volume.stack
     stack_unchanged = RevisionPrecondition(stack_key, state.revision_of(stack_key))
     transaction = state.volumes[name].build_delete(f"volume {name} removed").merge(build_write(operation, None))
     return NewOperation(operation, transaction.with_preconditions(stack_unchanged))
@@ -347,9 +362,9 @@ def build_cancel(inputs: ReconcileInput, operation_id: str, why: str = CANCELLED
 
 
 def build_volume_removals(inputs: ReconcileInput, stack: StackName) -> Iterator[Transaction]:
-    """Yield the next step towards deleting each volume of a removed copy of a stack.
+    """Yield the next step towards deleting each volume of a removed copy of a stack, such as a clone.
 
-    A volume that another stack mounts passes to that stack instead.
+    A volume that another stack mounts is handed over to that stack instead.
     """
     usage = VolumeUsage(inputs.state)
     for volume in inputs.state.volumes_of_stack(stack):
@@ -357,7 +372,8 @@ def build_volume_removals(inputs: ReconcileInput, stack: StackName) -> Iterator[
             reason = f"volume {volume.name} passes to {users[0].stack}, which uses it"
             yield inputs.state.volumes[volume.name].build_update(reason, stack=users[0].stack)
             continue
-        with suppress(AdmissionError):  # until its tasks have been told to stop
+        # The deletion is refused until the volume's tasks have been told to stop. A later call tries again.
+        with suppress(AdmissionError):
             operation = inputs.state.operation_of(volume)
             yield build_cancel(inputs, operation.id) if operation else build_delete(inputs, volume.name).transaction
 
@@ -375,10 +391,11 @@ def find_snapshot_node(inputs: ReconcileInput, volume: Volume, snapshot: str, no
 
 
 def _is_data_lost(inputs: ReconcileInput, volume: Volume) -> bool:
-    return volume.is_provisioned and (is_lost(inputs, volume.node, 0) or is_missing(inputs, volume))
+    return volume.is_provisioned and (is_lost(inputs, volume.node, grace_s=0) or is_missing(inputs, volume))
 
 
 def _find_promotable(inputs: ReconcileInput, node: NodeId, volume: Volume) -> CopyReport | None:
+    """Return a node's report if its copy could become the primary: once-mounted data, or a complete replica."""
     report = live_report(inputs, node, volume)
     if report is None or report.has_data:
         return report
@@ -387,7 +404,10 @@ def _find_promotable(inputs: ReconcileInput, node: NodeId, volume: Volume) -> Co
 
 
 def _choose_restore_target(inputs: ReconcileInput, volume: Volume, node: NodeId) -> NodeId:
-    """Return where restored data goes: to the volume's node, else beside its group, else to the best node."""
+    """Return the node for restored data: the volume's own, else that of its placement group, else the best one.
+
+    `node` is the user's choice, or `NO_NODE`.
+    """
     state = inputs.state
     primary = node_name(state, volume.node)
     if node in (NO_NODE, volume.node) and is_available(inputs, volume.node):
@@ -410,7 +430,10 @@ def _choose_restore_target(inputs: ReconcileInput, volume: Volume, node: NodeId)
 
 
 def choose_node(inputs: ReconcileInput, volumes: Sequence[Volume], refusals: dict[NodeId, str], node: NodeId) -> NodeId:
-    """Return the given node, or the best one, unless `refusals` has a reason against it."""
+    """Return the requested node, or the best one if `node` is empty. Raises `AdmissionError` if none is suitable.
+
+    `refusals` has the reason why each node cannot take the volumes, which is empty for a suitable node.
+    """
     if node:
         refusals = {node: refusals.get(node, "is not a member of the cluster")}
     suitable = [other for other, refusal in refusals.items() if not refusal]
@@ -427,12 +450,16 @@ def _require_managed(volume: Volume) -> None:
 
 
 def _require_sanitized(state: ClusterState, volume: Volume) -> None:
-    """Refuse to copy or replace data that a clone's sanitizer must see. A snapshot would outlast the sanitizer."""
+    """Refuse an operation on a clone's volume until the clone's sanitizer has scrubbed the private data.
+
+    A snapshot or copy that was taken earlier would keep the unscrubbed data.
+    """
     if state.find_unsanitized_clone(volume.stack):
         raise _refusal(volume.name, "the sanitizer of its clone has not succeeded: see 'swarmlet stack clones'")
 
 
 def _require_idle(state: ClusterState, volume: Volume) -> Volume:
+    """Return the volume, or raise `AdmissionError` if an operation on it is in progress."""
     if operation := state.operation_of(volume):
         message = f"it has a {operation.kind} in progress: see 'swarmlet volume inspect {volume.name}'"
         raise _refusal(volume.name, message)

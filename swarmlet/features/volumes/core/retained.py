@@ -14,10 +14,11 @@ def describe_retained_data(state: ClusterState, observed: ObservedState) -> dict
     descriptions = defaultdict[NodeId, list[str]](list)
     for _, stored_record in sorted(state.tables[VOLUME_BACKUPS].objects.items()):
         record = stored_record.value
-        holders = {record.run.repository_node if record.run else NO_NODE}
+        backup_nodes = {record.run.repository_node if record.run else NO_NODE}
         for backup in record.backups:
-            holders.add(backup.node)
-        for node in filter(state.role_of, holders):
+            backup_nodes.add(backup.node)
+        # Only the nodes that are still members have a role.
+        for node in filter(state.role_of, backup_nodes):
             descriptions[node].append(f"backups of volume {record.name}")
 
     names = {stored.value.id: name for name, stored in state.volumes.items()}

@@ -1,4 +1,6 @@
-"""Which of the snapshots that nodes take by themselves are kept. Named ones and replaced data never expire.
+"""The retention of automatic snapshots: periodic ones ("points in time"), and those taken before a deploy.
+
+Named snapshots and the snapshots of replaced data never expire.
 
 Points in time are thinned as they age: all for `RECENT_POINTS` intervals, then every tenth, and finally
 `OLD_POINTS` for the whole period. With the defaults, that is one per minute, per ten minutes and per hour.
@@ -20,7 +22,7 @@ OLD_POINTS = 24
 DEPLOY_SNAPSHOTS_MAX = 10
 DEPLOY_SNAPSHOT_KEPT_S = 7 * 86_400.0
 SHORT_OF_SPACE_RESERVES = 2
-"""Snapshots begin to go while the disk still has this many times its reserve."""
+"""Old snapshots are dropped once the free space is less than this multiple of the disk's reserve."""
 
 
 def list_points(snapshots: Iterable[SnapshotInfo]) -> list[SnapshotInfo]:
@@ -33,14 +35,15 @@ def select_expired(snapshots: Sequence[SnapshotInfo], options: VolumeOptions, no
 
     The members of a group keep the same points, because the choice depends only on the times.
     """
-    deploys = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX)
-    expired = deploys[:-DEPLOY_SNAPSHOTS_MAX]
-    for info in deploys[-DEPLOY_SNAPSHOTS_MAX:]:
+    deploy_snapshots = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX)
+    expired = deploy_snapshots[:-DEPLOY_SNAPSHOTS_MAX]
+    for info in deploy_snapshots[-DEPLOY_SNAPSHOTS_MAX:]:
         if now - info.created_at > DEPLOY_SNAPSHOT_KEPT_S:
             expired.append(info)
 
+    # Thin out the points: time is divided into periods, which are longer for older points, and each keeps one point.
     interval_s = options.snapshot_interval_s
-    periods = set[tuple[float, float]]()
+    periods_with_point = set[tuple[float, float]]()
     for info in list_points(snapshots):
         age_s = now - info.created_at
         period_s = interval_s * THINNING_FACTOR
@@ -48,26 +51,33 @@ def select_expired(snapshots: Sequence[SnapshotInfo], options: VolumeOptions, no
             period_s = max(period_s, options.keep_snapshots_s / OLD_POINTS)
         # The oldest point of a period stays, so that a point which is kept now is not replaced by a later one.
         period = period_s, info.created_at // period_s
-        is_redundant = age_s > interval_s * RECENT_POINTS and period in periods
+        is_redundant = age_s > interval_s * RECENT_POINTS and period in periods_with_point
         if age_s > options.keep_snapshots_s or is_redundant:
             expired.append(info)
-        periods.add(period)
+        periods_with_point.add(period)
     return [info.name for info in expired]
 
 
 def select_for_space(snapshots: Sequence[SnapshotInfo], free_bytes: int, capacity_bytes: int) -> list[str]:
-    """Return the names of the snapshots to drop from a disk that is filling up. Ask again once space is freed.
+    """Return the names of the snapshots to drop from a disk that is filling up. Call it again once space is freed.
 
-    The oldest go first, since they hold most. The snapshot of the last deploy goes last, and only from a full disk.
+    The oldest snapshots go first, since they hold the most space. The snapshot of the last deploy goes last, and only
+    if the disk is full.
     """
-    deploys = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX)
+    deploy_snapshots = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX)
     reserve_bytes = compute_reserve_bytes(capacity_bytes)
-    others = sorted([*list_points(snapshots), *deploys[:-1]], key=lambda info: info.created_at)
-    names = [info.name for info in (*others, *deploys[-1:])]
+    others = sorted([*list_points(snapshots), *deploy_snapshots[:-1]], key=lambda info: info.created_at)
+    names_in_drop_order = [info.name for info in (*others, *deploy_snapshots[-1:])]
+    # A full disk drops all snapshots but the last one, or else that last one. A nearly full disk drops the older half.
     if free_bytes < reserve_bytes:
-        return names[:-1] or names
-    return names[: len(names) // 2] if free_bytes < SHORT_OF_SPACE_RESERVES * reserve_bytes else []
+        return names_in_drop_order[:-1] or names_in_drop_order
+    return (
+        names_in_drop_order[: len(names_in_drop_order) // 2]
+        if free_bytes < SHORT_OF_SPACE_RESERVES * reserve_bytes
+        else []
+    )
 
 
 def _select(snapshots: Iterable[SnapshotInfo], prefix: str) -> list[SnapshotInfo]:
+    """Return the snapshots whose names have a prefix, oldest first."""
     return sorted((info for info in snapshots if info.name.startswith(prefix)), key=lambda info: info.created_at)

@@ -25,7 +25,7 @@ class Obstacle(NamedTuple):
 
     message: str
     is_writer: bool = False
-    """A stopping task may still write to the same data."""
+    """Whether the obstacle is a stopping task that may still write to the same data."""
 
 
 def find_obstacle(state: ClusterState, task: Task, active: Iterable[ActiveContainer] | None) -> Obstacle | None:
@@ -37,6 +37,7 @@ def find_obstacle(state: ClusterState, task: Task, active: Iterable[ActiveContai
         active: This node's active containers, or None if they have not been listed yet.
     """
     for mount in task.template.mounts:
+        # A task that was created before one of its volumes was recorded has no reference to that volume.
         name = _source_of(mount, task.slot)
         if mount.volume_class and mount.target not in task.volumes and name in state.volumes:
             return Obstacle(f"it was created without volume {name}, and waits to be replaced: see 'swarmlet status'")
@@ -52,20 +53,23 @@ def find_obstacle(state: ClusterState, task: Task, active: Iterable[ActiveContai
     if active is None:
         return Obstacle("waiting for the list of this node's containers, which may still use its volumes")
 
-    written = _written_data(task)
+    # Wait for the stopping containers that write to the same data.
+    written_by_task = _written_data(task)
     for other in active:
         if not other.is_leaving or other.task_id == task.id:
             continue
         # A container whose task is unknown may write to anything.
-        written_by_other = _written_data(other.task) if other.task else written
-        if shared := written.keys() & written_by_other:
-            message = f"waiting for task {other.task_id} to stop, which may still write to {written[min(shared)]}"
+        written_by_other = _written_data(other.task) if other.task else written_by_task
+        if shared := written_by_task.keys() & written_by_other:
+            message = (
+                f"waiting for task {other.task_id} to stop, which may still write to {written_by_task[min(shared)]}"
+            )
             return Obstacle(message, is_writer=True)
     return None
 
 
 def volumes_by_target(state: ClusterState, task: Task) -> dict[str, Volume]:
-    """Return the records of the volumes of a task for which `find_obstacle` found nothing."""
+    """Return a task's volumes by their mount targets. Call it only if `find_obstacle` has found no obstacle."""
     return {target: state.volumes[ref.name].value for target, ref in task.volumes.items()}
 
 
@@ -101,17 +105,21 @@ def select_confined_paths(state: ClusterState, service: ServiceId, mounts: Itera
 
 
 def _is_confined(state: ClusterState, service: ServiceId, mount: Mount, path: str) -> bool:
+    """Return whether a host path must be mounted without following symbolic links."""
     if is_clock_file(mount):
         return False  # /etc/localtime is a link
-    # Any stack may have planted a link in its own allowed path, for itself or for a more trusted stack.
+    # A stack that a policy allows to mount a path can plant a link there, to escape or to trick a more trusted stack.
+    # Every path that any policy allows is therefore confined.
     for stored in state.tables[POLICIES].objects.values():
         if find_outermost_prefix(stored.value.host_paths, path):
             return True
-    # Revoking an allowed path leaves the links in it, and must not release a task that waits because of one.
+    # Links remain after a policy stops allowing a path. The path therefore stays confined, unless the service may mount
+    # any path anyway.
     return breaks_host_paths_rule(mount) and not _may_mount_any_path(state, service)
 
 
 def _may_mount_any_path(state: ClusterState, service: ServiceId) -> bool:
+    """Return whether the security policy lets a service, or the service that it was cloned from, mount any path."""
     stack, _, service_name = service.partition(".")
     # A clone reads the files that its parent was allowed to mount, such as a certificate behind a link.
     clone = state.clones.get(stack)
@@ -138,6 +146,7 @@ def named_volumes_in_use(state: ClusterState, local_tasks: Iterable[Task]) -> fr
 
 
 def _list_named_volumes(template: TaskTemplate, slots: range) -> Iterator[str]:
+    """Yield the names of a template's named volumes, once per slot if a name contains the slot number."""
     for mount in template.mounts:
         if mount.kind is MountKind.VOLUME and mount.source:
             distinct_slots = slots if SLOT_PLACEHOLDER.search(mount.source) else slots[:1]
@@ -146,16 +155,18 @@ def _list_named_volumes(template: TaskTemplate, slots: range) -> Iterator[str]:
 
 
 def _source_of(mount: Mount, slot: int) -> str:
+    """Return a mount's source with the replica's slot number filled in."""
     return SLOT_PLACEHOLDER.sub(str(slot), mount.source)
 
 
 def _written_data(task: Task) -> dict[str, str]:
-    """Describe the volumes that a task must not write beside an earlier writer, by host path or else by name."""
+    """Describe the volumes that a task may write only after earlier writers have stopped, by host path or name."""
     mounts = {mount.target: mount for mount in task.template.mounts}
     written = {}
     for target, ref in task.volumes.items():
         mount = mounts.get(target) or Mount(kind=MountKind.VOLUME, target=target)
-        if not mount.read_only and (mount.needs_lease or not mount.is_shared):  # a plain share is made for many writers
+        # A network share without a lease is meant for several writers at once, so it is left out.
+        if not mount.read_only and (mount.needs_lease or not mount.is_shared):
             path = host_path_of(mount, task.slot)
             written[path or ref.name] = path or f"volume {ref.name}"
     return written

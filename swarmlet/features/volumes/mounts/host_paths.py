@@ -82,7 +82,7 @@ class HostPathProber:
     async def report_unassigned(
         self, state: Callable[[], ClusterState], changed: ChangeSignal, publish: Callable[[HostPathReport | None], None]
     ) -> None:
-        """Publish which of the paths without a node have content here, until cancelled. Idle if there are none."""
+        """Publish whether each host path that is not assigned to a node yet has content here, until cancelled."""
         published: dict[str, bool] = {}
         with subscribe_to_signals(changed) as woken:
             while True:
@@ -101,6 +101,7 @@ class HostPathProber:
                 await (wait_for_event(woken, REPORT_INTERVAL_S) if paths else woken.wait())
 
     def _run(self, path: str, loop: asyncio.AbstractEventLoop) -> None:
+        """Read a path's state in its own thread, and pass the result to the event loop."""
         path_state = self._read(path)
         with suppress(RuntimeError):  # the loop has been closed
             loop.call_soon_threadsafe(lambda: self._pending.pop(path).set_result(path_state))

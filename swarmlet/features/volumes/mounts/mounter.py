@@ -3,7 +3,8 @@
 A first mount has three steps: create the copy on disk, commit `is_provisioned`, create the container. Until the commit
 the copy holds nothing but its seed, so an interrupted attempt is simply repeated. After it, nothing is ever created.
 
-Before a container is created, the volumes of relative directories get the files that the last deploy has sent.
+A seed is the content of a project's relative directory (`./data:/data`), which a deploy sends. Before a container is
+created, the latest seed is merged into the directory's volume.
 
 A start cannot race with the sealing of a copy. An operation seals only when every task with the volume has ended
 (`LocalTaskTable.may_have_mounted`), and a task that is assigned later sees the operation in its check.
@@ -48,7 +49,7 @@ from swarmlet.workloads.controllers.volumes.provisioning import unregistered_tar
 from swarmlet.workloads.seeds import find_desired_seed
 
 PROVISIONING_STEPS_MAX = 3
-"""Register the image's volumes, create the copies, and one more in case another task has interfered."""
+"""One step registers the image's volumes, one creates the copies, and one is spare in case another task interferes."""
 DELIVERY_TIMEOUT_S = 300.0
 CLEANUP_PAUSE_S = 1.0
 CLEANUP_RETRY_S = 30.0
@@ -77,16 +78,17 @@ class VolumeMounter:
         self._runtime = runtime
         self._leader = leader
         self._seeds = seeds
-        self._merged: dict[VolumeId, tuple[int, Delivery]] = {}
+        self._last_merges: dict[VolumeId, tuple[int, Delivery]] = {}
         """The last merge into each volume since the agent started, with the volume's epoch."""
         self._stager = stager
         self.host_paths = HostPathProber()
-        self._mounted: set[str] = set()
+        self._used_volume_names: set[str] = set()
         """The names of the volumes that have been in use since the last removal of disposable ones."""
         self._locks: WeakValueDictionary[VolumeId, asyncio.Lock] = WeakValueDictionary()
 
     async def prepare(self, task: Task, spec: ContainerSpec, image_volumes: Collection[str]) -> ContainerSpec:
         """Provision a task's new volumes, check all of them, and return the container's spec with their mounts."""
+        # Each round takes one provisioning step with the leader. The last round finds everything provisioned.
         for _ in range(PROVISIONING_STEPS_MAX + 1):
             task, volumes = self._check_state(task)
             is_registered = not unregistered_targets(self._state(), task, image_volumes)
@@ -96,7 +98,7 @@ class VolumeMounter:
                 mounts = decisions.resolve_mounts(spec.template, task.slot, volumes)
                 for mount in mounts:
                     if mount.kind is MountKind.VOLUME and mount.source:
-                        self._mounted.add(mount.source)
+                        self._used_volume_names.add(mount.source)
                 template = spec.template.model_copy(update={"mounts": mounts})
                 return replace(spec, template=template, volume_dirs=await self.check(task))
             await self._provision(task, spec.template, image_volumes, {volume.id for volume in volumes.values()})
@@ -113,50 +115,55 @@ class VolumeMounter:
                 try:
                     directories[target] = str(await self._store.mount_path(volume.ref))
                 except StorageError as error:
-                    raise self._unusable(volume, str(error)) from None
-            elif volume.path and not await self._exists(volume):
+                    raise self._unusable_error(volume, str(error)) from None
+            elif volume.path and not await self._host_path_exists(volume):
                 remedy = f"mount its disk, or remove the stack and run 'swarmlet volume rm {volume.name}' to start over"
                 raise VolumeUnavailable(f"{volume.path} is missing on {self._node_name}: {remedy}")
-        self._check_state(task)  # the disk may have been slow
+        self._check_state(task)  # the state may have changed while the disk was read
         return directories
 
     def stage_host_paths(self, task: Task) -> AbstractAsyncContextManager[Mapping[str, StagedPath]]:
-        """Stage a task's confined host paths while its container is created or started, and yield them by target."""
+        """Bind-mount a task's host paths at names that no task can replace with links, and yield them by target.
+
+        The mounts exist only while the task's container is created or started.
+        """
         task, volumes = self._check_state(task)
         mounts = decisions.resolve_mounts(task.template, task.slot, volumes)
         return self._stager.stage(task.id, task.service, mounts)
 
     async def remove_disposable_volumes(self, changed: ChangeSignal) -> None:
         """Delete the engine's disposable volumes once no service and no local task names them, until cancelled."""
-        is_swept = False
+        is_cleaned_up = False
         with subscribe_to_signals(changed, self._tasks.tasks_released) as woken:
             while True:
                 woken.clear()
                 if self._tasks.active_containers() is not None:
-                    names = decisions.named_volumes_in_use(self._state(), self._tasks.local_tasks())
-                    if self._mounted - names or not is_swept:
-                        self._mounted &= names
-                        is_swept = await self._remove_volumes_except(names)
-                        if not is_swept:
+                    names_in_use = decisions.named_volumes_in_use(self._state(), self._tasks.local_tasks())
+                    # Call the engine at the start, after a failure, and whenever a volume has gone out of use.
+                    if self._used_volume_names - names_in_use or not is_cleaned_up:
+                        self._used_volume_names &= names_in_use
+                        is_cleaned_up = await self._remove_volumes_except(names_in_use)
+                        if not is_cleaned_up:
                             await asyncio.sleep(CLEANUP_RETRY_S)
                             continue
-                    self._mounted |= names
+                    self._used_volume_names |= names_in_use
                 await asyncio.sleep(CLEANUP_PAUSE_S)
                 await woken.wait()
 
     async def follow_rollbacks(self, changed: ChangeSignal) -> None:
-        """Give tasks that have outlived a failed update their own files back, until cancelled."""
+        """After a failed update, restore the previous files for the tasks that kept running, until cancelled."""
         with subscribe_to_signals(changed) as woken:
             while True:
                 woken.clear()
                 for task, mount in self._find_outdated_seeds():
                     with log_and_suppress_errors("files_not_rolled_back"):
-                        woken.set()  # to check the result
+                        woken.set()  # the next round checks the result
                         await asyncio.wait_for(self._deliver(task, mount), DELIVERY_TIMEOUT_S)
                 await asyncio.sleep(CLEANUP_PAUSE_S)
                 await woken.wait()
 
     def _find_outdated_seeds(self) -> list[tuple[Task, Mount]]:
+        """Return the running tasks and mounts whose volumes hold the wrong version of the deployed files."""
         state = self._state()
         statuses = self._tasks.statuses
         outdated = []
@@ -173,7 +180,7 @@ class VolumeMounter:
         return outdated
 
     async def _deliver(self, task: Task, mount: Mount) -> None:
-        """Merge the desired version of a mount's seed into its volume, and have the result recorded."""
+        """Merge the deployed files (the seed) of a mount into its volume, and have the leader record the result."""
         if not mount.seed_value:
             return
         async with self._locks.setdefault(task.volumes[mount.target].id, asyncio.Lock()):
@@ -183,18 +190,20 @@ class VolumeMounter:
             if seed is None:
                 return
 
-            epoch, result = self._merged.pop(volume.id, (0, Delivery(value="")))
+            # Merge only once per version and epoch, unless the last merge left conflicts or postponed deletions.
+            epoch, result = self._last_merges.pop(volume.id, (0, Delivery(value="")))
             try:
                 is_merged = epoch == volume.epoch and result.value == seed.id
                 if not is_merged or result.conflicts or result.held_back:
                     result = await self._seeds.merge(task, volume, seed, _keep_owner)
-                self._merged[volume.id] = volume.epoch, result
+                self._last_merges[volume.id] = volume.epoch, result
                 if volume.delivery is None or volume.delivery.outcome != result.outcome:
                     await self._leader.report_delivery(task.id, mount.target, result)
             except SwarmletError as error:
-                raise self._unusable(volume, f"cannot deliver the files of its directory: {error}") from None
+                raise self._unusable_error(volume, f"cannot deliver the files of its directory: {error}") from None
 
     async def _remove_volumes_except(self, names: Collection[str]) -> bool:
+        """Have the engine remove its other disposable volumes, and return whether that has succeeded."""
         with log_and_suppress_errors("disposable_volumes_not_removed"):
             await self._runtime.remove_disposable_volumes(names)
             return True
@@ -213,7 +222,9 @@ class VolumeMounter:
     async def _provision(
         self, task: Task, template: TaskTemplate, image_volumes: Collection[str], ids: Collection[VolumeId]
     ) -> None:
-        # Without the locks, one task could hand a seed to its user after another task has started to write.
+        """Create a task's unprovisioned volumes on this node, and have the leader record them."""
+        # Without the locks, one task could change the owner of a new volume's files after another task has begun to
+        # write to them.
         async with AsyncExitStack() as locks:
             for id_ in sorted(ids):
                 await locks.enter_async_context(self._locks.setdefault(id_, asyncio.Lock()))
@@ -224,7 +235,7 @@ class VolumeMounter:
                 if volume.id in ids and not volume.is_provisioned:
                     unprovisioned[volume.id] = volume
             if unregistered_targets(self._state(), task, image_volumes):
-                unprovisioned = {}  # the leader registers those first
+                unprovisioned = {}  # the leader must first register the volumes that the image declares
             for volume in unprovisioned.values():
                 await self._create(task, template, volume, _mounts_of(volume, template, volumes))
 
@@ -239,9 +250,10 @@ class VolumeMounter:
             if volume.volume_class in MANAGED_CLASSES:
                 await self._store.create(volume.ref, volume.volume_class)
                 if seeded := next((mount for mount in mounts if mount.seed), None):
-                    await self._fill(task, template, volume, seeded)
-            elif volume.path and not await self._exists(volume):
-                # A read-only mount has a volume only if another service writes the path.
+                    await self._fill_new_volume(task, template, volume, seeded)
+            elif volume.path and not await self._host_path_exists(volume):
+                # Treat the mount as writable. Even a read-only mount has a volume only if another service writes the
+                # path.
                 source = mounts[0].model_copy(update={"source": volume.path, "read_only": False})
                 if not source.may_create_source_directory:
                     raise VolumeUnavailable(f"{volume.path} does not exist on {self._node_name}: create it")
@@ -250,33 +262,37 @@ class VolumeMounter:
         except (VolumeUnavailable, ImageUnavailable):
             raise
         except SwarmletError as error:
-            raise self._unusable(volume, str(error)) from None
+            raise self._unusable_error(volume, str(error)) from None
         log.info("volume_created", volume=volume.name, id=volume.id, task=task.id)
 
-    async def _fill(self, task: Task, template: TaskTemplate, volume: Volume, mount: Mount) -> None:
-        """Give the new volume of a relative directory its files. One that has no owner goes to the task's user."""
+    async def _fill_new_volume(self, task: Task, template: TaskTemplate, volume: Volume, mount: Mount) -> None:
+        """Fill a new volume with the deployed files. If they have no owner, the task's user gets the directory."""
 
         async def give_to_user(directory: Path) -> None:
             await self._runtime.chown_to_user(str(directory), template)
 
         if mount.seed_value and (seed := find_desired_seed(self._state(), mount.seed)):
-            self._merged[volume.id] = volume.epoch, await self._seeds.merge(task, volume, seed, give_to_user)
+            self._last_merges[volume.id] = volume.epoch, await self._seeds.merge(task, volume, seed, give_to_user)
         else:
             await give_to_user(await self._store.mount_path(volume.ref))
 
-    async def _exists(self, volume: Volume) -> bool:
+    async def _host_path_exists(self, volume: Volume) -> bool:
+        """Return whether a volume's host path exists.
+
+        Raises `VolumeUnavailable` if its file system does not respond.
+        """
         path_state = await self.host_paths.probe(volume.path)
         if path_state is PathState.UNKNOWN:
             raise VolumeUnavailable(f"{volume.path} does not respond on {self._node_name}: check its file system")
         return path_state is not PathState.MISSING
 
-    def _unusable(self, volume: Volume, cause: str) -> VolumeUnavailable:
+    def _unusable_error(self, volume: Volume, cause: str) -> VolumeUnavailable:
         place = f"volume {volume.name} is not usable on {self._node_name}"
         return VolumeUnavailable(f"{place}: {cause}; see 'swarmlet volume inspect {volume.name}'")
 
 
 async def _keep_owner(_directory: Path) -> None:
-    pass
+    """Leave a directory's owner as it is. This is the callback for a merge into an existing volume."""
 
 
 def _mounts_of(volume: Volume, template: TaskTemplate, volumes: Mapping[str, Volume]) -> list[Mount]:

@@ -33,7 +33,7 @@ class ProvisioningRequest(FrozenModel):
     created: tuple[VolumeId, ...] = ()
     """The unprovisioned volumes whose copy or host path now exists on the node."""
     delivered: tuple[str, Delivery] | None = None
-    """Instead of the above: the target of a volume whose seed the node has merged, and the result."""
+    """Set instead of the other fields: the mount target of a volume that got deployed files, and the merge's result."""
 
 
 # A member reports only on its own tasks.
@@ -69,13 +69,15 @@ class ProvisioningRpc:
 
 
 def _build_step(state: ClusterState, caller: NodeId, request: ProvisioningRequest, now: float) -> Transaction | None:
+    """Return the transaction that records a node's report, or None if there is nothing to record yet."""
     if request.delivered:
         return build_delivery(state, caller, request.task, *request.delivered)
     step = build_provisioning(state, caller, request.task, now, request.image_volumes)
     task = state.tasks[request.task].value
-    pending = set()
+    unprovisioned_ids = set()
     for ref in task.volumes.values():
         if not state.volumes[ref.name].value.is_provisioned:
-            pending.add(ref.id)
-    is_due = unregistered_targets(state, task, request.image_volumes) or pending <= set(request.created)
+            unprovisioned_ids.add(ref.id)
+    # Commit if the image's volumes must be registered, or if the node has created all unprovisioned volumes.
+    is_due = unregistered_targets(state, task, request.image_volumes) or unprovisioned_ids <= set(request.created)
     return step if step.operations and is_due else None

@@ -1,4 +1,4 @@
-"""Deliver the files of a project's relative directory into its volume, on the node that has the volume."""
+"""Merge a seed, which is the deployed content of a project's relative directory, into its volume on this node."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -45,6 +45,7 @@ class SeedMerger:
         """
         keys = await self._value_keys(task.id)
         state = self._state()
+        # Decrypt the index of every deployed version that is still available.
         versions = list_bundle_versions(state, seed.secret.partition("/")[2])
         indexes = {}
         for id_, value in versions.items():
@@ -58,17 +59,20 @@ class SeedMerger:
         planner = MergePlanner()
         last_delivery = volume.delivery
         directory = await self._store.mount_path(volume.ref)
+        # A new or empty volume gets all files. Any other gets a three-way merge, which needs the earlier versions.
         if last_delivery is None and (not volume.is_provisioned or await asyncio.to_thread(_is_empty, directory)):
             if listing.owner is None and not volume.is_provisioned:
                 await give_to_user(directory)
             steps = planner.plan_first(listing, is_unused=not volume.is_provisioned)
         else:
             for id_, index in indexes.items():
-                # One invalid version must not block the later ones. None of its files has been delivered.
+                # Skip an invalid version, which must not block the later ones. None of its files was ever delivered.
                 with suppress(InvalidBundle):
-                    sent = listing if id_ == seed.id else await self._reader.read_listing(index)
+                    version_listing = listing if id_ == seed.id else await self._reader.read_listing(index)
                     await asyncio.to_thread(
-                        planner.add_sent, sent, is_last=last_delivery is not None and id_ == last_delivery.value
+                        planner.add_sent,
+                        version_listing,
+                        is_last=last_delivery is not None and id_ == last_delivery.value,
                     )
             is_rollback = last_delivery is not None and seed.version < versions.get(last_delivery.value, seed).version
             conflicts = last_delivery.conflicts if last_delivery else ()

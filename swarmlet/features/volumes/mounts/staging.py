@@ -1,4 +1,7 @@
-"""Give the engine host paths that a task cannot replace by links. `storage.helper.staging` explains how."""
+"""Bind-mount host paths at names that no task can replace with symbolic links, for the container engine to use.
+
+`storage.helper.staging` explains this staging.
+"""
 
 import asyncio
 import errno
@@ -34,7 +37,7 @@ class HostPathStager:
     """Stages the confined host paths of containers on this node."""
 
     def __init__(self, state: Callable[[], ClusterState], store: VolumeStore, *, has_containers: bool) -> None:
-        """Without containers there are no mounts, so nothing is staged."""
+        """Create the stager. If the runtime has no containers, there are no mounts, so nothing is staged."""
         self._state = state
         self._store = store
         self._has_containers = has_containers
@@ -71,6 +74,7 @@ class HostPathStager:
             yield staged_paths
 
     async def _start_holder(self, jobs: AsyncExitStack, owner: TaskId, requests: Mapping[str, PathRequest]) -> None:
+        """Start the helper job that keeps the paths mounted until `jobs` is closed, and wait until they are mounted."""
         paths = ", ".join(request.path for request in requests.values())
         try:
             async with asyncio.timeout(STAGING_TIMEOUT_S):
@@ -89,6 +93,7 @@ class HostPathStager:
 
 
 async def _read_reply(job: Job) -> PathFailure | None:
+    """Read the job's JSON line, and return the failure that it reports; None if all paths were staged."""
     line = b""
     while not line.endswith(b"\n"):
         chunk = await job.read()

@@ -1,4 +1,4 @@
-"""The reasons not to rely on backups, in the words that `status`, alerts and `volume backup ls` share."""
+"""The problems of backups, in the words that `status`, alerts and `volume backup ls` share."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -66,10 +66,11 @@ def describe_problems(state: ClusterState, now: float) -> list[str]:
 
 
 def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume) -> Iterator[str]:
-    holder = record.backups[-1].node if record.backups else NO_NODE
+    """Yield a phrase for each problem with the backups of one volume."""
+    newest_backup_node = record.backups[-1].node if record.backups else NO_NODE
     newest = record.newest_of(volume.id)
     own_backups = [backup for backup in record.backups if record.owner_of(backup) == volume.id]
-    if holder and holder not in state.nodes:
+    if newest_backup_node and newest_backup_node not in state.nodes:
         yield "its newest backup is gone: its node was removed"
     if record.missing:
         yield f"the repository no longer has its backup {format_name_list(record.missing)}"
@@ -91,6 +92,7 @@ def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume)
 
 
 def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
+    """Yield a problem for each volume whose scheduled backup is more than `OVERDUE_AFTER_S` late."""
     for volume, policy in scheduled_volumes(state):
         record = record_of(state, volume)
         newest = record and record.newest_of(volume.id)
@@ -100,10 +102,13 @@ def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
         due_at = next_scheduled(policy, max(since, restored_at))
         if now > due_at + OVERDUE_AFTER_S:
             message = f"volume {volume.name} has had no backup since {format_time(since)}"
-            yield BackupProblem(volume.name, volume.stack, message, f"swarmlet volume backup run {volume.name}", True)
+            yield BackupProblem(
+                volume.name, volume.stack, message, f"swarmlet volume backup run {volume.name}", is_overdue=True
+            )
 
 
 def _check_repository(repository: BackupRepository, now: float) -> Iterator[BackupProblem]:
+    """Yield a problem if a repository takes no backups, or if its copy of the cluster state is failing or outdated."""
     name = repository.name
     listing = "swarmlet volume backup repository ls"
     if repository.is_read_only:
@@ -112,7 +117,8 @@ def _check_repository(repository: BackupRepository, now: float) -> Iterator[Back
     elif repository.state_error:
         message = f"the cluster state could not be saved in backup repository {name}: {repository.state_error}"
         yield BackupProblem(name, "", message, listing)
+    # A time of 0 means that the saved state is up to date.
     elif 0 < repository.state_outdated_at < now - STATE_OVERDUE_AFTER_S:
         since = format_time(repository.state_outdated_at)
         message = f"the cluster state in backup repository {name} has been out of date since {since}"
-        yield BackupProblem(name, "", message, listing, True)
+        yield BackupProblem(name, "", message, listing, is_overdue=True)

@@ -23,6 +23,7 @@ from swarmlet.model.volumes import VOLUMES, Volume, VolumeOperation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 IDLE = {"run": None, "request": None, "restore_operation": "", "restore_error": "", "is_pruning": False}
+"""The field values of a backup record that has no backup, restore or pruning in progress."""
 
 
 def records_of(state: ClusterState) -> Mapping[str, Versioned[VolumeBackups]]:
@@ -36,12 +37,12 @@ def repositories_of(state: ClusterState) -> Mapping[str, Versioned[BackupReposit
 
 
 def tests_of(state: ClusterState) -> Mapping[str, Versioned[RestoreTestRun]]:
-    """Return the test restores by the name of their copy."""
+    """Return the test restores, by the name of the temporary stack into which each one restores."""
     return state.tables[RESTORE_TESTS].objects
 
 
 def find_set(state: ClusterState, stack: StackName, set_id: str) -> dict[str, Backup]:
-    """Return the backups of a set, by the name of their record."""
+    """Return the backups that were taken together as one set, by the name of their volume's record."""
     backups = {}
     for _, stored in sorted(records_of(state).items()):
         record = stored.value
@@ -51,7 +52,7 @@ def find_set(state: ClusterState, stack: StackName, set_id: str) -> dict[str, Ba
 
 
 def find_left_out(state: ClusterState, backup: Backup, members: Iterable[Volume]) -> Iterator[Volume]:
-    """Yield the volumes of a group that have no part in a backup's set, or have lost it."""
+    """Yield the volumes of a group that have no backup from the same set (instant) as the given backup."""
     for member in members:
         record = record_of(state, member)
         backups = record.backups_of(member.id) if record else ()
@@ -103,7 +104,10 @@ def find_backups_in_use(state: ClusterState, record: VolumeBackups) -> set[str]:
 
 
 def record_of(state: ClusterState, volume: Volume) -> VolumeBackups | None:
-    """Return the record that a volume's stack has for its name, even if archived. Never that of another stack."""
+    """Return the backup record of a volume's name in its own stack, and never one of another stack.
+
+    The record is found even if it was archived because another stack has used the name since.
+    """
     stored = records_of(state).get(volume.name)
     if stored and stored.value.stack == volume.stack:
         return stored.value
@@ -116,13 +120,13 @@ def build_record_write(state: ClusterState, record: VolumeBackups, reason: str =
     records = records_of(state)
     name = record.volume_name
     former = records.get(name)
-    step = build_write(record.model_copy(update={"name": name}), former, reason)
+    transaction = build_write(record.model_copy(update={"name": name}), former, reason)
     if own_archive := records.get(_archive_name(name, record.stack)):
-        step = step.merge(own_archive.build_delete())
+        transaction = transaction.merge(own_archive.build_delete())
     if former and former.value.stack != record.stack and former.value.backups:
         fields = {**IDLE, "pending_restore": "", "name": _archive_name(name, former.value.stack)}
-        step = step.merge(build_write(former.value.model_copy(update=fields), None))
-    return step
+        transaction = transaction.merge(build_write(former.value.model_copy(update=fields), None))
+    return transaction
 
 
 def _archive_name(volume: str, stack: StackName) -> str:
@@ -130,16 +134,16 @@ def _archive_name(volume: str, stack: StackName) -> str:
 
 
 def build_restore_release(state: ClusterState, stack: StackName) -> Transaction:
-    """Give up the failed restores that keep a stack's services stopped. Restores in progress still hold them."""
-    step = Transaction((), ())
+    """Let a stack's services start again although restores have failed. Restores in progress still block them."""
+    transaction = Transaction((), ())
     for volume in state.tables[VOLUMES].by["stack"].get(stack, {}).values():
         if not volume.value.is_awaiting_restore:
             continue
         record = record_of(state, volume.value)
         is_in_progress = record and (record.pending_restore or record.restore_operation)
         if not is_in_progress:
-            step = step.merge(volume.build_update(is_awaiting_restore=False))
-    return step
+            transaction = transaction.merge(volume.build_update(is_awaiting_restore=False))
+    return transaction
 
 
 def next_scheduled(policy: BackupPolicy, after: float) -> float:
@@ -160,7 +164,10 @@ def scheduled_volumes(state: ClusterState) -> list[tuple[Volume, BackupPolicy]]:
 
 
 def find_state_nodes(inputs: ReconcileInput, repository: BackupRepository) -> list[NodeId]:
-    """Return where a repository keeps the cluster state: beside its backups on each available node, or on no node."""
+    """Return the available nodes on which a repository keeps backups, and therefore also the cluster state.
+
+    A repository on S3 or SFTP is on no node, which gives `[NO_NODE]`.
+    """
     if not repository.is_on_nodes:
         return [NO_NODE]
     holders = set[NodeId]()

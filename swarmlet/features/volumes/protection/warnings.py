@@ -26,14 +26,15 @@ def find_protection_warnings(
     for name, spec in services.items():
         id_ = service_id(stack, name)
         replica = next((replica for replica in usage.claims if replica.service == id_), Replica(id_, 1))
-        group = _Group(after, usage, usage.group_of(replicas=[replica]))
+        group = _GroupProtection(after, usage, usage.group_of(replicas=[replica]))
         warnings += (*group.check_failover(), *group.check_backups(), *group.check_earlier_backups())
 
-        kind = identify_server(spec.template) if spec.job is None and spec.pin_to_data else None
-        is_decided = any(options.backup or options.is_left_out_of_backups for options in group.options.values())
-        if kind and id_ not in before.services and not is_decided:
+        # Warn about a new database unless one of its volumes says whether it needs backups.
+        database_kind = identify_server(spec.template) if spec.job is None and spec.pin_to_data else None
+        has_backup_setting = any(options.backup or options.is_left_out_of_backups for options in group.options.values())
+        if database_kind and id_ not in before.services and not has_backup_setting:
             unprotected.append(id_)
-        if kind is DatabaseKind.REDIS and group.replicated and not _has_append_only_file(spec):
+        if database_kind is DatabaseKind.REDIS and group.replicated and not _has_append_only_file(spec):
             warnings.append(
                 f"{id_} is replicated, but without '--appendonly yes' it writes to disk only now and then: a failover "
                 "may lose an hour of its writes"
@@ -58,7 +59,7 @@ def _has_append_only_file(spec: ServiceSpec) -> bool:
     return ("appendonly", "yes") in pairwise(arguments)
 
 
-class _Group:
+class _GroupProtection:
     """The data that a placement group writes, which need not exist yet, and its declared protection."""
 
     def __init__(self, inputs: ReconcileInput, usage: VolumeUsage, group: PlacementGroup) -> None:
@@ -79,15 +80,16 @@ class _Group:
         self.replicated = [name for name, options in self.options.items() if options.replicas > 1]
 
     def check_failover(self) -> Iterator[str]:
-        local = []
+        """Yield warnings about replicated volumes that could not fail over or get no replica."""
+        single_copy = []
         for claim in self._claims.values():
             if not (claim.is_anonymous or claim.mount.is_shared or claim.name in self.replicated):
-                local.append(claim.host_path or claim.name)
+                single_copy.append(claim.host_path or claim.name)
 
-        if self.replicated and local:
+        if self.replicated and single_copy:
             yield (
                 f"the volume {format_name_list(self.replicated)} CANNOT FAIL OVER, because its services also write to "
-                f"{format_name_list(local)}: make that a named volume with 'replicas: 2', or mount it ':ro'"
+                f"{format_name_list(single_copy)}: make that a named volume with 'replicas: 2', or mount it ':ro'"
             )
         if self.replicated and len(find_storage_nodes(self._inputs, self._group, NO_NODE)) < 2:
             yield (
@@ -96,12 +98,13 @@ class _Group:
             )
 
     def check_backups(self) -> Iterator[str]:
+        """Yield warnings about data that the group's backups omit, and about problems with their repositories."""
         policies = {name: options.backup for name, options in self.options.items() if options.backup}
         claims = self._claims.values()
-        targets = [claim.mount.target for claim in claims if claim.mount.volume_class is not VolumeClass.LOCAL]
-        if policies and targets:
+        omitted = [claim.mount.target for claim in claims if claim.mount.volume_class is not VolumeClass.LOCAL]
+        if policies and omitted:
             yield (
-                f"the backups of {format_name_list(list(policies))} do NOT include {format_name_list(targets)}, which "
+                f"the backups of {format_name_list(list(policies))} do NOT include {format_name_list(omitted)}, which "
                 "its services also write to: host paths and network shares are never backed up"
             )
         for name, policy in policies.items():
@@ -109,6 +112,7 @@ class _Group:
                 yield f"the volume {name} {problem}"
 
     def check_earlier_backups(self) -> Iterator[str]:
+        """Yield a warning for each new volume that has the name of a removed volume with backups."""
         state = self._inputs.state
         for name in self.options:
             if name in state.volumes or name not in records_of(state):
@@ -121,6 +125,7 @@ class _Group:
                 )
 
     def _check_repository(self, volume: str, name: str) -> str:
+        """Return the end of a warning about a volume's backup repository, or "" if the repository is fine."""
         state = self._inputs.state
         stored = repositories_of(self._inputs.state).get(name)
         url = stored.value.url if stored else NODES_URL
@@ -132,6 +137,7 @@ class _Group:
                 f"gets NO BACKUPS while {name} is read-only: see 'swarmlet volume backup repository take-over --help'"
             )
 
+        # Backups on nodes need an allowed node other than the one that has, or will get, the volume itself.
         allowed = find_storage_nodes(self._inputs, self._group, NO_NODE)
         takes_allowed_node = volume not in state.volumes or state.volumes[volume].value.node in allowed
         other_node_count = len(allowed) - int(takes_allowed_node)

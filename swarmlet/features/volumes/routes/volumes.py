@@ -54,7 +54,7 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 OPERATORS_KINDS = (OperationKind.MOVE, OperationKind.FAILOVER)
 """The operations that choose where data lives. They need the `operate` permission, and the others `deploy`."""
 REPORT_DELAY_S = 5.0
-"""How long after the leader this node may receive a node's report."""
+"""How much later than the leader this node may receive another node's report."""
 CREATABLE_NAME = re.compile(r"(?:(?P<stack>[^.~]+)\.[^~]+~[^~]*-[0-9a-f]{6}|[^~]*)(~[0-9]+)?")
 """Matches the name of an anonymous or a named volume. Host paths and per-node copies come only from a deploy."""
 
@@ -162,6 +162,7 @@ async def remove_snapshot(call: Call) -> WriteReply:
     if call.is_dry_run:
         call.end_dry_run(f"delete the snapshot {name} of volume {', '.join(names)}")
 
+    # The named volume comes last, so that the request can be repeated if it fails halfway.
     snapshots = [(inputs.state.volumes[member].value.ref, names[member]) for member in reversed(names)]
     for ref, snapshot in snapshots:
         await agent.get(VolumeCalls).delete_snapshot(node, ref, snapshot)
@@ -201,6 +202,7 @@ async def cancel_operation(call: Call) -> WriteReply:
 async def start_operation(call: Call, build: Callable[[ReconcileInput], NewOperation]) -> VolumeOperationView:
     """Commit the operation that `build` derives from the cluster, and respond with it or with its plan."""
     agent = call.agent
+    # A conflict makes `commit` build the transaction again, so this holds the operation of the last attempt.
     started = list[VolumeOperation]()
 
     def build_transaction(state: ClusterState) -> Transaction:
@@ -253,7 +255,10 @@ def operation_from_path(call: Call, state: ClusterState) -> VolumeOperation:
 
 
 async def locate_snapshot(call: Call, name: str) -> tuple[Volume, NodeId]:
-    """Return the path's volume and the node with its snapshot, waiting for the report of one that was just taken."""
+    """Return the path's volume and the node that has its snapshot.
+
+    If an operation has just taken the snapshot, wait until the node's reports on the whole group have arrived.
+    """
     agent = call.agent
     await call.catch_up()
     volume = volume_from_path(call, agent.consensus.replica.state)
@@ -272,7 +277,7 @@ async def locate_snapshot(call: Call, name: str) -> tuple[Volume, NodeId]:
 
 
 def _count_just_taken(agent: AgentContext, volume: Volume, name: str) -> int:
-    """Return how many volumes a recent operation has given that snapshot, or 0 if there was none."""
+    """Return for how many volumes a recent operation took the named snapshot, or 0 if there is no such operation."""
     set_size = 0
     for stored in agent.consensus.replica.state.volume_operations.values():
         operation = stored.value
@@ -282,6 +287,7 @@ def _count_just_taken(agent: AgentContext, volume: Volume, name: str) -> int:
 
 
 def _authorize_operation(principal: Principal, state: ClusterState, operation: VolumeOperation) -> None:
+    """Raise unless the principal has the operation's permission in the stacks of all its volumes."""
     permission = Permission.OPERATE if operation.kind in OPERATORS_KINDS else Permission.DEPLOY
     check_permission(principal, permission, operation.stack)
     for ref in operation.volumes:

@@ -1,4 +1,4 @@
-"""Tar streams into and out of a tree."""
+"""Tar streams into and out of a tree, which is one version of a volume's files on disk."""
 
 import asyncio
 from collections.abc import AsyncIterable
@@ -16,11 +16,13 @@ async def extract(helper: HelperClient, tree: str, chunks: AsyncIterable[bytes],
     source = aiter(chunks)
     try:
         async with asyncio.timeout(stall_timeout_s) as deadline:
+            # Read enough of the stream to tell a gzipped archive from a plain one.
             head = b""
             while len(head) < len(GZIP_MAGIC) and (chunk := await anext(source, None)) is not None:
                 head += chunk
 
             is_gzip = head.startswith(GZIP_MAGIC)
+            # Feed the stream to tar, and remember its last bytes for the completeness check below.
             tail = b""
             chunk = head
             async with helper.start("tar-extract", tree=tree, is_gzip=is_gzip) as job:
@@ -38,7 +40,8 @@ async def extract(helper: HelperClient, tree: str, chunks: AsyncIterable[bytes],
         raise TransferFailed(f"the archive made no progress for {stall_timeout_s:g} s") from None
 
     # tar accepts an archive that was cut between two files. gzip has its own check.
-    if chunk is None and not is_gzip and tail != END_OF_ARCHIVE:
+    has_tar_read_everything = chunk is None
+    if has_tar_read_everything and not is_gzip and tail != END_OF_ARCHIVE:
         raise TransferFailed("the archive is incomplete: it lacks the end-of-archive marker")
     await helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=tree)
 

@@ -17,12 +17,12 @@ class Incoming:
     operation: str
     epoch: int
     is_complete: bool
-    """It is verified and synced, and can be activated."""
+    """The copy is verified and synced to disk, so it can be activated as the primary."""
 
 
 @dataclass(frozen=True)
 class SyncSnapshot:
-    """A complete snapshot for replication. Those that a group's volumes took at one instant have the same name."""
+    """A complete snapshot for replication. Snapshots that a placement group took together share one name."""
 
     name: str
     epoch: int
@@ -32,16 +32,16 @@ class SyncSnapshot:
 
 @dataclass(frozen=True)
 class Copy:
-    """What this node holds of a volume."""
+    """The data, snapshots and role that this node's disk has for one volume."""
 
     id: VolumeId
     name: str
     role: CopyRole
-    """INCOMING only if there is nothing else. MISSING if the marker or the files are unusable; see `error`."""
+    """INCOMING only if the node has no other copy. MISSING if the marker or the files are unusable; see `error`."""
     epoch: int = 0
     volume_class: VolumeClass = VolumeClass.LOCAL
     has_data: bool = False
-    """It has live or sealed data, not only snapshots or a replica."""
+    """The copy has files that are or were mounted, and not only snapshots or a replica."""
     sync_snapshots: tuple[SyncSnapshot, ...] = ()
     """Oldest first."""
     snapshots: tuple[SnapshotInfo, ...] = ()
@@ -52,7 +52,10 @@ class Copy:
 
 
 def find_common_snapshot(copy: Copy | None, group: Iterable[Copy | None]) -> SyncSnapshot | None:
-    """Return a copy's newest sync snapshot that all replicas of its group have too. Only that may be promoted."""
+    """Return a copy's newest sync snapshot that all replicas of its placement group have too.
+
+    A failover may promote only that snapshot, so that all volumes of the group are from the same instant.
+    """
     replicas = [member for member in group if member and member.role is CopyRole.REPLICA]
     own_snapshots = copy.sync_snapshots if copy else ()
     common_names = {snapshot.name for snapshot in own_snapshots}

@@ -1,4 +1,4 @@
-"""The volumes directory: markers, the trees that they list, and the btrfs pool.
+"""The volumes directory: each volume's state file (marker), its versions of files (trees), and the btrfs pool.
 
     ID/marker.json              the state of the copy
     ID/TREE/data/               a tree of a local volume
@@ -60,7 +60,9 @@ class Disk:
         self._marker_lock = threading.Lock()  # a thread outlives a cancelled caller, so an asyncio lock would not do
         self._pool_lock = asyncio.Lock()
         self._pool_device: int | None = None
-        self._users: Counter[str] = Counter()
+        """The device number of the mounted pool. Another number at that path means that it must be mounted again."""
+        self._use_counts: Counter[str] = Counter()
+        """The number of jobs that use each tree, by the tree's directory name. A tree in use is not deleted."""
 
     def path_of(self, volume: VolumeId, tree: Tree) -> Path:
         """Return the directory with a tree's files."""
@@ -133,17 +135,17 @@ class Disk:
     def using(self, *trees: Tree | None) -> Iterator[None]:
         """Postpone the deletion of trees while a job reads or writes them."""
         directories = Counter(tree.directory for tree in trees if tree)
-        self._users += directories
+        self._use_counts += directories
         try:
             yield
         finally:
-            self._users -= directories
+            self._use_counts -= directories
 
     async def empty_trash(self, volume: VolumeId) -> None:
         """Delete discarded trees and the remains of interrupted replication. Remove the marker with the last tree."""
         for tree in (await self.read(volume)).trees:
             is_abandoned = tree.kind is TreeKind.SYNC and not tree.is_complete
-            if (tree.kind is TreeKind.TRASH or is_abandoned) and not self._users[tree.directory]:
+            if (tree.kind is TreeKind.TRASH or is_abandoned) and not self._use_counts[tree.directory]:
                 with self.using(tree):
                     await self._delete_tree(volume, tree, is_abandoned)
 
@@ -177,7 +179,12 @@ class Disk:
             raise StorageError(f"cannot use the volumes directory {self.directory}: {error}") from error
 
     async def _delete_tree(self, volume: VolumeId, tree: Tree, is_abandoned: bool) -> None:
-        if is_abandoned:  # it may have been completed since the marker was read
+        """Delete a tree's files, and then remove the tree from the marker.
+
+        `is_abandoned` means that the tree is an incomplete sync snapshot, which must become trash first.
+        """
+        # The snapshot may have been completed since the marker was read. It then does not become trash, and stays.
+        if is_abandoned:
             marker = await self.update(volume, lambda marker: marker.without(tree) if tree in marker.trees else marker)
             if not any(other.directory == tree.directory for other in marker.trees if other.kind is TreeKind.TRASH):
                 return
@@ -192,7 +199,7 @@ class Disk:
         pool = self.directory / POOL_NAME
         return pool.stat().st_dev if strict_paths.exists(pool) else None
 
-    def _home(self, volume: VolumeId) -> Path:
+    def _volume_directory(self, volume: VolumeId) -> Path:
         if not re.fullmatch(NAME_PATTERN, volume):
             raise StorageError(f"{volume!r} is not a volume id")
         return self.directory / volume
@@ -202,7 +209,8 @@ class Disk:
             return self._read(volume)
 
     def _read(self, volume: VolumeId) -> Marker:
-        path = self._home(volume) / MARKER_NAME
+        """Parse a volume's marker file. Raises `CopyMissing` if it is invalid, or absent although trees exist."""
+        path = self._volume_directory(volume) / MARKER_NAME
         try:
             if (marker := Marker.model_validate_json(path.read_bytes(), extra="ignore")).id == volume:
                 return marker
@@ -214,6 +222,7 @@ class Disk:
         raise CopyMissing(f"{path} is missing or damaged: move its directory away, then import or restore the volume")
 
     def _update(self, volume: VolumeId, change: Callable[[Marker], Marker]) -> Marker:
+        """Read, change and write a marker as one step, and return the new marker. Blocks."""
         with self._marker_lock:
             before = self._read(volume)
             marker = change(before)
@@ -222,47 +231,52 @@ class Disk:
             return marker
 
     def _replace_damaged_marker(self, volume: VolumeId) -> None:
-        homes = {False: self._home(volume), True: self.directory / POOL_NAME / volume}
+        """Write a new marker that lists every tree directory of the volume as trash."""
+        directory_by_is_btrfs = {False: self._volume_directory(volume), True: self.directory / POOL_NAME / volume}
         with self._marker_lock:
             trees = []
-            for is_btrfs, home in homes.items():
-                for name in _list_names(home, TREE_PATTERN):
+            for is_btrfs, directory in directory_by_is_btrfs.items():
+                for name in _list_names(directory, TREE_PATTERN):
                     trees.append(Tree(directory=name, kind=TreeKind.TRASH, is_btrfs=is_btrfs))
             self._write(Marker(id=volume, trees=tuple(trees)))
 
     def _write(self, marker: Marker) -> None:
-        home = self._home(marker.id)
-        reserve = self.directory / RESERVE_NAME
+        """Store a marker durably. A marker without trees is deleted instead, together with its directory."""
+        volume_directory = self._volume_directory(marker.id)
+        reserve_file = self.directory / RESERVE_NAME
         if not marker.trees:
             for name in ("data", f"{MARKER_NAME}.new", MARKER_NAME):
-                (home / name).unlink(missing_ok=True)
+                (volume_directory / name).unlink(missing_ok=True)
             with suppress(OSError):  # somebody else's files are left alone
-                home.rmdir()
+                volume_directory.rmdir()
             sync_directory(self.directory)
             return
 
-        if not strict_paths.exists(home):
+        if not strict_paths.exists(volume_directory):
             self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.directory.chmod(0o700)
-            home.mkdir(mode=0o700)
+            volume_directory.mkdir(mode=0o700)
             sync_directory(self.directory)
             sync_directory(self.directory.parent)
 
+        # On a full disk, delete the reserve file to make room for the marker.
         try:
-            _write_marker(home, marker)
+            _write_marker(volume_directory, marker)
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            reserve.unlink(missing_ok=True)
-            _write_marker(home, marker)
+            reserve_file.unlink(missing_ok=True)
+            _write_marker(volume_directory, marker)
 
+        # The link and a new reserve file are optional, so a failure to write them does not fail the update.
         with suppress(OSError):
             self._link_data(marker)
-            if not strict_paths.exists(reserve) and _free_bytes(self.directory) > 4 * RESERVE_BYTES:
-                reserve.write_bytes(os.urandom(RESERVE_BYTES))
+            if not strict_paths.exists(reserve_file) and _free_bytes(self.directory) > 4 * RESERVE_BYTES:
+                reserve_file.write_bytes(os.urandom(RESERVE_BYTES))
 
     def _link_data(self, marker: Marker) -> None:
-        link = self._home(marker.id) / "data"
+        """Point the symbolic link `ID/data` at the live data, or remove the link if there is no live data."""
+        link = self._volume_directory(marker.id) / "data"
         data = marker.find(TreeKind.DATA)
         target = data and Path(os.path.relpath(self.path_of(marker.id, data), link.parent))
         if target != (link.readlink() if strict_paths.is_symlink(link) else None):
@@ -280,12 +294,13 @@ def _free_bytes(path: Path) -> int:
     return status.f_bavail * status.f_frsize
 
 
-def _write_marker(home: Path, marker: Marker) -> None:
-    with open_atomic_replacement(home / MARKER_NAME, home / f"{MARKER_NAME}.new") as file:
+def _write_marker(volume_directory: Path, marker: Marker) -> None:
+    with open_atomic_replacement(volume_directory / MARKER_NAME, volume_directory / f"{MARKER_NAME}.new") as file:
         file.write(marker.model_dump_json(indent=1).encode())
 
 
 def _list_names(directory: Path, pattern: str) -> list[str]:
+    """Return the sorted names of the subdirectories that match a pattern. A missing directory has none."""
     try:
         names = []
         for path in directory.iterdir():
@@ -297,6 +312,7 @@ def _list_names(directory: Path, pattern: str) -> list[str]:
 
 
 def _create_directory(path: Path) -> None:
+    """Create a tree's `data` directory with its final mode atomically, and sync it and its parents."""
     if not strict_paths.exists(path):
         path.parent.mkdir(mode=0o700, exist_ok=True)
         staging = path.with_name("data.new")

@@ -12,7 +12,7 @@ from swarmlet.features.volumes.storage.helper import FROZEN_NAME
 from swarmlet.features.volumes.storage.jobs import STOP_TIMEOUT_S, HelperClient, Job
 
 EXTENSION_S = 5.0
-"""If the agent hangs, its containers are thawed after this time."""
+"""How far each renewal moves the deadline of a freeze. If the agent hangs, containers thaw after this time."""
 EXTEND_EVERY_S = 0.5
 
 Work = Callable[[], Awaitable[object]]
@@ -23,7 +23,7 @@ Freeze = Callable[[Work, float], Awaitable[None]]
 
 
 async def run_unfrozen(work: Work, _limit_s: float) -> None:
-    """Run work as a `Freeze` for data that needs none."""
+    """Run work without freezing anything. This is the `Freeze` for data to which no container writes."""
     await work()
 
 
@@ -37,7 +37,7 @@ class Freezer:
     async def run_frozen(self, cgroups: Sequence[str], work: Work, latest_end: Callable[[], float]) -> None:
         """Run work while cgroups are frozen. Raises `StorageError` if they were thawed before it had finished.
 
-        `latest_end` returns the monotonic time at which they must be thawed. It may move later.
+        `latest_end` returns the monotonic time by which the cgroups must be thawed. That time may move later.
         """
 
         def find_deadline() -> float:
@@ -52,6 +52,7 @@ class Freezer:
         try:
             async with self._helper.start("freeze", cgroups=list(cgroups), deadline=find_deadline()) as job:
                 try:
+                    # The helper prints one line as soon as all cgroups are frozen, and thaws them when its input ends.
                     is_frozen = bool(await asyncio.wait_for(job.read(), STOP_TIMEOUT_S))
                     if is_frozen:
                         await run_with_background(_call(work), extend(job))
@@ -71,4 +72,5 @@ class Freezer:
 
 
 async def _call(work: Work) -> None:
+    """Wrap work in a coroutine, which `run_with_background` requires."""
     await work()

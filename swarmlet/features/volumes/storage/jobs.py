@@ -43,7 +43,7 @@ class Job:
         return await self._loop.sock_recv(self._stdout, CHUNK_BYTES)
 
     async def write(self, chunk: bytes | memoryview) -> bool:
-        """Write to the job's input, and return whether it still reads. If not, `wait` gives the reason."""
+        """Write to the job's input, and return whether the job still reads it. If not, `wait` raises the reason."""
         try:
             await self._loop.sock_sendall(self._stdin, chunk)
         except ConnectionError:
@@ -83,8 +83,10 @@ class HelperClient:
     def __init__(self, directory: Path, launcher: Sequence[str] = ()) -> None:
         self._directory = directory
         self._launcher = launcher
+        """A command that is put before the helper's own, such as `podman unshare`."""
         self._child: ChildProcess | None = None
         self._lifeline = ExitStack()
+        """Holds this end of a socket pair to a child helper, which exits when the socket is closed."""
         self._connecting = asyncio.Lock()
         self._is_closed = False
 
@@ -94,12 +96,12 @@ class HelperClient:
         with ExitStack() as sockets:
             try:
                 control = sockets.enter_context(await self._connect())
-                stdin, their_stdin = map(sockets.enter_context, socket.socketpair())
-                stdout, their_stdout = map(sockets.enter_context, socket.socketpair())
+                stdin, job_stdin = map(sockets.enter_context, socket.socketpair())
+                stdout, job_stdout = map(sockets.enter_context, socket.socketpair())
                 request = json.dumps({"operation": operation, "arguments": arguments}).encode()
-                with their_stdin, their_stdout:
-                    their_stdout.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHUNK_BYTES)
-                    socket.send_fds(control, [request], [their_stdin.fileno(), their_stdout.fileno()])
+                with job_stdin, job_stdout:
+                    job_stdout.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHUNK_BYTES)
+                    socket.send_fds(control, [request], [job_stdin.fileno(), job_stdout.fileno()])
             except OSError as error:
                 raise StorageError(f"cannot reach the volume helper: {error}: see 'swarmlet doctor'") from error
             stdin.setblocking(False)
@@ -130,6 +132,7 @@ class HelperClient:
             await self._stop_child()
 
     async def _stop_child(self) -> None:
+        """Tell a child helper to exit by closing its socket, and wait for a limited time until it has."""
         self._lifeline.close()
         if child := self._child:
             self._child = None
@@ -137,6 +140,7 @@ class HelperClient:
                 await asyncio.wait_for(child.wait(), STOP_TIMEOUT_S)
 
     async def _connect(self) -> socket.socket:
+        """Return a new connection to the helper. If nothing listens, start the helper as a child first."""
         async with self._connecting:
             with ExitStack() as cleanup:
                 directory = os.open(self._directory, os.O_PATH)
@@ -148,19 +152,21 @@ class HelperClient:
                 except (FileNotFoundError, ConnectionRefusedError):
                     await self._start_child(address)
                     control.connect(address)
+                # The duplicate stays open when `cleanup` closes the original.
                 return control.dup()
 
     async def _start_child(self, address: str) -> None:
+        """Start the helper as a child process, which gets a new listening socket as its standard input."""
         if self._is_closed:
             raise StorageError("the agent is stopping")
         await self._stop_child()
         await asyncio.to_thread(Path(address).unlink, missing_ok=True)
-        lifeline, their_lifeline = socket.socketpair()
+        lifeline, child_lifeline = socket.socketpair()
         self._lifeline.enter_context(lifeline)
-        with _new_socket() as listener, their_lifeline:
+        with _new_socket() as listener, child_lifeline:
             listener.bind(address)
             listener.listen(socket.SOMAXCONN)
-            helper = (
+            helper_command = (
                 sys.executable,
                 "-P",
                 "-m",
@@ -168,11 +174,12 @@ class HelperClient:
                 str(self._directory),
                 "--child",
             )
-            # Not `start_child`: the helper must never be killed. It exits by itself when the lifeline closes.
+            # The shared `start_child` function is not used, because the helper must never be killed. It exits by itself
+            # when the lifeline socket closes.
             process = subprocess.Popen(  # noqa: ASYNC220
-                (*self._launcher, *helper),
+                (*self._launcher, *helper_command),
                 stdin=listener.fileno(),
-                stdout=their_lifeline.fileno(),
+                stdout=child_lifeline.fileno(),
                 start_new_session=True,
             )
             self._child = ChildProcess(process, streams={})

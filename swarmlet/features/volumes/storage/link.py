@@ -48,7 +48,8 @@ async def connect(bridge: Callable[[Channel], Awaitable[None]], work: Callable[[
 
     async def run_work() -> T:
         result = await work(_MemoryChannel(inbound, outbound))
-        with suppress(TimeoutError):  # leaving at once would cancel the other side before it has read everything
+        # Returning at once would cancel the bridge before the other side has read all messages.
+        with suppress(TimeoutError):
             await asyncio.wait_for(inbound.closed.wait(), CLOSE_TIMEOUT_S)
         return result
 
@@ -79,7 +80,7 @@ class Link:
             raise TransferFailed("the other node sent an invalid message") from None
 
     async def keep_alive(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run local work that has its own deadline, and keep the other side waiting for it."""
+        """Run local work that has its own deadline, and send heartbeats so that the other side does not time out."""
 
         async def send_heartbeats() -> None:
             while True:
@@ -89,10 +90,13 @@ class Link:
         return await run_with_background(work, send_heartbeats())
 
     async def pump(self, job: Job, on_bytes: Callable[[int], None], accepted: Sequence[int] = (0,)) -> None:
-        """Connect a job to the other side's job, until both have succeeded."""
+        """Relay data between a local helper job and the other side's job, until both have succeeded.
+
+        `on_bytes` gets the size of each relayed chunk. `accepted` has the exit statuses that count as success.
+        """
         loop = asyncio.get_running_loop()
 
-        def record(size_bytes: int) -> None:
+        def record_progress(size_bytes: int) -> None:
             if not deadline.expired():
                 deadline.reschedule(loop.time() + self.stall_timeout_s)
             on_bytes(size_bytes)
@@ -100,14 +104,17 @@ class Link:
         async def send_output() -> None:
             while chunk := await job.read():
                 await self._channel.send(DATA + chunk)
-                record(len(chunk))
+                record_progress(len(chunk))
             await job.wait(accepted)
             await self._channel.send(END)
 
         async def receive_input() -> None:
-            while (message := await self._receive(DATA, END))[0] == DATA:
-                if message[1] and await job.write(message[1]):
-                    record(len(message[1]))
+            while True:
+                kind, payload = await self._receive(DATA, END)
+                if kind == END:
+                    break
+                if payload and await job.write(payload):
+                    record_progress(len(payload))
             job.close_input()
 
         try:
@@ -118,6 +125,7 @@ class Link:
             raise failures.exceptions[0] from None
 
     async def _receive(self, *expected: bytes) -> tuple[bytes, memoryview]:
+        """Return the kind and payload of the next message. Raises `TransferFailed` unless its kind is expected."""
         try:
             message = await self._channel.receive()
         except (StopAsyncIteration, EOFError):
@@ -177,6 +185,8 @@ class _Queue:
 
 
 class _MemoryChannel:
+    """One end of a `Channel` between two coroutines of this process."""
+
     def __init__(self, inbound: _Queue, outbound: _Queue) -> None:
         self._inbound = inbound
         self._outbound = outbound

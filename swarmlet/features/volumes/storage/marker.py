@@ -1,4 +1,4 @@
-"""The marker: the file that records what a node holds of one volume.
+"""The marker: the state file that lists a node's versions (trees) of one volume, with the copy's role and epoch.
 
 A copy consists of trees, which are directories or btrfs subvolumes. Trees are never renamed. The marker gives each its
 purpose, so every change of state is one atomic file replacement.
@@ -21,7 +21,7 @@ from swarmlet.model.ids import VolumeId
 from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, CopyRole, VolumeRef
 
 SYNC_SNAPSHOTS_KEPT = 2
-"""The second one is the common parent if a transfer completed but its acknowledgement was lost."""
+"""The older of the two is the base of the next transfer if the acknowledgement of the newer one was lost."""
 
 
 class TreeKind(StrEnum):
@@ -55,7 +55,7 @@ class Tree(FrozenModel):
     pause_s: float = 0.0
     """For how long the writers were frozen for a snapshot."""
     is_from_replica: bool = False
-    """It was cloned from a sync snapshot, so the sync snapshots remain valid parents for incremental transfers."""
+    """The tree was cloned from a sync snapshot, so the sync snapshots remain valid bases for incremental transfers."""
 
 
 class Marker(FrozenModel):
@@ -89,7 +89,11 @@ class Marker(FrozenModel):
         return self.role is CopyRole.PRIMARY and self.epoch == epoch
 
     def require_data(self, ref: VolumeRef, *, may_be_sealed: bool = False) -> Tree:
-        """Return the live data if it has the epoch of `ref`. Raises `CopyMissing` or `CopyMismatch`."""
+        """Return the live data if it has the epoch of `ref`. Raises `CopyMissing` or `CopyMismatch`.
+
+        `may_be_sealed` also accepts a former primary that has been sealed, which means that it can no longer be
+        mounted.
+        """
         data = self.find(TreeKind.DATA)
         if data is None:
             raise CopyMissing(f"volume {ref.name} has no data on this node: see 'swarmlet volume inspect {ref.name}'")
@@ -123,7 +127,10 @@ class Marker(FrozenModel):
         return self.model_copy(update=changes)
 
     def with_tree(self, tree: Tree, **changes: FieldOf[Tree]) -> Self:
-        """Add a tree, or change the one in the same directory."""
+        """Return a marker with the tree added, or replaced if one has the same directory.
+
+        `changes` apply to the tree.
+        """
         others = (other for other in self.trees if other.directory != tree.directory)
         return self.changed(trees=(*others, tree.model_copy(update=changes)))
 
@@ -134,7 +141,7 @@ class Marker(FrozenModel):
         return self.with_tree(tree, is_complete=True, **changes)
 
     def without(self, *trees: Tree | None) -> Self:
-        """Turn trees into trash."""
+        """Return a marker in which the given trees are trash, to be deleted later. None is ignored."""
         marker = self
         for tree in filter(None, trees):
             marker = marker.with_tree(tree, kind=TreeKind.TRASH)
@@ -161,22 +168,26 @@ class Marker(FrozenModel):
         return marker.changed(name=ref.name, epoch=ref.epoch, role=CopyRole.PRIMARY, acknowledged={})
 
     def check_accepts_replica(self, ref: VolumeRef) -> None:
-        """Refuse a snapshot from a fenced primary, and any snapshot while this copy is the primary."""
-        has_that_data = self.find(TreeKind.DATA) is not None and ref.epoch == self.epoch
-        if self.role is CopyRole.PRIMARY or ref.epoch < self.epoch or has_that_data:
+        """Raise `CopyMismatch` unless this copy may receive a snapshot from the primary of `ref`'s epoch.
+
+        It may not if it is the primary itself, knows a later epoch, or has the live data of that same epoch.
+        """
+        has_data_of_same_epoch = self.find(TreeKind.DATA) is not None and ref.epoch == self.epoch
+        if self.role is CopyRole.PRIMARY or ref.epoch < self.epoch or has_data_of_same_epoch:
             raise self.mismatch(ref)
 
-    def with_replica(self, ref: VolumeRef, tree: Tree, now: float, keep: str = "") -> Self:
-        """Count a received snapshot, and keep the data of a former primary as a snapshot.
+    def with_replica(self, ref: VolumeRef, tree: Tree, now: float, group_snapshot_name: str = "") -> Self:
+        """Record a received snapshot as the replica, and keep the data of a former primary as a snapshot.
 
-        `keep` names a sync snapshot that must stay, because it is the newest that the whole group has.
+        Old sync snapshots become trash, except for `group_snapshot_name`. That is the newest snapshot that all volumes
+        of the placement group have, which a failover would promote.
         """
         self.check_accepts_replica(ref)
         same_name = [other for other in self.sync_snapshots if other.name == tree.name]
         marker = self.without(*same_name)
         marker = marker.with_snapshot_of(self.find(TreeKind.DATA), f"diverged-epoch-{self.epoch}", now)
         marker = marker.with_completed(tree).changed(epoch=ref.epoch, role=CopyRole.REPLICA, acknowledged={})
-        outdated = [old for old in marker.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT] if old.name != keep]
+        outdated = [old for old in marker.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT] if old.name != group_snapshot_name]
         return marker.without(*outdated)
 
     def pruned_for(self, replica_nodes: Collection[str]) -> Self:
@@ -184,10 +195,11 @@ class Marker(FrozenModel):
         acknowledged = {node: name for node, name in self.acknowledged.items() if node in replica_nodes}
         offered = {node: name for node, name in self.offered.items() if node in replica_nodes}
         needed_names = {*acknowledged.values(), *offered.values()}
-        # A node that has confirmed nothing in this epoch may still have a snapshot of an earlier one.
+        # A replica that has confirmed nothing in this epoch may still have a snapshot of an earlier epoch, which can be
+        # the base of an incremental transfer.
         if len(acknowledged) < len(replica_nodes):
-            inherited = [tree for tree in self.sync_snapshots if tree.epoch < self.epoch]
-            needed_names.update(tree.name for tree in inherited[-SYNC_SNAPSHOTS_KEPT:])
+            from_earlier_epochs = [tree for tree in self.sync_snapshots if tree.epoch < self.epoch]
+            needed_names.update(tree.name for tree in from_earlier_epochs[-SYNC_SNAPSHOTS_KEPT:])
 
         older = self.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT]
         marker = self

@@ -1,4 +1,4 @@
-"""Replication of a btrfs volume: sync snapshots, sent incrementally.
+"""Replication of a btrfs volume: the primary takes "sync" snapshots, and sends them to replicas with `btrfs send`.
 
 The receiver lists its snapshots, and the sender picks the newest one that both have as the parent. Each stream is
 received into a new tree, which counts only once the marker says so: a cut stream leaves something that looks like a
@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import partial
+from typing import NamedTuple
 
 from pydantic import Field
 
@@ -46,6 +47,15 @@ class SyncOffer(FrozenModel):
     sequence: int = Field(ge=0, lt=1 << 63)
     created_at: float = Field(allow_inf_nan=False)
     parent: str
+    """The snapshot that both sides have, from which only the difference is sent. Empty for a full copy."""
+
+
+class _PendingSnapshot(NamedTuple):
+    """A sync snapshot that is recorded in the volume's marker file, but is not complete yet."""
+
+    ref: VolumeRef
+    live_data: Tree
+    snapshot: Tree
 
 
 class Replicator:
@@ -54,55 +64,60 @@ class Replicator:
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._needs_full_copy: set[VolumeId] = set()
+        """The volumes whose last incremental transfer could not be applied on this node."""
 
     async def take_snapshots(self, group: Mapping[VolumeRef, Collection[NodeId]], node: NodeId, freeze: Freeze) -> str:
-        """Take a sync snapshot of each volume for a replica node, and return their name.
+        """Snapshot all volumes of a group at one instant for the replica on `node`, and return the snapshots' name.
 
-        `group` has the replica nodes of each volume. Snapshots that none of them needs are discarded.
+        `group` maps each volume to all its replica nodes. Older snapshots that no replica needs are discarded.
         """
         name = secrets.token_hex(6)
-        parts = list[tuple[VolumeRef, Tree, Tree]]()
+        pending = list[_PendingSnapshot]()
 
-        async def clone_all() -> None:
-            await run_all(*(self._disk.clone(ref.id, data, tree) for ref, data, tree in parts))
+        async def take_btrfs_snapshots() -> None:
+            await run_all(*(self._disk.clone(ref.id, live_data, snapshot) for ref, live_data, snapshot in pending))
 
-        def complete(ref: VolumeRef, tree: Tree, marker: Marker) -> Marker:
-            marker.require_data(ref, may_be_sealed=True)
-            return marker.with_completed(tree).changed(offered={**marker.offered, node: name}).pruned_for(group[ref])
+        def mark_complete(ref: VolumeRef, snapshot: Tree, marker: Marker) -> Marker:
+            marker.require_data(ref, may_be_sealed=True)  # raises if the data has been replaced meanwhile
+            # Recording the snapshot as offered to the node protects it from pruning until the node has fetched it.
+            marker = marker.with_completed(snapshot).changed(offered={**marker.offered, node: name})
+            return marker.pruned_for(group[ref])
 
         with ExitStack() as in_use:
             for ref in group:
-                data, tree = await self._begin_snapshot(ref, name, in_use)
-                parts.append((ref, data, tree))
+                pending.append(await self._begin_snapshot(ref, name, in_use))
 
-            if len(parts) == 1:
-                await clone_all()
+            # One btrfs snapshot is atomic. Several are from the same instant only if their writers are frozen.
+            if len(pending) == 1:
+                await take_btrfs_snapshots()
             else:
-                first_ref, first_data, _ = parts[0]
-                await self._disk.helper.run("sync", tree=self._disk.locate(first_ref.id, first_data))
-                await freeze(clone_all, FREEZE_LIMIT_S)
+                # Flushing the file system, which all the volumes share, leaves little to write during the freeze.
+                first = pending[0]
+                await self._disk.helper.run("sync", tree=self._disk.locate(first.ref.id, first.live_data))
+                await freeze(take_btrfs_snapshots, FREEZE_LIMIT_S)
 
-            for ref, _, tree in parts:
-                await self._disk.update(ref.id, partial(complete, ref, tree))
+            for ref, _, snapshot in pending:
+                await self._disk.update(ref.id, partial(mark_complete, ref, snapshot))
         return name
 
-    async def _begin_snapshot(self, ref: VolumeRef, name: str, in_use: ExitStack) -> tuple[Tree, Tree]:
-        """Record a new sync snapshot, and return the volume's data and that snapshot."""
+    async def _begin_snapshot(self, ref: VolumeRef, name: str, in_use: ExitStack) -> _PendingSnapshot:
+        """Record a new sync snapshot in the marker. `in_use` keeps it and the live data from being deleted."""
         marker = await self._disk.read(ref.id)
         data = marker.require_data(ref, may_be_sealed=True)
         if not data.is_btrfs:
             raise StorageError(f"volume {ref.name} is not stored on btrfs, so it cannot be replicated")
-        await self._disk.tidy(ref.id)  # first, because a full pool has no space for another snapshot
+        # Delete discarded snapshots first, because a full pool has no space for another one.
+        await self._disk.tidy(ref.id)
         await self._disk.require_files(ref.id, data)
 
         sequence = max((tree.sequence for tree in marker.sync_snapshots), default=0) + 1
         tree = new_tree(TreeKind.SYNC, is_btrfs=True, name=name, epoch=ref.epoch, sequence=sequence)
         in_use.enter_context(self._disk.using(data, tree))
         await self._disk.update(ref.id, lambda marker: marker.with_tree(tree))
-        return data, tree
+        return _PendingSnapshot(ref, data, tree)
 
     async def send(self, ref: VolumeRef, link: Link, replica_node: NodeId, name: str, progress: Progress) -> None:
-        """Send a sync snapshot."""
+        """Send the named sync snapshot to a replica, and record the replica's acknowledgement."""
         inventory = await link.receive(Inventory)
         marker = await self._disk.read(ref.id)
         marker.require_data(ref, may_be_sealed=True)
@@ -111,16 +126,18 @@ class Replicator:
         if tree is None:
             raise CopyMissing(f"volume {ref.name} has no such snapshot to replicate")
 
+        # The parent is the newest snapshot that the replica has too. Only the difference from it is sent.
         parent = next((other for other in reversed(snapshots) if other.name in inventory.names), None)
         with self._disk.using(tree, parent):
             await self._disk.require_files(ref.id, tree)
             fields = tree.model_dump(include={"name", "epoch", "sequence", "created_at"})
             await link.send(SyncOffer(**fields, parent=parent.name if parent else ""))
+            # If the parent is the requested snapshot itself, the replica has it already.
             if parent != tree:
-                location = self._disk.locate(ref.id, tree)
-                parent_name = parent and self._disk.locate(ref.id, parent)
-                async with self._disk.helper.start("btrfs-send", tree=location, parent=parent_name) as job:
-                    await link.pump(job, _count_bytes(progress))
+                snapshot_location = self._disk.locate(ref.id, tree)
+                parent_location = parent and self._disk.locate(ref.id, parent)
+                async with self._disk.helper.start("btrfs-send", tree=snapshot_location, parent=parent_location) as job:
+                    await link.pump(job, _make_byte_counter(progress))
 
             if not (await link.receive(Status)).is_complete:
                 raise TransferFailed("the other node did not confirm the transfer")
@@ -128,25 +145,30 @@ class Replicator:
                 ref.id, lambda marker: marker.changed(acknowledged={**marker.acknowledged, replica_node: tree.name})
             )
 
-    async def receive(self, ref: VolumeRef, link: Link, keep: str, progress: Progress) -> str:
-        """Receive a sync snapshot and return its name. See `Marker.with_replica` for `keep`."""
+    async def receive(self, ref: VolumeRef, link: Link, group_snapshot_name: str, progress: Progress) -> str:
+        """Receive a sync snapshot from the primary, and return its name.
+
+        `group_snapshot_name` is the newest snapshot that all volumes of the group have, which must not be discarded.
+        """
         marker = await self._disk.read(ref.id)
         marker.check_accepts_replica(ref)
-        snapshots = await link.keep_alive(self._prepare(ref.id, marker))
+        snapshots = await link.keep_alive(self._prepare_to_receive(ref.id, marker))
         with self._disk.using(*snapshots):
+            # Listing no snapshots makes the primary send a full copy.
             names = () if ref.id in self._needs_full_copy else tuple(tree.name for tree in snapshots)
             await link.send(Inventory(names=names))
             offer = await link.receive(SyncOffer)
             if offer.epoch != ref.epoch or offer.parent not in ("", *names):
                 raise TransferFailed(f"the other node offered a snapshot that does not fit volume {ref.name}")
+            # Equal names mean that this node has the snapshot already, so no data follows.
             if offer.name != offer.parent:
-                await self._receive_snapshot(ref, link, offer, keep, progress)
+                await self._receive_snapshot(ref, link, offer, group_snapshot_name, progress)
         await link.send(Status(is_complete=True))
         return offer.name
 
-    async def _prepare(self, volume: VolumeId, marker: Marker) -> list[Tree]:
-        """Free the space of earlier attempts, and return the sync snapshots whose files exist."""
-        await self._disk.call(self._disk.directory.mkdir, 0o700, True, True)
+    async def _prepare_to_receive(self, volume: VolumeId, marker: Marker) -> list[Tree]:
+        """Mount the pool, delete the remains of failed transfers, and return the sync snapshots whose files exist."""
+        await self._disk.call(partial(self._disk.directory.mkdir, 0o700, parents=True, exist_ok=True))
         await self._disk.mount_pool(may_create=True)
         await self._disk.tidy(volume)
         existing = []
@@ -156,25 +178,29 @@ class Replicator:
         return existing
 
     async def _receive_snapshot(
-        self, ref: VolumeRef, link: Link, offer: SyncOffer, keep: str, progress: Progress
+        self, ref: VolumeRef, link: Link, offer: SyncOffer, group_snapshot_name: str, progress: Progress
     ) -> None:
+        """Receive a `btrfs send` stream into a new directory, verify it, and record it as the volume's replica."""
         tree = new_tree(TreeKind.SYNC, is_btrfs=True, **offer.model_dump(exclude={"parent"}))
-        name = self._disk.locate(ref.id, tree)
+        location = self._disk.locate(ref.id, tree)
         pool = self._disk.directory_for(is_btrfs=True)
         await self._disk.call(check_space, pool)
 
         try:
             with self._disk.using(tree):
                 await self._disk.update(ref.id, lambda marker: marker.changed(name=ref.name).with_tree(tree))
-                async with self._disk.helper.start("btrfs-receive", tree=name) as job:
-                    await run_with_background(link.pump(job, _count_bytes(progress)), watch_space(pool))
-                await link.keep_alive(self._disk.helper.run("check-received", tree=name))
-                # btrfs counts data only once it is synced. A snapshot that was kept in the reserve would block all
-                # later ones, including the one that frees its space.
+                async with self._disk.helper.start("btrfs-receive", tree=location) as job:
+                    await run_with_background(link.pump(job, _make_byte_counter(progress)), watch_space(pool))
+                await link.keep_alive(self._disk.helper.run("check-received", tree=location))
+                # Check again, because btrfs counts the used space only after a sync. If a snapshot that eats into the
+                # disk's reserve were kept, all later transfers would be refused, even one that would free the space.
                 await self._disk.call(check_space, pool)
                 # Host clock: snapshots expire by it, also on a node that is cut off.
-                await self._disk.update(ref.id, lambda marker: marker.with_replica(ref, tree, time.time(), keep))
+                await self._disk.update(
+                    ref.id, lambda marker: marker.with_replica(ref, tree, time.time(), group_snapshot_name)
+                )
         except StorageError as error:
+            # These errors of `btrfs receive` mean that it cannot find data to which the incremental stream refers.
             if "parent subvol" in str(error) or "clone" in str(error):
                 self._needs_full_copy.add(ref.id)  # the same increment would fail again
             await self._disk.tidy(ref.id)
@@ -182,7 +208,8 @@ class Replicator:
         self._needs_full_copy.discard(ref.id)
 
 
-def _count_bytes(progress: Progress) -> Callable[[int], None]:
+def _make_byte_counter(progress: Progress) -> Callable[[int], None]:
+    """Return a function that adds up chunk sizes and reports their sum, with 0 for the unknown total."""
     copied_bytes = 0
 
     def count(size_bytes: int) -> None:

@@ -50,7 +50,10 @@ def ignore_progress(_copied_bytes: int, _total_bytes: int) -> None:
 
 
 async def send_tree(link: Link, helper: HelperClient, tree: str, is_final: bool, progress: Progress) -> None:
-    """Send one pass. After a final pass, return only when the receiver has recorded the copy as complete."""
+    """Run the sender's side of one rsync pass. The final pass is the one after the volume's writers have stopped.
+
+    After a final pass, this returns only when the receiver has recorded the copy as complete.
+    """
     size = "0" if is_final else await link.keep_alive(helper.run("measure", timeout_s=JOB_TIMEOUT_S, tree=tree))
     offer = Offer(is_final=is_final, total_bytes=int(size))
     await link.send(offer)
@@ -92,20 +95,22 @@ async def receive_tree(
 async def _run_pass(
     link: Link, helper: HelperClient, tree: str, offer: Offer, progress: Progress, *, is_sender: bool
 ) -> None:
+    """Run one side of rsync and exchange digests. If they differ in a final pass, repeat it without skipping files."""
     copied_bytes = 0
 
     def count(size_bytes: int) -> None:
         nonlocal copied_bytes
         copied_bytes += size_bytes
+        # A total of 0 means that it is unknown. A known total grows if more is copied than was measured.
         progress(copied_bytes, offer.total_bytes and max(offer.total_bytes, copied_bytes))
 
     for is_thorough in (False, True):
         await run_rsync(link, helper, tree, count, is_sender, is_thorough=is_thorough)
-        # Before the final pass, this fills the cache of file hashes and flushes the bulk of the data.
+        # In a pass that is not final, this only caches file hashes and flushes data, which shortens the final pass.
         digest = read_digest(helper, tree, is_final=offer.is_final, syncs=not is_sender)
-        ours = Digest(value=await link.keep_alive(digest))
-        await link.send(ours)
-        if await link.receive(Digest) == ours or not offer.is_final:
+        own_digest = Digest(value=await link.keep_alive(digest))
+        await link.send(own_digest)
+        if await link.receive(Digest) == own_digest or not offer.is_final:
             return
     raise TransferFailed(
         "the copy differs from its source: check that nothing writes to the volume, and that the target's file system "
@@ -116,9 +121,12 @@ async def _run_pass(
 async def run_rsync(
     link: Link, helper: HelperClient, tree: str, count: Callable[[int], None], is_sender: bool, *, is_thorough: bool
 ) -> None:
-    """Run one side of rsync over a link. `count` gets the size of each chunk."""
+    """Run one side of rsync over a link. `count` gets the size of each chunk.
+
+    A thorough run also copies the files whose size and modification time match.
+    """
     async with helper.start("rsync-send" if is_sender else "rsync-receive", tree=tree, is_thorough=is_thorough) as job:
-        # A quick final pass may also fail on a file that the thorough one replaces.
+        # A quick run may fail on single files even in a final pass. The thorough run then copies them.
         await link.pump(job, count, (0,) if is_thorough else (0, *CHANGED_WHILE_READ))
 
 

@@ -3,7 +3,7 @@
 A plain directory is copied while its services run, and the last changes while they are frozen. The copy is verified
 and synced only after they have been thawed. A btrfs volume needs the freeze only to agree with the other volumes.
 
-The first volume's snapshot is marked as complete last, so it vouches for the others. Until then an attempt starts over.
+The first volume's snapshot is marked as complete last, so if it is complete, all the others are too.
 """
 
 import math
@@ -34,13 +34,13 @@ class SnapshotRequest(NamedTuple):
     """The name of a group's snapshot, and what is recorded with it."""
 
     name: str
-    """`POINT_SNAPSHOT_PREFIX` alone takes a point in time."""
+    """If this is just `POINT_SNAPSHOT_PREFIX`, the snapshot is a periodic one, and its time is appended to the name."""
     set_id: str = ""
     warning: str = ""
 
 
-class _Part(NamedTuple):
-    """One volume's share of a snapshot."""
+class _VolumeSnapshot(NamedTuple):
+    """One volume's part of a group's snapshot: its live `data`, and the `tree` that becomes the snapshot."""
 
     ref: VolumeRef
     data: Tree
@@ -57,7 +57,7 @@ class Snapshotter:
     async def take(
         self, refs: Sequence[VolumeRef], request: SnapshotRequest, freeze: Freeze, progress: Progress
     ) -> None:
-        """Take a snapshot of each volume, unless the first one has it."""
+        """Take a snapshot of each volume at one instant. Do nothing if an earlier attempt has completed it."""
         earlier = (await self._disk.read(refs[0].id)).find(TreeKind.SNAPSHOT, request.name)
         if earlier and earlier.is_complete:
             return
@@ -65,45 +65,52 @@ class Snapshotter:
         with ExitStack() as in_use:
             parts = []
             for ref in refs:
-                parts.append(await self._begin(ref, request, in_use))
-            copied = [part for part in parts if not part.data.is_btrfs]
+                parts.append(await self._begin_snapshot(ref, request, in_use))
+            plain_directories = [part for part in parts if not part.data.is_btrfs]
             count = await self._check_space(parts, progress)
-            guards = [watch_space(self._disk.directory)] if copied else []
-            pause_s = await run_with_background(self._fill(parts, freeze, count), *guards)
+            space_watchers = [watch_space(self._disk.directory)] if plain_directories else []
+            pause_s = await run_with_background(self._fill_snapshots(parts, freeze, count), *space_watchers)
 
             # Host clock: snapshots expire by it, also on a node that is cut off.
             created_at = time.time()
             fields = {"created_at": created_at, "warning": request.warning, "pause_s": pause_s}
             if request.name == POINT_SNAPSHOT_PREFIX:
-                # Only now is it known that the snapshot has no later write.
+                # The name gets its time only now, and rounded up, so that no write in the snapshot is later than it.
                 fields["name"] = f"{request.name}{math.ceil(created_at)}"
+            # The first volume comes last, because its snapshot shows that the whole group is complete.
             for part in reversed(parts):
                 await self._disk.update(part.ref.id, partial(_complete, part.tree, fields))
 
-    async def _begin(self, ref: VolumeRef, request: SnapshotRequest, in_use: ExitStack) -> _Part:
-        data = (await self._disk.read(ref.id)).require_data(ref, may_be_sealed=True)
-        new = new_tree(TreeKind.SNAPSHOT, is_btrfs=data.is_btrfs, name=request.name, epoch=ref.epoch)
+    async def _begin_snapshot(self, ref: VolumeRef, request: SnapshotRequest, in_use: ExitStack) -> _VolumeSnapshot:
+        """Record an incomplete snapshot in a volume's marker, or resume one that an earlier attempt has begun.
 
-        def begin(marker: Marker) -> Marker:
+        `in_use` keeps the snapshot and the live data from being deleted.
+        """
+        data = (await self._disk.read(ref.id)).require_data(ref, may_be_sealed=True)
+        new_snapshot = new_tree(TreeKind.SNAPSHOT, is_btrfs=data.is_btrfs, name=request.name, epoch=ref.epoch)
+
+        def record_snapshot(marker: Marker) -> Marker:
             earlier = marker.find(TreeKind.SNAPSHOT, request.name)
             if earlier and earlier.set_id != request.set_id and earlier.is_complete:
                 raise TransferFailed(f"volume {ref.name} already has a snapshot {request.name!r}")
             if earlier and not earlier.is_complete and (earlier.epoch, earlier.set_id) == (ref.epoch, request.set_id):
                 return marker
-            return marker.without(earlier).with_tree(new, set_id=request.set_id)
+            return marker.without(earlier).with_tree(new_snapshot, set_id=request.set_id)
 
-        tree = (await self._disk.update(ref.id, begin)).find(TreeKind.SNAPSHOT, request.name)
+        tree = (await self._disk.update(ref.id, record_snapshot)).find(TreeKind.SNAPSHOT, request.name)
         assert tree is not None
         in_use.enter_context(self._disk.using(data, tree))
         await self._disk.require_files(ref.id, data)
         await self._disk.tidy(ref.id)
         if not tree.is_btrfs:
             await self._disk.create_files(ref.id, tree)
-        return _Part(ref, data, tree)
+        return _VolumeSnapshot(ref, data, tree)
 
-    async def _check_space(self, parts: Sequence[_Part], progress: Progress) -> Callable[[int], None]:
+    async def _check_space(self, parts: Sequence[_VolumeSnapshot], progress: Progress) -> Callable[[int], None]:
         """Raise `NotEnoughSpace` unless all copies fit. Return a function that counts copied bytes."""
-        total_bytes = present_bytes = copied_bytes = 0
+        total_bytes = 0
+        present_bytes = 0  # copied by an earlier attempt
+        copied_bytes = 0
         for part in parts:
             if not part.data.is_btrfs:
                 total_bytes += await self._disk.measure(part.ref.id, part.data)
@@ -118,41 +125,45 @@ class Snapshotter:
 
         return count
 
-    async def _fill(self, parts: Sequence[_Part], freeze: Freeze, count: Callable[[int], None]) -> float:
-        """Fill the trees, and return for how long the writers were frozen."""
+    async def _fill_snapshots(
+        self, parts: Sequence[_VolumeSnapshot], freeze: Freeze, count: Callable[[int], None]
+    ) -> float:
+        """Copy the data into the snapshots, and return for how many seconds the writers were frozen."""
+        # A single btrfs snapshot is atomic, so it needs no freeze.
         if len(parts) == 1 and parts[0].data.is_btrfs:
             await self._disk.clone(parts[0].ref.id, parts[0].data, parts[0].tree)
             return 0.0
         pass_s = await self._copy_while_running([part for part in parts if not part.data.is_btrfs], count)
         limit_s = min(max(FREEZE_LIMIT_MIN_S, FREEZE_LIMIT_FACTOR * pass_s), FREEZE_LIMIT_MAX_S)
-        return await self._capture(parts, freeze, limit_s, count)
+        return await self._copy_while_frozen(parts, freeze, limit_s, count)
 
-    async def _copy_while_running(self, parts: Sequence[_Part], count: Callable[[int], None]) -> float:
+    async def _copy_while_running(self, parts: Sequence[_VolumeSnapshot], count: Callable[[int], None]) -> float:
         """Copy until little is left, and return how long the last pass took."""
         pass_s = 0.0
         for _ in range(PASSES_MAX if parts else 0):
             began = time.monotonic()
             for part in parts:
-                # First, because it syncs: a write to a mapped page shows in the file's time only if the page is clean.
+                # Caching the hashes comes before rsync, because it also syncs the disk. A write through a memory
+                # mapping updates the file's time, which rsync compares, only if the page is clean.
                 await read_digest(self._disk.helper, self._disk.locate(part.ref.id, part.data), is_final=False)
                 await self._run_rsync(part, count, is_thorough=False)
             if (pass_s := time.monotonic() - began) < QUICK_PASS_S:
                 break
         return pass_s
 
-    async def _capture(
-        self, parts: Sequence[_Part], freeze: Freeze, limit_s: float, count: Callable[[int], None]
+    async def _copy_while_frozen(
+        self, parts: Sequence[_VolumeSnapshot], freeze: Freeze, limit_s: float, count: Callable[[int], None]
     ) -> float:
-        """Give every tree the content of one instant, and return for how long the writers were frozen."""
+        """Freeze the writers, bring all snapshots to the same instant, and return the seconds spent frozen."""
         helper = self._disk.helper
         locate = self._disk.locate
-        digests = dict[_Part, str]()
+        source_digests = dict[_VolumeSnapshot, str]()
 
-        async def capture(part: _Part, is_thorough: bool) -> None:
+        async def capture(part: _VolumeSnapshot, is_thorough: bool) -> None:
             if part.data.is_btrfs:
                 await self._disk.clone(part.ref.id, part.data, part.tree)
                 return
-            digests[part], _ = await run_all(
+            source_digests[part], _ = await run_all(
                 read_digest(helper, locate(part.ref.id, part.data), is_final=True),
                 self._run_rsync(part, count, is_thorough=is_thorough),
             )
@@ -161,23 +172,28 @@ class Snapshotter:
             await run_all(*(capture(part, is_thorough) for part in parts))
 
         pause_s = 0.0
-        for is_thorough in (False, True):  # see `rsync` for the writes that the quick way misses
+        # A quick rsync run misses writes that change neither a file's size nor its time. If the digests then differ, a
+        # thorough run follows, which copies every file.
+        for is_thorough in (False, True):
             for part in parts:  # leaves little to write during the freeze
                 await helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=locate(part.ref.id, part.data))
             began = time.monotonic()
             await freeze(partial(capture_all, is_thorough), FREEZE_LIMIT_MAX_S if is_thorough else limit_s)
             pause_s += time.monotonic() - began
 
+            # The copies no longer change, so they are verified after the writers have been thawed.
             copy_digests = []
-            for part in digests:
+            for part in source_digests:
                 copy_digests.append(
                     await read_digest(helper, locate(part.ref.id, part.tree), is_final=True, syncs=True)
                 )
-            if copy_digests == list(digests.values()):
+            if copy_digests == list(source_digests.values()):
                 return pause_s
         raise TransferFailed("the copy differs from its source: check that no program of the host writes to the volume")
 
-    async def _run_rsync(self, part: _Part, count: Callable[[int], None], *, is_thorough: bool) -> None:
+    async def _run_rsync(self, part: _VolumeSnapshot, count: Callable[[int], None], *, is_thorough: bool) -> None:
+        """Copy a volume's live data into its snapshot, by running both sides of rsync on this node."""
+
         async def run(tree: Tree, channel: Channel) -> None:
             name = self._disk.locate(part.ref.id, tree)
             is_sender = tree is part.data

@@ -26,7 +26,7 @@ def check_space(directory: Path, needed_bytes: int = 0) -> None:
 
 
 async def watch_space(directory: Path) -> None:
-    """Raise `NotEnoughSpace` as soon as only the reserve is left. Run it beside writes of unknown size."""
+    """Raise `NotEnoughSpace` as soon as only the reserve is left. Run it concurrently with writes of unknown size."""
     while True:
         await asyncio.to_thread(check_space, directory)
         await asyncio.sleep(WATCH_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""`VolumeStore`: the copies of volumes on this node.
+"""`VolumeStore`: this node's copies of volumes, each a set of directories (trees) listed in a state file (marker).
 
 The store knows nothing of the cluster. Its callers decide what should happen, and it refuses whatever contradicts the
 marker on disk. Every method can be cancelled or killed at any point and then repeated. Data is deleted only by
@@ -125,7 +125,7 @@ class VolumeStore:
 
     async def limit_size(self, ref: VolumeRef, size_bytes: int) -> None:
         """Set the quota of a btrfs volume's data, or remove it with 0."""
-        async with self._read(ref, None) as tree:
+        async with self._open_for_reading(ref, None) as tree:
             await self.helper.run("limit-size", tree=self._disk.locate(ref.id, tree), size_bytes=size_bytes)
 
     async def require_space(self, volume_class: VolumeClass, needed_bytes: int) -> None:
@@ -169,7 +169,7 @@ class VolumeStore:
             async with self.helper.start("merge", tree=tree, deletions_max=deletions_max) as job:
                 await job.write(f"{plan}\n".encode())
                 async for content in contents:
-                    if not await job.write(content):  # it has all that it needs
+                    if not await job.write(content):  # the job has read the last file that it needs
                         break
                 job.close_input()
                 output = b""
@@ -179,7 +179,7 @@ class VolumeStore:
         return dict(json.loads(output))
 
     async def seal(self, ref: VolumeRef) -> None:
-        """Demote a primary copy of this or an earlier epoch to stale, so that it is not mounted again."""
+        """Mark a primary copy of this or an earlier epoch as stale ("sealed"), so that it is not mounted again."""
 
         def demote(marker: Marker) -> Marker:
             is_affected = marker.role is CopyRole.PRIMARY and marker.epoch <= ref.epoch
@@ -208,12 +208,12 @@ class VolumeStore:
         await self._disk.update(ref.id, switch)
 
     async def keep_stale_data(self, ref: VolumeRef, set_id: str = "") -> None:
-        """Turn data that is older than `ref` into the snapshot `diverged-epoch-N`, as after a failover."""
-        await self._retire(ref, keeps_data=True, set_id=set_id)
+        """Turn data of an epoch before `ref`'s into the snapshot `diverged-epoch-N`, as after a failover."""
+        await self._retire_stale_data(ref, keeps_data=True, set_id=set_id)
 
     async def discard_stale_data(self, ref: VolumeRef) -> None:
         """Delete data that is older than `ref`, once a move has committed. Snapshots and sync snapshots are kept."""
-        await self._retire(ref, keeps_data=False)
+        await self._retire_stale_data(ref, keeps_data=False)
 
     async def delete(self, volume: VolumeId) -> None:
         """Delete everything of a volume on this node, including its snapshots."""
@@ -223,17 +223,18 @@ class VolumeStore:
     # Incoming copies
 
     async def begin_incoming(self, ref: VolumeRef, volume_class: VolumeClass, operation: str) -> None:
-        """Create an empty incoming copy for an operation, unless it has one. `ref` has the future epoch."""
+        """Create the empty copy that an operation will fill, unless it exists. `ref` has the future epoch."""
         is_btrfs = volume_class is VolumeClass.BTRFS
 
         def begin(marker: Marker) -> Marker:
             if ref.epoch <= marker.epoch:
                 raise marker.mismatch(ref)
+            # A volume has at most one incoming copy. A repeated call reuses it, and another operation replaces it.
             earlier = marker.find(TreeKind.INCOMING)
             if earlier and (earlier.name, earlier.epoch, earlier.is_btrfs) == (operation, ref.epoch, is_btrfs):
                 return marker
             if earlier and earlier.is_complete and earlier.epoch < ref.epoch:
-                # Its operation may have committed, in which case this is the only copy of that epoch.
+                # The earlier operation may have committed, in which case this is the only copy of that epoch.
                 # Host clock: snapshots expire by it, also on a node that is cut off.
                 marker = marker.with_snapshot_of(earlier, f"unused-epoch-{earlier.epoch}", time.time())
             else:
@@ -244,7 +245,7 @@ class VolumeStore:
         await self._disk.update(ref.id, begin)
         await self._disk.tidy(ref.id)
         async with self._fill_incoming(ref.id, operation):
-            pass
+            pass  # entering the block creates the directory
 
     async def finish_incoming(self, volume: VolumeId, operation: str) -> None:
         """Mark an incoming copy as complete when it is meant to be empty, or after `run_restic` has filled it."""
@@ -252,7 +253,7 @@ class VolumeStore:
             if tree:
                 if await self._disk.call(lambda: any(self._disk.path_of(volume, tree).iterdir())):
                     await self.helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=self._disk.locate(volume, tree))
-                await self._complete(volume, tree)
+                await self._mark_complete(volume, tree)
 
     async def discard_incoming(self, volume: VolumeId, operation: str) -> None:
         """Delete the incoming copy of an operation that has failed."""
@@ -283,7 +284,7 @@ class VolumeStore:
         self, ref: VolumeRef, channel: Channel, *, is_final: bool, progress: Progress = ignore_progress
     ) -> None:
         """Send one rsync pass of the data to `receive`. Nothing may write to the volume during a final pass."""
-        async with open_link(channel, self._stall_timeout_s) as link, self._read(ref, None) as tree:
+        async with open_link(channel, self._stall_timeout_s) as link, self._open_for_reading(ref, None) as tree:
             await send_tree(link, self.helper, self._disk.locate(ref.id, tree), is_final, progress)
 
     async def receive(
@@ -292,9 +293,9 @@ class VolumeStore:
         """Receive one pass into an incoming copy, and return whether it is now complete, verified and synced."""
         async with open_link(channel, self._stall_timeout_s) as link, self._fill_incoming(volume, operation) as tree:
             name = self._disk.locate(volume, tree) if tree else None
-            admit = partial(self._admit, volume, tree)
-            complete = partial(self._complete, volume, tree)
-            return await receive_tree(link, self.helper, name, admit, complete, progress)
+            check_space = partial(self._require_space_to_grow, volume, tree)
+            complete = partial(self._mark_complete, volume, tree)
+            return await receive_tree(link, self.helper, name, check_space, complete, progress)
 
     async def copy_to_incoming(
         self,
@@ -311,23 +312,23 @@ class VolumeStore:
         For a clone, `origin` is the volume that has the snapshot.
         """
         origin = origin or ref
-        async with self._read(origin, snapshot) as source, self._fill_incoming(ref.id, operation) as tree:
+        async with self._open_for_reading(origin, snapshot) as source, self._fill_incoming(ref.id, operation) as tree:
             if tree and snapshot and not (source.is_btrfs and tree.is_btrfs):
-                await self._admit(ref.id, tree, await self._disk.measure(origin.id, source))
+                await self._require_space_to_grow(ref.id, tree, await self._disk.measure(origin.id, source))
             if tree:
-                await self._copy(origin.id, source, ref.id, tree, is_final, progress)
+                await self._copy_tree(origin.id, source, ref.id, tree, is_final, progress)
 
     async def import_tar(self, volume: VolumeId, operation: str, chunks: AsyncIterable[bytes]) -> None:
         """Fill an incoming copy from a tar stream, plain or gzipped, and mark it as complete."""
         async with self._fill_incoming(volume, operation, starts_empty=True) as tree:
             if tree:
                 await archive.extract(self.helper, self._disk.locate(volume, tree), chunks, self._stall_timeout_s)
-                await self._complete(volume, tree)
+                await self._mark_complete(volume, tree)
 
     async def export_tar(self, ref: VolumeRef, snapshot: str | None) -> AsyncGenerator[bytes, None]:
         """Stream a snapshot, or the data if nothing writes to it, as a tar archive. Use `contextlib.aclosing`."""
         async with (
-            self._read(ref, snapshot) as tree,
+            self._open_for_reading(ref, snapshot) as tree,
             self.helper.start("tar-create", tree=self._disk.locate(ref.id, tree)) as job,
         ):
             while chunk := await archive.read_chunk(job, self._stall_timeout_s):
@@ -342,7 +343,7 @@ class VolumeStore:
         freeze: Freeze = run_unfrozen,
         progress: Progress = ignore_progress,
     ) -> None:
-        """Take a named snapshot of volumes at one instant, unless the first one has it."""
+        """Take a named snapshot of volumes at one instant. Do nothing if an earlier attempt has completed it."""
         async with self._lock_all(refs, TreeKind.SNAPSHOT):
             await self._snapshotter.take(refs, request, self._excluding_merges(refs, freeze), progress)
 
@@ -370,7 +371,7 @@ class VolumeStore:
     async def send_replica(
         self, ref: VolumeRef, channel: Channel, replica_node: NodeId, name: str, *, progress: Progress = ignore_progress
     ) -> None:
-        """Send a sync snapshot to `receive_replica`, and return once the replica counts it."""
+        """Send a sync snapshot to `receive_replica`, and return once the replica has recorded it as complete."""
         async with open_link(channel, self._stall_timeout_s) as link:
             await self._replicator.send(ref, link, replica_node, name, progress)
 
@@ -395,17 +396,27 @@ class VolumeStore:
         return find_common_snapshot(await self.find_copy(volume), others)
 
     async def stage_replica(self, volume: VolumeId, operation: str, group: Sequence[VolumeId] = ()) -> None:
-        """Fill an incoming copy from a group's newest common snapshot, so that a promotion fails before its commit."""
+        """Fill a failover's incoming copy from the newest snapshot that all replicas of the group have.
+
+        This happens before the failover commits, so that an unusable replica makes it fail without any change.
+        """
         async with self._fill_incoming(volume, operation) as tree:
             if tree is None:
                 return
-            common = await self.find_common_snapshot(volume, group)
+            group_snapshot = await self.find_common_snapshot(volume, group)
             marker = await self._disk.read(volume)
-            source = next((held for held in marker.sync_snapshots if common and held.name == common.name), None)
+            source = next(
+                (
+                    snapshot
+                    for snapshot in marker.sync_snapshots
+                    if group_snapshot and snapshot.name == group_snapshot.name
+                ),
+                None,
+            )
             if source is None or marker.role is not CopyRole.REPLICA:
                 raise CopyMissing(f"this node has no complete replica of volume {marker.name} and its group")
             with self._disk.using(source):
-                await self._copy(volume, source, volume, tree, True, ignore_progress)
+                await self._copy_tree(volume, source, volume, tree, is_final=True, progress=ignore_progress)
 
     async def discard_sync_snapshots(self, volume: VolumeId) -> None:
         """Delete a replica that is no longer needed, or the snapshots that a primary kept for its replicas."""
@@ -439,7 +450,11 @@ class VolumeStore:
             operation: For `restore ID --target /`: the incoming copy to empty and fill. Call `finish_incoming` next.
             files: Keys and certificates by name, which restic finds in `/run`.
         """
-        access = self._fill_incoming(ref.id, operation, starts_empty=True) if operation else self._read(ref, snapshot)
+        access = (
+            self._fill_incoming(ref.id, operation, starts_empty=True)
+            if operation
+            else self._open_for_reading(ref, snapshot)
+        )
         async with access as tree:
             if tree is None:
                 raise CopyMismatch(f"the incoming copy of volume {ref.name} is already complete")
@@ -479,17 +494,19 @@ class VolumeStore:
             yield self._disk.path_of(volume, tree)
 
     def _lock(self, *key: str) -> asyncio.Lock:
+        """Return the lock for a key, such as a volume and a kind of tree. It exists only while it is in use."""
         return self._locks.setdefault(key, asyncio.Lock())
 
     @asynccontextmanager
     async def _lock_all(self, refs: Iterable[VolumeRef], kind: TreeKind) -> AsyncIterator[None]:
+        """Lock one kind of tree in several volumes. The fixed order prevents deadlocks."""
         async with AsyncExitStack() as locks:
             for volume in sorted(ref.id for ref in refs):
                 await locks.enter_async_context(self._lock(volume, kind))
             yield
 
     def _excluding_merges(self, refs: Collection[VolumeRef], freeze: Freeze) -> Freeze:
-        """Return a freeze that also keeps deploys from delivering files."""
+        """Wrap a freeze so that it also blocks `merge`, which writes a deploy's files into the volumes."""
 
         async def run(work: Work, limit_s: float) -> None:
             async with self._lock_all(refs, TreeKind.DATA):
@@ -497,14 +514,15 @@ class VolumeStore:
 
         return run
 
-    async def _admit(self, volume: VolumeId, tree: Tree | None, total_bytes: int) -> None:
+    async def _require_space_to_grow(self, volume: VolumeId, tree: Tree | None, total_bytes: int) -> None:
         """Raise `NotEnoughSpace` unless a partly filled tree can grow to a size."""
         if tree:
             needed_bytes = total_bytes - await self._disk.measure(volume, tree)
             await self._disk.require_space(needed_bytes, is_btrfs=tree.is_btrfs)
 
     @asynccontextmanager
-    async def _read(self, ref: VolumeRef, snapshot: str | None) -> AsyncIterator[Tree]:
+    async def _open_for_reading(self, ref: VolumeRef, snapshot: str | None) -> AsyncIterator[Tree]:
+        """Yield a snapshot, or the live data if none is named, and keep it from being deleted during the block."""
         marker = await self._disk.read(ref.id)
         tree = marker.require_data(ref, may_be_sealed=True) if snapshot is None else marker.require_snapshot(snapshot)
         with self._disk.using(tree):
@@ -515,7 +533,10 @@ class VolumeStore:
     async def _fill_incoming(
         self, volume: VolumeId, operation: str, *, starts_empty: bool = False
     ) -> AsyncIterator[Tree | None]:
-        """Give exclusive access to an incoming copy. Yield None if it is complete: its operation may have committed."""
+        """Lock an operation's incoming copy, create its directory, and yield it for writing.
+
+        Yield None if the copy is complete already. It must not change then, because its operation may have committed.
+        """
         async with self._lock(volume, TreeKind.INCOMING, operation):
             tree = (await self._disk.read(volume)).require_incoming(operation)
             if tree.is_complete:
@@ -527,19 +548,24 @@ class VolumeStore:
                 await self._disk.create_files(volume, tree)
                 yield tree
 
-    async def _complete(self, volume: VolumeId, tree: Tree | None, *, is_from_replica: bool = False) -> None:
+    async def _mark_complete(self, volume: VolumeId, tree: Tree | None, *, is_from_replica: bool = False) -> None:
         if tree:
             # Host clock: snapshots expire by it, also on a node that is cut off.
             changes = {"created_at": time.time(), "is_from_replica": is_from_replica}
             await self._disk.update(volume, lambda marker: marker.with_completed(tree, **changes))
 
-    async def _copy(
+    async def _copy_tree(
         self, origin: VolumeId, source: Tree, volume: VolumeId, tree: Tree, is_final: bool, progress: Progress
     ) -> None:
+        """Copy `source` of the volume `origin` into `tree` of `volume`, on this node.
+
+        A final pass completes the tree.
+        """
+        # A btrfs snapshot is instant, so the passes before the final one have nothing to do.
         if source.is_btrfs and tree.is_btrfs:
             if is_final:
                 await self._disk.clone(volume, source, tree, is_writable=tree.kind is TreeKind.INCOMING, origin=origin)
-                await self._complete(volume, tree, is_from_replica=source.kind is TreeKind.SYNC)
+                await self._mark_complete(volume, tree, is_from_replica=source.kind is TreeKind.SYNC)
             return
 
         async def send(channel: Channel) -> None:
@@ -549,14 +575,16 @@ class VolumeStore:
         async def receive(channel: Channel) -> None:
             async with open_link(channel, self._stall_timeout_s) as link:
                 name = self._disk.locate(volume, tree)
-                admit = partial(self._admit, volume, tree)
-                complete = partial(self._complete, volume, tree)
-                await receive_tree(link, self.helper, name, admit, complete, ignore_progress)
+                check_space = partial(self._require_space_to_grow, volume, tree)
+                complete = partial(self._mark_complete, volume, tree)
+                await receive_tree(link, self.helper, name, check_space, complete, ignore_progress)
 
         await self._disk.create_files(volume, tree)
         await connect(send, receive)
 
-    async def _retire(self, ref: VolumeRef, *, keeps_data: bool, set_id: str = "") -> None:
+    async def _retire_stale_data(self, ref: VolumeRef, *, keeps_data: bool, set_id: str = "") -> None:
+        """Turn live data of an epoch before `ref`'s into a snapshot, or delete it unless `keeps_data` is set."""
+
         def retire(marker: Marker) -> Marker:
             data = marker.find(TreeKind.DATA)
             if data is None or marker.epoch >= ref.epoch:
@@ -572,11 +600,12 @@ class VolumeStore:
 
 
 def _find_current(marker: Marker) -> Tree | None:
-    """Return the tree that the copy's role refers to."""
+    """Return a replica's newest sync snapshot, or the live data of any other copy."""
     return marker.sync_snapshots[-1] if marker.role is CopyRole.REPLICA else marker.find(TreeKind.DATA)
 
 
 def _describe(marker: Marker) -> Copy:
+    """Convert a marker that has at least one tree into the public description of the copy."""
     incoming = marker.find(TreeKind.INCOMING)
     snapshots = []
     partial_snapshots = []

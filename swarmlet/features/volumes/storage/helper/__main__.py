@@ -27,10 +27,12 @@ def serve(directory: Path, is_child: bool) -> None:
     os.chdir("/")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the supervisors
     listener = socket.socket(fileno=0)
+    # Descriptor 1 is a socket to the agent, which becomes readable when the agent closes it.
     while 1 not in select.select([0, 1] if is_child else [0], [], [])[0]:
         with suppress(OSError), listener.accept()[0] as connection:
-            _, user, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            if user == os.geteuid():
+            # SO_PEERCRED returns a `struct ucred` of 12 bytes: the client's process id, user id and group id.
+            _, client_uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            if client_uid == os.geteuid():
                 fork(lambda: _supervise(directory, connection))
 
 
@@ -38,35 +40,38 @@ def _supervise(directory: Path, connection: socket.socket) -> None:
     """Run one job, kill it if the client leaves, and report how it ended."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     connection.settimeout(REQUEST_TIMEOUT_S)
+    # A request comes with two descriptors: the job's standard input and its standard output.
     request, streams, _, _ = socket.recv_fds(connection, MESSAGE_BYTES_MAX, 2)
     if len(streams) != 2:
         return
 
-    errors_in, errors_out = os.pipe()
-    job = fork(lambda: _run_job(directory, request, [*streams, errors_out]))
+    stderr_reader, stderr_writer = os.pipe()
+    job_pid = fork(lambda: _run_job(directory, request, [*streams, stderr_writer]))
     with suppress(OSError):
-        os.setpgid(job, job)
-    for descriptor in (*streams, errors_out):
+        os.setpgid(job_pid, job_pid)
+    for descriptor in (*streams, stderr_writer):
         os.close(descriptor)
 
     errors = b""
-    watched = [errors_in, connection.fileno()]
+    # Collect the job's error output. If the connection becomes readable instead, the client has left.
+    watched = [stderr_reader, connection.fileno()]
     # The pipe ends when the last process of the job has exited.
     while True:
-        if errors_in not in select.select(watched, [], [])[0]:
-            os.killpg(job, signal.SIGKILL)
-            watched = [errors_in]
-        elif chunk := os.read(errors_in, 65536):
+        if stderr_reader not in select.select(watched, [], [])[0]:
+            os.killpg(job_pid, signal.SIGKILL)
+            watched = [stderr_reader]
+        elif chunk := os.read(stderr_reader, 65536):
             errors = (errors + chunk)[:ERROR_BYTES_MAX]
         else:
             break
 
-    status = os.waitstatus_to_exitcode(os.waitpid(job, 0)[1])
+    status = os.waitstatus_to_exitcode(os.waitpid(job_pid, 0)[1])
     with suppress(OSError):
         connection.send(json.dumps([status, errors.decode(errors="replace")]).encode())
 
 
 def _run_job(directory: Path, request: bytes, streams: list[int]) -> None:
+    """Run the requested operation in a new process group, with `streams` as standard input, output and error."""
     os.setpgid(0, 0)
     for number, descriptor in enumerate(streams):
         os.dup2(descriptor, number)

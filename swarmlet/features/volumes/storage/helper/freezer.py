@@ -1,4 +1,4 @@
-"""Freezing containers through their cgroups, in a way that always ends.
+"""Freezing containers through their cgroups, so that they are thawed again even if the agent dies.
 
 A freeze is held by a process that outlives the agent. It thaws when its input ends, when the deadline that the agent
 keeps extending passes, and on SIGTERM. In case it is killed too, an empty file names each frozen cgroup, which the next
@@ -30,15 +30,17 @@ def hold_frozen(directory: Path, cgroups: Sequence[str], deadline: float) -> Non
 
     Each line of input replaces `deadline`, which is a time of the monotonic clock.
     """
-    # The helper kills a job's process group when the agent leaves, so the work is done outside that group.
-    if holder := os.fork():
-        os._exit(os.waitpid(holder, 0)[1] != 0)
+    # The helper kills a job's process group when the agent disconnects, which would leave the containers frozen. A
+    # child in a new session therefore does the work, and this process only passes on its exit status.
+    if child_pid := os.fork():
+        os._exit(os.waitpid(child_pid, 0)[1] != 0)
     os.setsid()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     paths = _resolve(cgroups)
     (directory / FROZEN_NAME).mkdir(exist_ok=True)
     try:
         for path in paths:
+            # If this process is killed, the next agent finds this file and thaws the cgroup.
             _record_of(directory, path).touch()
         while True:
             running = [path for path in paths if not _freeze(path)]
@@ -58,6 +60,7 @@ def thaw(directory: Path, cgroups: Sequence[str]) -> None:
     """Thaw the cgroups that still exist."""
     for path in _resolve(cgroups):
         with suppress(FileNotFoundError):
+            # `freezer.state` belongs to cgroup v1, and `cgroup.freeze` to cgroup v2.
             if strict_paths.exists(path / "freezer.state"):
                 (path / "freezer.state").write_text("THAWED")
             else:
@@ -66,6 +69,7 @@ def thaw(directory: Path, cgroups: Sequence[str]) -> None:
 
 
 def _resolve(cgroups: Sequence[str]) -> list[Path]:
+    """Return the paths of cgroups. Raises `Refused` if one is not a container's."""
     for cgroup in cgroups:
         if not re.fullmatch(CONTAINER_CGROUP_PATTERN, cgroup):
             raise Refused(f"{cgroup!r} is not the cgroup of a container")
@@ -73,7 +77,8 @@ def _resolve(cgroups: Sequence[str]) -> list[Path]:
 
 
 def _record_of(directory: Path, cgroup: Path) -> Path:
-    # The name is the whole record, so that it needs no block of a full disk.
+    """Return the path of the empty file that records a cgroup as frozen."""
+    # The cgroup is encoded in the file's name, because an empty file can be created even on a full disk.
     return directory / FROZEN_NAME / quote(str(cgroup), safe="")
 
 
@@ -93,6 +98,7 @@ def _freeze(cgroup: Path) -> bool:
 
 
 def _wait_for_release(deadline: float) -> None:
+    """Read new deadlines from standard input until it ends. Raises `Refused` if a deadline passes first."""
     while select.select([0], [], [], max(0.0, deadline - time.monotonic()))[0]:
         if not (lines := os.read(0, 4096).split()):
             return

@@ -76,11 +76,13 @@ def enter_jail(
     """
     has_network = network_files is not None
     _enter_namespaces(has_network)
+    # Open the directory now, because the next mount hides it. Its descriptor is bind-mounted at `data` below.
     source = os.open(path, os.O_PATH | os.O_DIRECTORY)
     if Path(f"/proc/self/fd/{source}").readlink() != path:
         raise Refused(f"{path} leads through a symbolic link")
 
-    root = path.parent  # any directory would do, since the mount is private
+    # Build the new root on a tmpfs. Any directory would do as its mount point, since the mount is private.
+    root = path.parent
     mount("tmpfs", root, MS_NOSUID | MS_NODEV, "tmpfs", "mode=755,size=1m")
     os.chdir(root)
     for name in ("data", "etc", "proc", "tmp"):
@@ -88,8 +90,9 @@ def enter_jail(
     bind(f"/proc/self/fd/{source}", "data", MS_NOSUID | MS_NODEV | MS_NOEXEC | (0 if is_writable else MS_RDONLY))
     os.close(source)
 
-    for shared in (*PROGRAM_PATHS, *DEVICES, *(NETWORK_PATHS if has_network else ())):
-        _share(Path(shared))
+    network_paths = NETWORK_PATHS if has_network else ()
+    for host_path in (*PROGRAM_PATHS, *DEVICES, *network_paths):
+        _bind_read_only(Path(host_path))
     mount("proc", "proc", MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC, "proc", "subset=pid")
     if network_files is not None:
         mount("tmpfs", "tmp", MS_NOSUID | MS_NODEV | MS_NOEXEC, "tmpfs", "size=1g")
@@ -106,6 +109,7 @@ def enter_sandbox(root: Path, programs: Collection[str]) -> None:
         programs: Paths to share besides the system's.
     """
     _enter_namespaces(has_network=True)
+    # When memory runs out, the kernel should kill this process before any other.
     Path("/proc/self/oom_score_adj").write_text("1000")
     os.umask(0o022)
     mount("tmpfs", root, MS_NOSUID | MS_NODEV, "tmpfs", "mode=755,size=1m")
@@ -113,12 +117,13 @@ def enter_sandbox(root: Path, programs: Collection[str]) -> None:
     Path("data").mkdir()
 
     options = f"mode=777,size={SANDBOX_DATA_MIB}m,nr_inodes={SANDBOX_FILES_MAX}"
-    # Without MS_NOEXEC, with which access(2) would deny that a file is executable.
+    # MS_NOEXEC is left out, because access(2) would then report executable files as not executable.
     mount("tmpfs", "data", MS_NOSUID | MS_NODEV, "tmpfs", options)
-    for shared in sorted({*PROGRAM_PATHS, *DEVICES, *NETWORK_PATHS, *programs} - {"/etc/passwd"}):
-        if not strict_paths.exists(Path(shared.lstrip("/"))):
-            _share(Path(shared))
+    for host_path in sorted({*PROGRAM_PATHS, *DEVICES, *NETWORK_PATHS, *programs} - {"/etc/passwd"}):
+        if not strict_paths.exists(Path(host_path.lstrip("/"))):
+            _bind_read_only(Path(host_path))
 
+    # Drop all privileges. Root becomes the sandbox's user, and any other user stays the same.
     user = os.geteuid() or SANDBOX_UID
     _write_files({"etc/passwd": f"sandbox:x:{user}:{user}::{DATA}:/bin/sh\n"})  # ssh needs an account
     _change_root(capabilities=())
@@ -128,11 +133,13 @@ def enter_sandbox(root: Path, programs: Collection[str]) -> None:
         os.setgroups([])
         os.setgid(user)
         os.setuid(user)
-        call("prctl", PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)  # a change of the user clears it
+        call("prctl", PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)  # setuid has cleared the parent-death signal
 
 
 def _enter_namespaces(has_network: bool) -> None:
+    """Continue in a child process in new namespaces. The calling process exits with the child's status."""
     _unshare(CLONE_NEWNS | CLONE_NEWIPC | CLONE_NEWPID | (0 if has_network else CLONE_NEWNET))
+    # Only a child enters the new PID namespace. As in a shell, its death by signal N becomes the status 128 + N.
     if child := os.fork():
         status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         os._exit(status if status >= 0 else 128 - status)
@@ -147,6 +154,7 @@ def _write_files(files: Mapping[str, str]) -> None:
 
 
 def _change_root(capabilities: Collection[int]) -> None:
+    """Make the working directory the read-only root, and drop all capabilities except the given ones."""
     mount("", ".", MS_REMOUNT | MS_RDONLY | MS_NOSUID | MS_NODEV)
     os.chroot(".")
     os.chdir("/")
@@ -161,29 +169,32 @@ def _change_root(capabilities: Collection[int]) -> None:
 
 
 def _unshare(namespaces: int) -> None:
-    user = os.geteuid()
-    group = os.getegid()
+    """Create namespaces. An unprivileged user also gets a user namespace, in which it keeps its own ids."""
+    uid = os.geteuid()
+    gid = os.getegid()
+    is_root = uid == 0
     try:
-        call("unshare", namespaces | (CLONE_NEWUSER if user else 0))
-        if user:
+        call("unshare", namespaces | (0 if is_root else CLONE_NEWUSER))
+        if not is_root:
             for name, content in (
                 ("setgroups", "deny"),
-                ("uid_map", f"{user} {user} 1"),
-                ("gid_map", f"{group} {group} 1"),
+                ("uid_map", f"{uid} {uid} 1"),
+                ("gid_map", f"{gid} {gid} 1"),
             ):
                 Path("/proc/self", name).write_text(content)
     except OSError as error:
-        remedy = "allow user namespaces, or run the agent as root" if user else "start swarmlet-volumes.socket"
+        remedy = "start swarmlet-volumes.socket" if is_root else "allow user namespaces, or run the agent as root"
         raise Refused(f"cannot create the namespaces that confine a program ({error.strerror}): {remedy}") from error
 
 
-def _share(path: Path) -> None:
+def _bind_read_only(path: Path) -> None:
+    """Mount a host path, if it exists, at the same place in the new root, which is the working directory."""
     if not strict_paths.exists(path):
         return
-    inside = path.relative_to("/")
-    inside.parent.mkdir(parents=True, exist_ok=True)
+    mount_point = path.relative_to("/")
+    mount_point.parent.mkdir(parents=True, exist_ok=True)
     if strict_paths.is_dir(path):
-        inside.mkdir()
+        mount_point.mkdir()
     else:
-        inside.touch()
-    bind(path, inside, MS_RDONLY | MS_NOSUID)
+        mount_point.touch()
+    bind(path, mount_point, MS_RDONLY | MS_NOSUID)

@@ -43,6 +43,7 @@ def mount(source: str | Path, target: str | Path, flags: int, kind: str = "", op
 def bind(source: str | Path, target: str | Path, flags: int) -> None:
     """Bind-mount a path with additional restrictions."""
     mount(source, target, MS_BIND | MS_REC)
+    # Restrictions take a second call, a remount. That call replaces the flags, so the present ones are repeated.
     inherited = os.statvfs(target).f_flag & (MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC)
     mount("", target, MS_BIND | MS_REMOUNT | inherited | flags)
 

@@ -37,6 +37,7 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
             fields += [status.st_size, hash_file(path)]
             file_count += 1
             size_bytes += status.st_size
+            # `st_blocks` counts the allocated units of 512 bytes, so the difference is the size of the file's holes.
             is_sparse |= status.st_size - status.st_blocks * 512 >= HOLE_BYTES_MIN
         elif stat.S_ISLNK(status.st_mode):
             fields.append(os.readlink(path))  # noqa: PTH115 - Path would normalize the target
@@ -50,7 +51,10 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
 
 
 def is_excluded(path: str, exclusions: Sequence[str]) -> bool:
-    """Return whether a relative path matches a pattern: by its name if that has no slash, otherwise as a whole."""
+    """Return whether a relative path matches one of the glob patterns.
+
+    A pattern without a slash is compared with the last component of the path, and any other with the whole path.
+    """
     parts = path.split("/")
     for pattern in exclusions:
         pattern_parts = pattern.lstrip("/").split("/")
@@ -63,7 +67,7 @@ def is_excluded(path: str, exclusions: Sequence[str]) -> bool:
 def restore_holes(root: Path) -> None:
     """Free the blocks of zeros in a restored tree, which restic before 0.15 writes out."""
     for path, status in walk_tree(root, is_live=False):
-        # Changing a program would clear its capabilities.
+        # Executable files are skipped, because changing a file clears its capabilities.
         if stat.S_ISREG(status.st_mode) and status.st_size >= HOLE_BYTES_MIN and not status.st_mode & 0o111:
             run("fallocate", "--dig-holes", os.fsdecode(path))
             os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))

@@ -1,7 +1,7 @@
-"""The operations that the helper accepts. Each runs in its own process and gets the volumes directory first.
+"""The operations of the privileged helper. Each runs in its own process, on a tree (a version of a volume's files).
 
-A request names trees, never paths or program arguments; `restic`, `freezer`, `sandbox` and `staging` are the
-exceptions.
+Every operation gets the volumes directory as its first argument. A request names trees, never paths or program
+arguments; `restic`, `freezer`, `sandbox` and `staging` are the exceptions.
 """
 
 import fcntl
@@ -33,6 +33,7 @@ from swarmlet.features.volumes.storage.helper.sandbox import run_in_sandbox
 from swarmlet.features.volumes.storage.helper.staging import hold_staged
 
 SUBVOLUME_INODE = 256
+"""The inode number of the root directory of every btrfs subvolume."""
 RSYNC_OPTIONS = (
     *("--recursive", "--links", "--perms", "--times", "--owner", "--group", "--devices", "--specials", "--numeric-ids"),
     *("--hard-links", "--acls", "--xattrs", "--sparse", "--delete", "--modify-window=-1"),
@@ -51,7 +52,9 @@ TAR_OPTIONS = (
 
 def _resolve(directory: Path, tree: str, *, must_be_btrfs: bool = False) -> Path:
     """Return the directory of a tree, which holds its files in `data`."""
-    if not re.fullmatch(rf"({re.escape(POOL_NAME)}/){'' if must_be_btrfs else '?'}{NAME_PATTERN}/{NAME_PATTERN}", tree):
+    # A tree is named `VOLUME/DIRECTORY`, with the pool's name in front if it is on btrfs.
+    pool_prefix = rf"({re.escape(POOL_NAME)}/){'' if must_be_btrfs else '?'}"
+    if not re.fullmatch(f"{pool_prefix}{NAME_PATTERN}/{NAME_PATTERN}", tree):
         raise Refused(f"{tree!r} is not the name of a tree")
     path = directory / tree
     if path.resolve() != path:
@@ -67,11 +70,12 @@ def _resolve_data(directory: Path, tree: str, *, must_be_btrfs: bool = False) ->
 
 
 def _lock(tree: Path) -> None:
-    """Wait for a job of a killed agent that still writes to the tree, and lock it until this job ends."""
+    """Lock a tree until this job ends. This waits for any job of a killed agent that still writes to the tree."""
     fcntl.flock(os.open(tree, os.O_RDONLY | os.O_DIRECTORY), fcntl.LOCK_EX)
 
 
 def _enter_tree(directory: Path, tree: str, *, is_writable: bool) -> None:
+    """Continue in a jail that sees the tree's files as `/data`. A writable tree is locked first."""
     data = _resolve_data(directory, tree)
     if is_writable:
         _lock(data.parent)
@@ -82,8 +86,10 @@ def _enter_tree(directory: Path, tree: str, *, is_writable: bool) -> None:
 
 
 def _measure(directory: Path, tree: str) -> str:
+    """Return the bytes that a tree takes on disk."""
     data = _resolve_data(directory, tree)
-    return run("sh", "-c", 'du -sB1 "$0" 2>/dev/null || true', data).split()[0]  # files may vanish meanwhile
+    # The exit status of du is ignored, because it fails if a running program deletes a file meanwhile.
+    return run("sh", "-c", 'du -sB1 "$0" 2>/dev/null || true', data).split()[0]
 
 
 def _sync(directory: Path, tree: str) -> None:
@@ -91,10 +97,12 @@ def _sync(directory: Path, tree: str) -> None:
 
 
 def _digest(directory: Path, tree: str, is_final: bool, syncs: bool) -> str:
+    """Return a tree's digest. With `syncs`, a final call also flushes the tree to disk."""
     enter_jail(_resolve(directory, tree), is_writable=True)
-    syncing = fork(lambda: sync_file_system(DATA)) if syncs and is_final else None  # in parallel, to cut downtime
+    # The flush runs in parallel with the hashing, because the volume's services are down until both end.
+    sync_pid = fork(lambda: sync_file_system(DATA)) if syncs and is_final else None
     digest = compute_digest(Path(DATA), is_final=is_final)
-    if syncing and os.waitpid(syncing, 0)[1]:
+    if sync_pid and os.waitpid(sync_pid, 0)[1]:
         raise Refused("the copy could not be written to disk")
     return digest
 
@@ -110,6 +118,7 @@ def _restore_holes(directory: Path, tree: str) -> None:
 
 
 def _remove(directory: Path, tree: str) -> None:
+    """Delete a tree with its directory, if it exists."""
     path = _resolve(directory, tree)
     if strict_paths.exists(path):
         _lock(path)
@@ -119,7 +128,9 @@ def _remove(directory: Path, tree: str) -> None:
         with suppress(OSError):  # succeeds after the volume's last tree
             path.parent.rmdir()
     elif strict_paths.exists(path.parent):
-        os.fsync(os.open(path.parent, os.O_RDONLY))  # a tree that reappeared without its marker would count as damage
+        # Make the deletion durable. If the tree reappeared after a power cut without its marker file, the volume would
+        # count as damaged.
+        os.fsync(os.open(path.parent, os.O_RDONLY))
 
 
 def _empty_tree(path: Path) -> None:
@@ -133,22 +144,25 @@ def _empty_tree(path: Path) -> None:
 
 
 def _delete_subvolumes(path: Path) -> None:
+    """Delete a btrfs subvolume, or else make all subvolumes below the path writable so that rm can delete them."""
     if path.stat().st_ino == SUBVOLUME_INODE:
         with suppress(Refused):  # fails if it has nested subvolumes
             run("btrfs", "subvolume", "delete", path)
             return
-    # rm can delete subvolumes too, if they are writable.
-    unlock = ("btrfs", "property", "set", "-f", "-ts", "{}", "ro", "false")
-    run("find", path, "-type", "d", "-inum", str(SUBVOLUME_INODE), "-exec", *unlock, ";")
+    make_writable = ("btrfs", "property", "set", "-f", "-ts", "{}", "ro", "false")
+    run("find", path, "-type", "d", "-inum", str(SUBVOLUME_INODE), "-exec", *make_writable, ";")
 
 
 def _rsync_options(is_thorough: bool) -> tuple[str, ...]:
+    """Return the options for both sides of rsync. A thorough pass also copies files that look unchanged."""
     # Writing in place makes a pass over large database files fast, but cannot separate files that were hard links.
     return (*RSYNC_OPTIONS, "--ignore-times" if is_thorough else "--inplace")
 
 
 def _send_with_rsync(directory: Path, tree: str, is_thorough: bool) -> None:
+    """Run the rsync client, which talks to the receiver through this job's standard input and output."""
     _enter_tree(directory, tree, is_writable=False)
+    # `RSYNC_SHELL` carries the protocol on descriptors 3 and 4. Whatever rsync prints goes to the error output.
     os.dup2(0, 3)
     os.dup2(1, 4)
     os.dup2(2, 1)
@@ -173,6 +187,7 @@ def _extract_archive(directory: Path, tree: str, is_gzip: bool) -> None:
 
 
 def _merge(directory: Path, tree: str, deletions_max: int) -> str:
+    """Apply a deploy's files to a tree. Standard input has a JSON line with the steps, and then the contents."""
     _enter_tree(directory, tree, is_writable=True)
     with os.fdopen(0, "rb") as stream:
         steps = [Step(*fields) for fields in json.loads(stream.readline())]
@@ -198,10 +213,10 @@ def _restore(directory: Path, tree: str, **request: Any) -> None:
 def _prepare_subvolume(directory: Path, tree: str) -> Path:
     """Create and lock the directory of a tree in the pool, and return the path for its subvolume."""
     data = _resolve_data(directory, tree, must_be_btrfs=True)
-    home = data.parent.parent
-    if not strict_paths.exists(home):
-        # As a subvolume, it can be all that `btrfs receive` sees of the pool.
-        run("btrfs", "subvolume", "create", home)
+    volume_directory = data.parent.parent
+    if not strict_paths.exists(volume_directory):
+        # The volume's directory is a subvolume too, so that the jail of `btrfs receive` can hide the rest of the pool.
+        run("btrfs", "subvolume", "create", volume_directory)
     data.parent.mkdir(exist_ok=True)
     _lock(data.parent)
     return data
@@ -216,6 +231,7 @@ def _create_subvolume(directory: Path, tree: str) -> None:
 
 
 def _take_snapshot(directory: Path, source: str, tree: str, is_writable: bool) -> None:
+    """Make `tree` a btrfs snapshot of `source`, replacing the remains of an interrupted attempt."""
     original = _resolve_data(directory, source, must_be_btrfs=True)
     data = _prepare_subvolume(directory, tree)
     _empty_tree(data.parent)
@@ -226,33 +242,41 @@ def _take_snapshot(directory: Path, source: str, tree: str, is_writable: bool) -
 
 
 def _limit_size(directory: Path, tree: str, size_bytes: int) -> None:
+    """Set the btrfs quota of a tree, or remove the quota if the size is 0."""
     data = _resolve_data(directory, tree, must_be_btrfs=True)
     try:
+        # This command fails if quotas are not enabled on the pool yet.
         run("btrfs", "qgroup", "show", data)
     except Refused:
         if not size_bytes:
             return  # quotas slow down the whole pool, so they stay off until a volume has a size
         run("btrfs", "quota", "enable", data)
     run("btrfs", "qgroup", "limit", str(int(size_bytes) or "none"), data)
-    with suppress(Refused):  # older kernels keep the groups of deleted snapshots, and older programs lack this command
+    # Older kernels keep the quota groups of deleted snapshots. Older versions of btrfs-progs lack this command.
+    with suppress(Refused):
         run("btrfs", "qgroup", "clear-stale", data)
 
 
 def _send_snapshot(directory: Path, tree: str, parent: str | None) -> None:
+    """Write a snapshot to standard output with `btrfs send`, as the difference from `parent` if one is given."""
     options = ("-p", _resolve_data(directory, parent, must_be_btrfs=True)) if parent else ()
     execute("btrfs", "--quiet", "send", *options, _resolve_data(directory, tree, must_be_btrfs=True))
 
 
 def _receive_snapshot(directory: Path, tree: str) -> None:
+    """Create a tree from the `btrfs send` stream on standard input."""
     path = _prepare_subvolume(directory, tree).parent
-    # --chroot confines writes to the new tree. The sources of clones escape it, so the jail hides other volumes.
+    # `--chroot` confines writes to the new tree, but a stream's clone commands can still read outside of it. The jail
+    # therefore hides the other volumes.
     enter_jail(path.parent, is_writable=True, capabilities=(*FILE_CAPABILITIES, CAP_SYS_ADMIN, CAP_SYS_CHROOT))
     execute("btrfs", "--quiet", "receive", "--chroot", "-e", f"{DATA}/{path.name}")
 
 
 def _check_received(directory: Path, tree: str) -> None:
+    """Verify that `btrfs receive` has left exactly one finished snapshot in a tree, and sync it to disk."""
     data = _resolve_data(directory, tree, must_be_btrfs=True)
     details = run("btrfs", "subvolume", "show", data) if list(data.parent.iterdir()) == [data] else ""
+    # btrfs sets the received UUID and the read-only flag only at the end of a stream.
     if not (re.search(r"(?m)^\tReceived UUID:\s+\w", details) and re.search(r"(?m)^\tFlags:\s+readonly", details)):
         raise Refused("the stream did not contain exactly one complete snapshot")
     sync_file_system(data)

@@ -19,17 +19,22 @@ HOST_RESERVE_BYTES = 64 << 20
 
 
 def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
-    """Mount the pool and grow it to `size_bytes`. Return "mounted", or "absent" if there is none and none is wanted."""
+    """Mount the pool, grow it to `size_bytes`, and return "mounted".
+
+    Return "absent" instead if there is no pool and `may_create` is false.
+    """
     pool = directory / POOL_NAME
     image = directory / IMAGE_NAME
     if strict_paths.is_symlink(pool) or strict_paths.is_symlink(image):
         raise Refused(f"{pool} and {image} must not be symbolic links")
+    # Mounting btrfs needs the host's real root user. Only the host's user namespace maps all 2**32 - 1 user ids.
     if os.geteuid() != 0 or Path("/proc/self/uid_map").read_text().split()[2] != str(2**32 - 1):
         if not may_create:
             return "absent"
         raise Refused("btrfs volumes need an agent that runs as root: remove 'replicas', 'btrfs' and 'size'")
     fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_EX)
     pool.mkdir(exist_ok=True)
+    # If the directory is on btrfs already, no loop file is needed. Device nodes in volumes must still not work.
     if not strict_paths.exists(image) and is_btrfs(pool):
         if not os.statvfs(pool).f_flag & os.ST_NODEV:
             bind(pool, pool, MS_NODEV | MS_NOSUID)
@@ -42,12 +47,14 @@ def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
     if not strict_paths.is_mount(pool):
         run("mount", "-t", "btrfs", "-o", "loop,nodev,nosuid,noatime,nodiscard", image, pool)
 
+    # Turn off discards on the loop device. They would punch holes into the image, which must stay allocated.
     device = run("findmnt", "--noheadings", "--nofsroot", "--output=SOURCE", "--mountpoint", pool).split()[-1]
     with suppress(OSError):
         Path("/sys/block", Path(device).name, "queue/discard_max_bytes").write_text("0")
     with suppress(Refused):  # avoids caching every page twice, where the host's file system supports it
         run("losetup", "--direct-io=on", device)
-    with suppress(Refused, OSError):  # the volumes must stay usable; `swarmlet doctor` reports a pool that is too small
+    # Grow the pool. A failure must leave the volumes usable, and `swarmlet doctor` reports a pool that is too small.
+    with suppress(Refused, OSError):
         _allocate(image, max(size_bytes, image.stat().st_size))
         run("losetup", "--set-capacity", device)
         run("btrfs", "filesystem", "resize", "max", pool)
@@ -55,6 +62,7 @@ def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
 
 
 def _create_image(image: Path, size_bytes: int) -> None:
+    """Create and format the pool's loop file under a temporary name, and then rename it into place."""
     staging = image.with_suffix(".new")
     staging.unlink(missing_ok=True)
     staging.touch(exist_ok=False)
@@ -69,6 +77,7 @@ def _create_image(image: Path, size_bytes: int) -> None:
 
 
 def _allocate(image: Path, size_bytes: int) -> None:
+    """Allocate all blocks of the loop file up to a size. Raises `Refused` if the host's disk has no room."""
     missing_bytes = size_bytes - image.stat().st_blocks * 512
     free_bytes = shutil.disk_usage(image.parent).free
     if missing_bytes > 0 and missing_bytes > free_bytes - HOST_RESERVE_BYTES:

@@ -15,8 +15,10 @@ from swarmlet.features.volumes.storage.helper.jail import DATA, enter_sandbox
 from swarmlet.features.volumes.storage.helper.linux import PATH, find_program
 
 PRIVATE = f"{DATA}/private"
+"""The sandbox's home directory, which holds the files that the caller passes."""
 PYTHON = "python"
 PACKAGE = Path(__file__).parents[4]
+"""The directory of the `swarmlet` package."""
 
 
 def run_in_sandbox(directory: Path, command: list[str], environment: dict[str, str], files: dict[str, str]) -> None:

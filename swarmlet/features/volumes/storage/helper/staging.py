@@ -4,7 +4,7 @@ The engine mounts by name, so it is given the staged name. Kubernetes mounts a `
 (https://kubernetes.io/blog/2018/04/04/fixing-subpath-volume-vulnerability/). Unlike there, a path is staged only while
 the engine creates or starts the container, which then has its own mount:
 
-- A lasting mount would let whoever deletes the volumes directory delete the host's files through it.
+- With a permanent mount, deleting the volumes directory would also delete the host's files through that mount.
 - The mount points are on a tmpfs of their own. After its release or a reboot they do not exist, so a start without
   staging fails instead of mounting an empty directory.
 """
@@ -73,33 +73,34 @@ def hold_staged(directory: Path, owner: str, paths: Sequence[tuple[str, str, boo
             _reply(PathFailure(request.name, error.errno or 0, str(error.filename)))
             return
 
-    # The helper kills a job's process group when the agent leaves. That ends a wait for a hung file system above, but
-    # must not prevent the release, so the mounts are held from outside that group.
-    if holder := os.fork():
-        os._exit(os.waitpid(holder, 0)[1] != 0)
+    # The helper kills a job's process group when the agent disconnects. That is wanted above, where opening a path may
+    # hang, but it must not prevent the unmounting. A child in a new session therefore holds the mounts.
+    if child_pid := os.fork():
+        os._exit(os.waitpid(child_pid, 0)[1] != 0)
     os.setsid()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 
-    home = directory / STAGING_NAME / owner
+    staging_directory = directory / STAGING_NAME / owner
     try:
-        _release(home)  # a holder may have been killed
-        _mount_all(home, descriptors)
+        _release(staging_directory)  # an earlier job may have been killed before it unmounted
+        _mount_all(staging_directory, descriptors)
         _reply(None)
-        os.read(0, 1)
+        os.read(0, 1)  # blocks until the agent closes the input
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        _release(home)
+        _release(staging_directory)
 
 
 def _reply(failure: PathFailure | None) -> None:
     os.write(1, json.dumps(failure).encode() + b"\n")
 
 
-def _mount_all(home: Path, descriptors: dict[str, int]) -> None:
-    home.mkdir(mode=0o700, parents=True)
-    mount("tmpfs", home, MS_NOSUID | MS_NODEV, "tmpfs", "mode=700,size=64k")
+def _mount_all(staging_directory: Path, descriptors: dict[str, int]) -> None:
+    """Mount a new tmpfs, and bind-mount each opened path in it under its name."""
+    staging_directory.mkdir(mode=0o700, parents=True)
+    mount("tmpfs", staging_directory, MS_NOSUID | MS_NODEV, "tmpfs", "mode=700,size=64k")
     for name, descriptor in descriptors.items():
-        mount_point = home / name
+        mount_point = staging_directory / name
         if stat.S_ISDIR(os.fstat(descriptor).st_mode):
             mount_point.mkdir()
         else:
@@ -107,10 +108,11 @@ def _mount_all(home: Path, descriptors: dict[str, int]) -> None:
         mount(f"/proc/self/fd/{descriptor}", mount_point, MS_BIND | MS_REC)
 
 
-def _release(home: Path) -> None:
-    if strict_paths.is_mount(home):
+def _release(staging_directory: Path) -> None:
+    """Unmount and remove a staging directory, if it exists."""
+    if strict_paths.is_mount(staging_directory):
         # Otherwise the unmounting would propagate to the host's own mounts below the staged paths.
-        mount("", home, MS_REC | MS_PRIVATE)
-        call("umount2", os.fsencode(home), MNT_DETACH)
+        mount("", staging_directory, MS_REC | MS_PRIVATE)
+        call("umount2", os.fsencode(staging_directory), MNT_DETACH)
     with suppress(FileNotFoundError):
-        home.rmdir()  # this also detaches the copies in other mount namespaces
+        staging_directory.rmdir()  # this also detaches the copies in other mount namespaces
