@@ -91,6 +91,7 @@ def inspect(
     """Show a job and its runs, or a run and its tasks."""
     client = connect()
     if "." not in target:
+        # A job's name is STACK.JOB, and a run ID has no dot.
         _show_run(client.call(GET_JOB_RUN, target))
         return
     job = client.call(GET_JOB, target)
@@ -188,6 +189,7 @@ def cancel(target: RunArgument, yes: YesOption = False, _dry_run: DryRunOption =
 
 
 def _resolve_run_id(client: ApiClient, target: str) -> str:
+    """Return the target if it is a run ID, or the ID of the latest run if it is a job (STACK.JOB)."""
     if "." not in target:
         return target
     job = client.call(GET_JOB, target)

@@ -74,7 +74,7 @@ def logs(
     ] = None,
 ) -> None:
     """Print the logs of a task, service or stack, or search those of the last seven days."""
-    if follow + previous + bool(revision) > 1:
+    if sum((follow, previous, bool(revision))) > 1:
         raise ActionFailed("NothingToFollow", "choose only one of --follow, --previous and --revision")
 
     target = target or require_project()
@@ -90,6 +90,7 @@ def logs(
         raise ActionFailed("NoSuchTime", f"--since {since} is later than --until {until}: swap them")
 
     client = connect()
+    # The printer reads each task's line prefix from `names`, which is filled below as tasks become known.
     names = dict[str, str]()
     is_single_task = TASK_ID.fullmatch(target) is not None
     print_line = make_log_printer(timestamps, {} if is_single_task else names, color)
@@ -101,26 +102,30 @@ def logs(
         print_run_logs(client, runs, options, print_line)
         return
 
+    # The nodes' log archives are searched for filters, and for targets that no longer have tasks.
     is_search = bool(all_tasks or since or until or revision)
     is_following = follow and options.until > now
-    known = _list_known_tasks(client, target, may_be_removed=not follow)
-    if is_search or (not follow and (grep or not known)):
-        followed = {task.id for task in known if is_following}
-        stack, query = build_search(target, known, options, grep, revision)
+    known_tasks = _list_known_tasks(client, target, may_be_removed=not follow)
+    if is_search or (not follow and (grep or not known_tasks)):
+        # The lines of tasks that are followed below are left out here, so that they are not printed twice.
+        followed_ids = {task.id for task in known_tasks if is_following}
+        stack, query = build_search(target, known_tasks, options, grep, revision)
         lines = search_logs(client, stack, query, allow_unreached=follow)
-        archived = (line for line in lines if line.task not in followed)
+        archived = (line for line in lines if line.task not in followed_ids)
         has_output = _print_archived(archived, print_line, names, all_tasks)
-        if not (has_output or known or follow):
-            list_target_tasks(client, target)  # its error suggests similar names
+        if not (has_output or known_tasks or follow):
+            list_target_tasks(client, target)  # for an unknown name, this raises an error with similar names
             raise no_such_tasks_error(target)
         if not is_following:
             return
 
-    chosen = select_log_tasks(known, is_search)
-    left_out = {task.id for task in known} - {task.id for task in chosen}
+    # Read or follow the logs of the tasks' containers.
+    selected_tasks = select_log_tasks(known_tasks, is_search)
+    excluded_ids = {task.id for task in known_tasks} - {task.id for task in selected_tasks}
 
     def select_and_name(tasks: Iterable[TaskView]) -> Sequence[TaskView]:
-        shown = [task for task in tasks if task.id not in left_out]
+        """Drop the tasks that were excluded at the start, and record the line prefix of each other task."""
+        shown = [task for task in tasks if task.id not in excluded_ids]
         for task in shown:
             names[task.id] = f"{task.service}.{task.slot}" + (f" {task.id}" if all_tasks else "")
         return shown
@@ -129,20 +134,23 @@ def logs(
         return select_and_name(_list_current_tasks(client, target))
 
     if is_following:
-        follow_task_logs(client, select_and_name(chosen), options, print_line, None if is_single_task else list_current)
+        follow_task_logs(
+            client, select_and_name(selected_tasks), options, print_line, None if is_single_task else list_current
+        )
     else:
-        print_task_logs(client, select_and_name(chosen), options, print_line)
+        print_task_logs(client, select_and_name(selected_tasks), options, print_line)
 
 
 def select_log_tasks(tasks: list[TaskView], everything: bool) -> list[TaskView]:
-    """Select the tasks whose logs are shown: of each service those that should run, or all if it has none."""
-    with_running = {task.service for task in tasks if task.desired == "run"}
-    return [task for task in tasks if everything or task.desired == "run" or task.service not in with_running]
+    """Select the tasks whose logs are shown: a service's tasks that should run, or all its tasks if none should."""
+    running_services = {task.service for task in tasks if task.desired == "run"}
+    return [task for task in tasks if everything or task.desired == "run" or task.service not in running_services]
 
 
 def _print_archived(
     lines: Iterable[LogLineView], print_line: LogLineHandler, names: dict[str, str], with_ids: bool
 ) -> bool:
+    """Print lines from the log archives, record their tasks' prefixes in `names`, and return whether there were any."""
     line = None
     for line in lines:
         if isinstance(line, ArchivedLine):
@@ -152,6 +160,7 @@ def _print_archived(
 
 
 def _list_known_tasks(client: ApiClient, target: str, may_be_removed: bool) -> list[TaskView]:
+    """List all the target's tasks. With `may_be_removed`, an unknown target has none instead of being an error."""
     try:
         return list_target_tasks(client, target, everything=True)
     except ApiError as error:
@@ -165,7 +174,7 @@ def _list_current_tasks(client: ApiClient, target: str) -> list[TaskView]:
     try:
         return list_target_tasks(client, target, everything=True)
     except (ApiError, ActionFailed):
-        # A node that has just restarted knows no services. Only in that case does following logs need a leader.
+        # A node that has just restarted knows no services, so ask again with a read that goes through the leader.
         return list_target_tasks(client, target, everything=True, latest=True)
 
 

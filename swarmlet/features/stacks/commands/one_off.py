@@ -32,11 +32,12 @@ def run_one_off(client: ApiClient, service: str, request: OneOffRequest, *, is_a
         if is_attached:
             final_state = _follow_output(client, service, name, request)
         else:
-            final_state = _wait(client, service, name, lambda _: False)
+            final_state = _wait_for_end(client, service, name)
     except KeyboardInterrupt:
         _clean_up(client, service, name)
         raise
-    # After any other error the command goes on until its timeout: a broken connection must not abort a migration.
+    # Other errors skip the cleanup on purpose. The command then runs until its timeout, so that a broken connection
+    # cannot abort a database migration.
     _clean_up(client, service, name)
     return final_state
 
@@ -45,9 +46,10 @@ def _follow_output(client: ApiClient, service: str, name: str, request: OneOffRe
     """Connect the command to this process's input and output, and return its final state."""
     started = _wait(client, service, name, lambda view: view.task is not None and view.task.phase == "running")
     if started.task is None or (started.ended_at is not None and started.exit_code is None):
-        return started
+        return started  # it has no task or has ended without an exit code, so there is no output to follow
 
-    # Podman damages a replayed log unless it is a terminal's, so piped input is sent beside a reader of the log.
+    # With a terminal, one attached session carries both input and output. Without one, Podman damages the output that
+    # it replays to a session, so the session only sends the input, and the output is read from the task's log.
     attachment = build_session_request(AttachRequest, request.stdin, request.tty, with_log=request.tty)
     session = _attach(client, started, name, attachment) if request.stdin else None
     if session is not None and request.tty:
@@ -56,10 +58,12 @@ def _follow_output(client: ApiClient, service: str, name: str, request: OneOffRe
         with ThreadPoolExecutor(1) as threads, session or nullcontext():
             sending = threads.submit(send_input, session) if session else None
             printer = make_log_printer(timestamps=False, names={})
-            follow_task_logs(client, [started.task], LogOptions(True, None), printer)
+            follow_task_logs(client, [started.task], LogOptions(follow=True), printer)
             if sending is not None:
-                sending.result()  # a command that got only a part of its input may well exit with 0
-    return _wait(client, service, name, lambda _: False)
+                # Raise any error from sending, because a command that got only a part of its input may still exit with
+                # 0.
+                sending.result()
+    return _wait_for_end(client, service, name)
 
 
 def _attach(client: ApiClient, run: OneOffView, name: str, request: AttachRequest) -> OpenSession | None:
@@ -68,9 +72,15 @@ def _attach(client: ApiClient, run: OneOffView, name: str, request: AttachReques
     try:
         return SessionsApi(client).attach(run.task.id, request) if run.ended_at is None else None
     except SwarmletError:
-        if _wait(client, run.service, name, lambda _: False, END_REPORT_TIMEOUT_S).ended_at is None:
+        # Attaching also fails if the command has just ended, which its node reports a little later.
+        if _wait_for_end(client, run.service, name, END_REPORT_TIMEOUT_S).ended_at is None:
             raise
         return None
+
+
+def _wait_for_end(client: ApiClient, service: str, name: str, timeout_s: float | None = None) -> OneOffView:
+    """Poll until the command has ended or the timeout has passed, and return its latest state."""
+    return _wait(client, service, name, lambda _view: False, timeout_s)
 
 
 def _wait(

@@ -24,6 +24,7 @@ from swarmlet.features.stacks.commands.task_tables import (
 )
 
 STOP_STATUSES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
+"""The exit codes of a process that SIGTERM or SIGKILL has ended."""
 
 app = typer.Typer()
 

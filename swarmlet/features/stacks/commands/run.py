@@ -117,11 +117,12 @@ def _deploy_new_project(client: ApiClient, service: str) -> None:
     project = find_project()
     if project is None:
         return
+    # A name that still has a dot after this belongs to another stack.
     name = service.removeprefix(f"{project}.")
     if "." in name:
         return
     if project in {stack.name for stack in client.latest.call(LIST_STACKS)}:
-        # Docker Compose would use the files as they are now.
+        # Docker Compose would use the local files as they are now, so point out the difference.
         print_notice("using the deployed configuration and files: deploy first if you have changed them")
         return
 

@@ -50,7 +50,7 @@ from swarmlet.model.quantities import parse_size_bytes
 from swarmlet.node.exec.requests import DEFAULT_COPY_BYTES_MAX, AttachRequest, DebugRequest
 
 DEBUG_IMAGE = "docker.io/library/busybox:1.37"
-TASK_PATH = re.compile(r"(\w[\w.-]*):(.+)", re.DOTALL)
+TASK_PATH = re.compile(r"(?P<target>\w[\w.-]*):(?P<path>.+)", re.DOTALL)
 PORTS = re.compile(r"(?:([0-9]{0,5}):)?([0-9]{1,5})")
 
 app = typer.Typer(name="task", no_args_is_help=True, help="Inspect and debug tasks ('swarmlet ps' lists them).")
@@ -118,8 +118,8 @@ def crashes(
             raise ActionFailed(
                 "NoTaskNamed", "--now shows one task: specify it, as in 'swarmlet task crashes shop.web.1 --now'"
             )
-        present = client.call(GET_TASK_SNAPSHOT, require_single_task(client, target).id)
-        print_result(present, format_crash_record(present))
+        live_snapshot = client.call(GET_TASK_SNAPSHOT, require_single_task(client, target).id)
+        print_result(live_snapshot, format_crash_record(live_snapshot))
         return
 
     is_task = TASK_ID.fullmatch(target or "") is not None
@@ -214,16 +214,17 @@ def cp(
     """
     matches = map(TASK_PATH.fullmatch, (source, destination))
     task_paths = [match for match in matches if match]
-    if len(task_paths) != 1 or not task_paths[0][2].isprintable():
+    if len(task_paths) != 1 or not task_paths[0]["path"].isprintable():
         message = "exactly one side must be TASK:/PATH or STACK.SERVICE:/PATH"
         raise ActionFailed("BadCopy", f"{message}: put ./ before a local name with a colon")
-    argument, target, remote_path = task_paths[0].group(0, 1, 2)
+    (task_path,) = task_paths
+    target, remote_path = task_path.group("target", "path")
 
     client = connect()
     limit = parse_size_bytes(max_size)
     path = posixpath.join("/", remote_path)
     task = resolve_task(client, resolve_name(target))
-    if argument == source:
+    if task_path.group() == source:
         copied = SessionsApi(client).download(task, path, destination, limit)
         direction = "from"
     else:
@@ -256,7 +257,7 @@ def port_forward(
     """
     client = connect()
     pairs = [_parse_port_pair(mapping) for mapping in ports]
-    # Fail early on an unknown name. A service may temporarily have no task.
+    # Fail early on an unknown name. For STACK.SERVICE only the service must exist, since it may have no task now.
     if target.count(".") == 1:
         client.call(GET_SERVICE, target)
     else:
@@ -273,6 +274,7 @@ def port_forward(
 
 
 def _parse_port_pair(text: str) -> tuple[int, int]:
+    """Parse `80`, `8080:80` or `:80` into the local and the remote port. A local port of 0 means any free port."""
     if ports := PORTS.fullmatch(text):
         local_text, remote_text = ports.groups()
         port = int(remote_text)

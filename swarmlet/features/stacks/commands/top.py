@@ -31,7 +31,7 @@ def top(target: TargetArgument = None, node: NodeOption = None) -> None:
 
 
 def _format_limit_warnings(task: TaskView) -> str:
-    """Return a warning if a task is near its CPU or memory limit, because low usage looks idle even then."""
+    """Return a warning if a task is near its CPU or memory limit, which its absolute usage does not show."""
     warnings = []
     if task.cpus_limit and (task.cpus_used or 0) >= NEAR_LIMIT_FRACTION * task.cpus_limit:
         warnings.append(f"near its CPU limit of {task.cpus_limit:g}")

@@ -32,7 +32,7 @@ def explain_one_task(snapshot: ClusterSnapshot, call: Call) -> PlacementExplanat
         state=f"{desired}; {view.phase}, {view.health}{message}",
         eviction_reason=verdicts.eviction_reason,
         priority=service.value.spec.priority if service else 0,
-        nodes=_nodes(verdicts),
+        nodes=_node_verdict_views(verdicts),
         unplaceable=[],
     )
 
@@ -41,7 +41,7 @@ def explain_one_task(snapshot: ClusterSnapshot, call: Call) -> PlacementExplanat
 def explain_one_service(snapshot: ClusterSnapshot, call: Call) -> PlacementExplanation:
     """Explain where the scheduler would place one more task of a service."""
     service = service_from_path(call, snapshot.state)
-    nodes = _nodes(explain_task_placement(snapshot.reconcile_input, service.id, service.spec.template))
+    nodes = _node_verdict_views(explain_task_placement(snapshot.reconcile_input, service.id, service.spec.template))
     problem = snapshot.service_problem(service.id)
     return PlacementExplanation(
         service=service.id,
@@ -52,7 +52,7 @@ def explain_one_service(snapshot: ClusterSnapshot, call: Call) -> PlacementExpla
     )
 
 
-def _nodes(verdicts: PlacementVerdicts) -> list[NodeVerdictView]:
+def _node_verdict_views(verdicts: PlacementVerdicts) -> list[NodeVerdictView]:
     views = []
     for verdict in verdicts.nodes:
         views.append(NodeVerdictView.from_sources(verdict, node=verdict.name, node_id=verdict.node))
@@ -80,5 +80,5 @@ def explain_scaling(snapshot: ClusterSnapshot, call: Call) -> ScalingView:
         recommendations=[
             ScalingRecommendationView(since=level.since, replicas=level.high) for level in assessment.record.levels
         ],
-        changes=assessment.record.changes[::-1],
+        changes=assessment.record.changes[::-1],  # newest first
     )

@@ -67,12 +67,12 @@ async def run_job(call: Call[JobRunRequest]) -> JobRunReply:
     token = request.token or secrets.token_hex(16)
     agent = call.agent
 
-    def make(state: ClusterState) -> Transaction:
+    def build_transaction(state: ClusterState) -> Transaction:
         declared = require_job(state, job)
         hosts = [NodeId(node) for node in agent.take_snapshot().eligible_nodes(declared.value)]
         return jobs.start_requested_run(state, job, token, hosts, call.now())
 
-    await call.commit(make)
+    await call.commit(build_transaction)
     return JobRunReply(revision=call.revision, run=jobs.run_id(job, RunTrigger.REQUEST, token))
 
 
@@ -135,6 +135,7 @@ def tasks_of_run(snapshot: ClusterSnapshot, run: JobRun) -> list[Task]:
 
 
 def _next_at(policy: JobPolicy, now: float) -> float | None:
+    """Return the Unix time of a job's next scheduled run; None if it has no valid schedule."""
     try:
         return parse_schedule(policy.schedule, policy.time_zone).next_after(now) if policy.schedule else None
     except BadSchedule:

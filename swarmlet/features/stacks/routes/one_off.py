@@ -26,17 +26,17 @@ async def start_one_off(call: Call[OneOffRequest]) -> WriteReply:
     service, name = _parse_path(call)
     agent = call.agent
     request = call.body
-    key = None if call.is_dry_run else await ensure_state_key(agent.consensus, agent.vault)
+    encryption_key = None if call.is_dry_run else await ensure_state_key(agent.consensus, agent.vault)
 
-    def make(state: ClusterState) -> Transaction:
-        overrides = build_overrides(state, agent.vault, key, service, request)
+    def build_transaction(state: ClusterState) -> Transaction:
+        overrides = build_overrides(state, agent.vault, encryption_key, service, request)
         now = call.now()
         run = one_off.start_one_off_run(
             state, service, name, overrides, request.timeout_s, now, request.needs_dependencies
         )
         return run.merge(build_dependency_start(state, service, now)) if request.needs_dependencies else run
 
-    return await call.commit(make)
+    return await call.commit(build_transaction)
 
 
 @routes.view(endpoints.GET_ONE_OFF)

@@ -37,16 +37,17 @@ async def list_tasks(snapshot: ClusterSnapshot, call: Call[None, TasksQuery]) ->
     """
     filters = call.query
     can_read = call.principal.can_read
-    chosen = []
+    matching_tasks = []
     for stored in snapshot.state.tasks.values():
         task = stored.value
         if _matches_filters(snapshot, task, filters) and can_read(task.service):
-            chosen.append(task)
+            matching_tasks.append(task)
 
-    # An error only for unknown names would reveal which names exist in other stacks.
-    if not chosen and all(can_read(name) for name in (filters.stack, filters.service) if name is not None):
+    # Report an unknown stack or service only to a caller who may read it. Otherwise the error would reveal which names
+    # exist in other stacks.
+    if not matching_tasks and all(can_read(name) for name in (filters.stack, filters.service) if name is not None):
         _check_names(snapshot, filters)
-    return await snapshot.build_views(task_view, _sort_tasks(chosen))
+    return await snapshot.build_views(task_view, _sort_tasks(matching_tasks))
 
 
 def _matches_filters(snapshot: ClusterSnapshot, task: Task, filters: TasksQuery) -> bool:
@@ -63,7 +64,10 @@ def _matches_filters(snapshot: ClusterSnapshot, task: Task, filters: TasksQuery)
 
 
 def _check_names(snapshot: ClusterSnapshot, filters: TasksQuery) -> None:
-    """Raise if a filter names an unknown object. Only for empty listings, since tasks outlive their service."""
+    """Raise if a filter names an unknown stack, service or node.
+
+    Call it only if no task matches, because a task may outlive its service and must then still be listed.
+    """
     if (stack := filters.stack) is not None:
         require_stack(snapshot.state, StackName(stack))
     if (service := filters.service) is not None:
@@ -79,6 +83,7 @@ def get_task(snapshot: ClusterSnapshot, call: Call) -> TaskView:
 
 
 def _runs_elsewhere(request: web.Request) -> bool:
+    """Return whether the request's task is on another node, in which case a voter must fetch its log."""
     agent = request.app[AGENT]
     task = agent.consensus.replica.state.tasks.get(TaskId(request.match_info["task"]))
     return task is not None and task.value.node != agent.node_id
@@ -162,7 +167,8 @@ async def stream_logs(call: Call[None, LogsQuery]) -> web.StreamResponse:
         line = await anext(lines, None)
         async with stream_response(call.request, {"Content-Type": JSON_LINES}) as response:
             while line is not None:
-                has_begun |= line.at > options.since  # latched: the node's clock may step back
+                # Once one line is newer than `since`, all later lines are sent, even if the node's clock steps back.
+                has_begun |= line.at > options.since
                 if has_begun and (options.gaps or line.stream != GAP):
                     await response.write(_encode(task.id, node, line))
                 line = await anext(lines, None)

@@ -48,11 +48,11 @@ def follow_task_logs(
     tasks: Sequence[TaskView],
     options: LogOptions,
     print_line: LogLineHandler,
-    others: Callable[[], Sequence[TaskView]] | None = None,
+    list_current_tasks: Callable[[], Sequence[TaskView]] | None = None,
 ) -> None:
     """Stream the tasks' logs, merged by timestamp, until all tasks have ended.
 
-    If `others` is given, it is polled for the current tasks and new ones are followed indefinitely.
+    If `list_current_tasks` is given, it is polled, and new tasks are followed too, without end.
     """
     check_log_count(tasks)
     threads = _ReaderThreads()
@@ -60,20 +60,20 @@ def follow_task_logs(
 
     def follow(task: TaskView, tail: int | None) -> None:
         cursor = LogCursor(tail, options.since)
-        threads.start(_FollowedLog(client, task, cursor, threads.over).lines())
+        threads.start(_FollowedLog(client, task, cursor, threads.stop_event).lines())
 
     for task in tasks:
         follow(task, options.tail)
-    if others is not None:
-        threads.start(_poll_new_tasks(others, tasks, threads.over))
+    if list_current_tasks is not None:
+        threads.start(_poll_new_tasks(list_current_tasks, tasks, threads.stop_event))
 
     try:
         while threads.running and time.time() < options.until + LATE_LINE_GRACE_S:
-            arrived = threads.take()
-            if isinstance(arrived, LogLineView) and options.matches(arrived):
-                merger.add(arrived, time.monotonic())
+            message = threads.take()
+            if isinstance(message, LogLineView) and options.matches(message):
+                merger.add(message, time.monotonic())
 
-            new_tasks = arrived if isinstance(arrived, list) else []
+            new_tasks = message if isinstance(message, list) else []
             for task in new_tasks:
                 if threads.running > TASKS_MAX:
                     notice = f"it is not followed: {TASKS_MAX} logs are open already"
@@ -84,7 +84,7 @@ def follow_task_logs(
             for line in merger.pop_ready_lines(time.monotonic()):
                 print_line(line)
     finally:
-        threads.over.set()
+        threads.stop_event.set()
         for line in merger.pop_ready_lines(float("inf")):
             print_line(line)
 
@@ -94,7 +94,7 @@ class _ReaderThreads:
 
     def __init__(self) -> None:
         self.running = 0
-        self.over = threading.Event()
+        self.stop_event = threading.Event()
         self._arriving: queue.Queue[ReaderMessage] = queue.Queue(BUFFERED_LINES_MAX)
 
     def start(self, source: Iterator[ReaderMessage]) -> None:
@@ -113,6 +113,7 @@ class _ReaderThreads:
         return None
 
     def _enqueue_all(self, source: Iterator[ReaderMessage]) -> None:
+        """Put a source's messages into the queue, then any exception that it raises, and finally None."""
         try:
             for message in source:
                 self._arriving.put(message)
@@ -122,10 +123,11 @@ class _ReaderThreads:
 
 
 def _poll_new_tasks(
-    list_tasks: Callable[[], Sequence[TaskView]], initial_tasks: Sequence[TaskView], over: threading.Event
+    list_tasks: Callable[[], Sequence[TaskView]], initial_tasks: Sequence[TaskView], stop_event: threading.Event
 ) -> Iterator[list[TaskView]]:
+    """Yield the tasks that have appeared since the last poll, until `stop_event` is set."""
     seen = {(task.id, task.created_at) for task in initial_tasks}
-    while not over.wait(NEW_TASK_POLL_S):
+    while not stop_event.wait(NEW_TASK_POLL_S):
         try:
             new_tasks = [task for task in list_tasks() if (task.id, task.created_at) not in seen]
         except SwarmletError as error:
@@ -139,16 +141,17 @@ def _poll_new_tasks(
 class _FollowedLog:
     """One task's log stream, which reconnects after restarts and errors."""
 
-    def __init__(self, client: ApiClient, task: TaskView, cursor: LogCursor, over: threading.Event) -> None:
+    def __init__(self, client: ApiClient, task: TaskView, cursor: LogCursor, stop_event: threading.Event) -> None:
         self._client = client
         self._task = task
         self._cursor = cursor
-        self._over = over
+        self._stop_event = stop_event
         self._began_at = time.time()
         self._failures = 0
         self._is_interrupted = False
 
     def lines(self) -> Iterator[LogLineView]:
+        """Yield the task's log lines and notices of interruptions, until the task has ended or is gone."""
         last_read: TaskView | None = None  # the task's state before its log was last read to the end
         while True:
             task = self._task
@@ -169,7 +172,7 @@ class _FollowedLog:
                 last_read = None
                 yield from self._handle_error(error)
 
-            if self._over.wait(RECONNECT_S):
+            if self._stop_event.wait(RECONNECT_S):
                 return
             if not self._is_still_known() or (self._failures > FAILURES_MAX and task.desired != "run"):
                 if last_read is None:
@@ -177,9 +180,11 @@ class _FollowedLog:
                 return
 
     def _read_stream(self) -> Iterator[LogLineView]:
+        """Open the log at the cursor, and yield its new lines until the stream ends."""
         cursor = self._cursor
         query = LogsQuery(follow=True, tail=cursor.tail, since=cursor.since or 0.0, gaps=True)
         lines = self._client.stream(STREAM_LOGS, self._task.id, query=query, may_idle=True)
+        # `--tail 0` skips the existing lines. A reconnection must still get the lines written since following began.
         if cursor.tail == 0:
             cursor.tail = None
             cursor.since = self._began_at
@@ -193,11 +198,13 @@ class _FollowedLog:
                 self._is_interrupted = False
                 yield line
         except ApiError as error:
+            # A missing log is normal before the task's first line, and an error afterwards.
             if not has_no_log_yet(error) or cursor.at is not None:
                 raise
         cursor.tail = None
 
     def _handle_error(self, error: SwarmletError) -> Iterator[LogLineView]:
+        """Count a failed read, and yield a notice at the second failure in a row. Raise an error that is permanent."""
         if not is_transient_error(error) and _http_status(error) not in RETRYABLE_STATUSES:
             raise error
         self._failures += 1

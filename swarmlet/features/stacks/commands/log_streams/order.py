@@ -8,6 +8,7 @@
 import heapq
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 from swarmlet.api.schema.services import GAP, LogLineView
 
@@ -26,34 +27,40 @@ class LogCursor:
         self.since = since
 
         self.at: float | None = None
+        """The timestamp of the last line that was yielded."""
         self._seen = Counter[tuple[str, str]]()
+        """How often each line, as its stream and text, has been yielded with the timestamp `at`."""
 
     def filter_new_lines(self, lines: Iterable[LogLineView]) -> Iterator[LogLineView]:
         """Yield the lines not seen before and advance the cursor.
 
         `lines` is the response to a request with this cursor's `tail` and `since`.
         """
-        # The response starts again with the lines at the cursor's timestamp. `repeated` counts those still expected.
-        repeated = self._seen.copy()
-        held = list[LogLineView]()
+        # The response begins with all lines that have the cursor's timestamp, including those already yielded.
+        expected_repeats = self._seen.copy()
+        # Unseen lines before the first repeat. They may be new, or old lines that the first request's `tail` cut off.
+        undecided = list[LogLineView]()
         for line in lines:
             key = line.stream, line.text
-            if line.at != self.at or not repeated:
-                repeated.clear()
-                yield from map(self._advance, (*held, line))
-                held.clear()
-            elif key in repeated:
-                repeated[key] -= 1
-                if not repeated[key]:
-                    del repeated[key]
-                held.clear()  # these precede a line already seen, so `tail` had excluded them
-            elif self._seen.total() > repeated.total() and line.stream != GAP:
+            if line.at != self.at or not expected_repeats:
+                # The repeated part of the response is over, so this line and the undecided ones are new.
+                expected_repeats.clear()
+                yield from map(self._advance, (*undecided, line))
+                undecided.clear()
+            elif key in expected_repeats:
+                expected_repeats[key] -= 1
+                if not expected_repeats[key]:
+                    del expected_repeats[key]
+                undecided.clear()  # they precede a line that was already yielded, so `tail` had cut them off
+            elif self._seen.total() > expected_repeats.total() and line.stream != GAP:
+                # An unseen line that follows a repeated one cannot have been cut off by `tail`, so it is new.
                 yield self._advance(line)
             else:
-                held.append(line)
-        yield from map(self._advance, held)
+                undecided.append(line)
+        yield from map(self._advance, undecided)
 
     def _advance(self, line: LogLineView) -> LogLineView:
+        """Move the cursor to a line, and return that line."""
         if line.at != self.at:
             self._seen.clear()
         self._seen[line.stream, line.text] += 1
@@ -63,33 +70,49 @@ class LogCursor:
         return line
 
 
+class _BufferedLine(NamedTuple):
+    """A log line, and the monotonic time at which it arrived."""
+
+    arrived_at: float
+    line: LogLineView
+
+
+class _Arrival(NamedTuple):
+    """The monotonic time at which a line of a task arrived."""
+
+    arrived_at: float
+    task: str
+
+
 class LineMerger:
     """A short buffer that merges the log lines of several tasks in timestamp order."""
 
     def __init__(self) -> None:
-        self._waiting: dict[str, deque[tuple[float, LogLineView]]] = {}
+        self._waiting: dict[str, deque[_BufferedLine]] = {}
         """Buffered lines with their arrival times, by task."""
         self._heads: list[tuple[float, str]] = []
         """A heap of the timestamp of each task's first buffered line, with that task."""
-        self._arrivals: deque[tuple[float, str]] = deque()
+        self._arrivals: deque[_Arrival] = deque()
         """The arrival time and task of each line, oldest first."""
 
     def add(self, line: LogLineView, now: float) -> None:
         """Buffer a log line that arrived at the monotonic time `now`."""
         if line.task not in self._waiting:
             heapq.heappush(self._heads, (line.at, line.task))
-        self._waiting.setdefault(line.task, deque()).append((now, line))
-        self._arrivals.append((now, line.task))
+        self._waiting.setdefault(line.task, deque()).append(_BufferedLine(now, line))
+        self._arrivals.append(_Arrival(now, line.task))
 
     def pop_ready_lines(self, now: float) -> Iterator[LogLineView]:
         """Yield the lines that have been buffered for `REORDER_WINDOW_S`, and all lines with earlier timestamps."""
         arrivals = self._arrivals
-        while arrivals and (arrivals[0][0] + REORDER_WINDOW_S <= now or len(arrivals) > LINES_HELD_MAX):
+        while arrivals and (arrivals[0].arrived_at + REORDER_WINDOW_S <= now or len(arrivals) > LINES_HELD_MAX):
             arrived_at, task = arrivals.popleft()
-            while task in self._waiting and self._waiting[task][0][0] <= arrived_at:
+            # Yield the lines of all tasks in timestamp order, until the line that arrived then has been yielded.
+            while task in self._waiting and self._waiting[task][0].arrived_at <= arrived_at:
                 yield self._pop_earliest()
 
     def _pop_earliest(self) -> LogLineView:
+        """Remove and return the line with the earliest timestamp among the first buffered lines of all tasks."""
         _, task = heapq.heappop(self._heads)
         _, line = self._waiting[task].popleft()
         if remaining := self._waiting[task]:

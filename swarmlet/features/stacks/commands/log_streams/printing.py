@@ -16,7 +16,7 @@ from swarmlet.features.stacks.commands.log_streams.reading import LogLineHandler
 from swarmlet.model.evidence import strip_terminal_escapes
 
 COLOURS = (36, 32, 33, 35, 34, 96, 92, 93, 95, 94)
-"""No red: it would look like an error."""
+"""ANSI color codes for the tasks' prefixes. Red is left out, because it would look like an error."""
 STYLE = re.compile(r"(\x1b\[[0-9;]*m)")
 RESET_STYLE = "\x1b[0m"
 
@@ -57,6 +57,7 @@ def make_log_printer(timestamps: bool, names: Mapping[str, str], color: bool | N
 
 
 def _strip_non_style_escapes(text: str) -> str:
+    """Remove all escape sequences except colors and styles, and reset the style at the end of the line."""
     parts = STYLE.split(text)
     # The pattern has a group, so text and style sequences alternate.
     parts[::2] = map(strip_terminal_escapes, parts[::2])

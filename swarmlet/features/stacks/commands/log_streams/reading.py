@@ -1,8 +1,8 @@
 """Read existing task logs: entire logs, or each replica's previous run.
 
 - The lines of all tasks are merged by timestamp.
-- Missing output is reported as a line in the `make_missing_output_notice` stream. A missing log is an error only if the
-  task should be running.
+- Missing output is reported as a line in the `GAP` stream. A missing log is an error only if the task should be
+  running.
 - If a run's container is gone, its last lines come from the crash record.
 """
 
@@ -76,6 +76,7 @@ def select_previous_runs(crashes: Sequence[TaskSnapshotView]) -> list[tuple[Task
             continue
         earlier_ends = (earlier.record.at for earlier in crashes[number + 1 :] if earlier.task == crash.task)
         preceding_end = next(earlier_ends, 0.0)
+        # A task of a global service has no slot, so its node identifies the replica.
         replica = (crash.service, crash.slot or crash.node)
         runs.setdefault(replica, (crash, preceding_end))
     return list(runs.values())
@@ -88,8 +89,9 @@ def print_run_logs(
     check_log_count(runs)
 
     def lines(crash: TaskSnapshotView, after: float) -> Iterator[LogLineView]:
+        """Yield a run's lines after the Unix time `after`: from its container's log, else from its crash record."""
         after = max(after, options.since or 0.0)
-        why = "it was rotated"
+        incomplete_reason = "it was rotated"
         run_options = replace(options, since=after, until=min(options.until, crash.record.at))
         try:
             for line in _fetch_lines(client, crash.task, run_options):
@@ -100,9 +102,9 @@ def print_run_logs(
             else:
                 return
         except SwarmletError as error:
-            why = str(error)
+            incomplete_reason = str(error)
 
-        message = f"only the last lines of this run are left, from its crash record ({why})"
+        message = f"only the last lines of this run are left, from its crash record ({incomplete_reason})"
         yield LogLineView.from_sources(crash, at=after, stream=GAP, text=message)
         recorded = (LogLineView.from_sources(line, crash) for line in crash.record.lines if line.at > after)
         yield from _filter_lines(recorded, run_options)
@@ -115,7 +117,7 @@ def _fetch_lines(client: ApiClient, task: str, options: LogOptions) -> Iterable[
     since = options.since or 0.0
     if options.grep is None and options.until == float("inf"):
         return client.stream(STREAM_LOGS, task, query=LogsQuery(tail=options.tail, since=since, gaps=True))
-    # `tail` counts matches, so the node cannot apply it.
+    # With a filter, `tail` counts only the matching lines, so it is applied here and not by the node.
     lines = client.stream(STREAM_LOGS, task, query=LogsQuery(since=since, gaps=True))
     return _filter_lines(lines, options)
 

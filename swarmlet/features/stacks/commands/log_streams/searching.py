@@ -9,11 +9,13 @@ from swarmlet.client import ApiClient
 from swarmlet.features.logs.endpoints import LINES_MAX, SEARCH_LOGS, LogSearchQuery
 from swarmlet.features.stacks.commands.log_streams.reading import LogOptions, raise_if_logs_unread
 
+TIMESTAMP_RESOLUTION_S = 1e-6
+
 
 def build_search(
     target: str, known: list[TaskView], options: LogOptions, grep: str | None, revision: int | None
 ) -> tuple[str, LogSearchQuery]:
-    """Return the stack and the query for a target. `known` holds its tasks that the cluster still has."""
+    """Return the stack and the query for a target. `known` has the target's tasks that still exist in the cluster."""
     task = next((task for task in known if task.id == target), None)
     full_name = task.service if task else target
     stack = full_name.partition(".")[0]
@@ -30,8 +32,12 @@ def build_search(
 
 
 def search_logs(client: ApiClient, stack: str, query: LogSearchQuery, allow_unreached: bool) -> Iterator[LogLineView]:
-    """Yield all matches if the query is `from_start`, else the newest, and then the gaps. Raises `ActionFailed`."""
-    gaps = dict[str, None]()
+    """Yield the matching lines, and then notices of missing output. Raises `ActionFailed` if a node did not respond.
+
+    A query with `from_start` is paged through to its end. Any other yields only the newest lines. `allow_unreached`
+    tolerates nodes that do not respond.
+    """
+    gaps = dict[str, None]()  # an ordered set of notices
     unreached = set[str]()
     while True:
         reply = client.call(SEARCH_LOGS, stack, query=query)
@@ -40,15 +46,19 @@ def search_logs(client: ApiClient, stack: str, query: LogSearchQuery, allow_unre
         gaps |= dict.fromkeys(reply.gaps)
         unreached.update(reply.unreached)
 
-        if has_more:  # the lines of one write share their time, so the next page begins with all of them
+        # Several lines can share a timestamp, and the page may end among them. The lines with the page's last timestamp
+        # are therefore left to the next page, which starts at that time.
+        if has_more:
             since = lines[-1].at
             if lines[0].at == since:
                 gaps[f"more than a page of lines has the time {since}, and the rest is not shown"] = None
-                since += 1e-6
+                since += TIMESTAMP_RESOLUTION_S
             lines = [line for line in lines if line.at < since]
-            until = max(query.until or time.time(), since)  # a task may write faster than this reads
-            query = query.model_copy(update={"since": since - 5e-7, "until": until})
+            # Fix the end of the search, or it would never finish if a task writes faster than this reads.
+            until = max(query.until or time.time(), since)
+            query = query.model_copy(update={"since": since - TIMESTAMP_RESOLUTION_S / 2, "until": until})
         elif reply.is_truncated and len(lines) < query.tail + (query.tail == LINES_MAX):
+            # The reply is short of `tail`, or `tail` is at the limit, so the user may have asked for more lines.
             gaps["earlier lines do not fit in one reply: omit --tail"] = None
 
         yield from lines
