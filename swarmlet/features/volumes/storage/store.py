@@ -19,7 +19,7 @@ import json
 import shutil
 import time
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Collection, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -405,14 +405,8 @@ class VolumeStore:
                 return
             group_snapshot = await self.find_common_snapshot(volume, group)
             marker = await self._disk.read(volume)
-            source = next(
-                (
-                    snapshot
-                    for snapshot in marker.sync_snapshots
-                    if group_snapshot and snapshot.name == group_snapshot.name
-                ),
-                None,
-            )
+            name = group_snapshot.name if group_snapshot else None
+            source = next((snapshot for snapshot in marker.sync_snapshots if snapshot.name == name), None)
             if source is None or marker.role is not CopyRole.REPLICA:
                 raise CopyMissing(f"this node has no complete replica of volume {marker.name} and its group")
             with self._disk.using(source):
@@ -450,11 +444,11 @@ class VolumeStore:
             operation: For `restore ID --target /`: the incoming copy to empty and fill. Call `finish_incoming` next.
             files: Keys and certificates by name, which restic finds in `/run`.
         """
-        access = (
-            self._fill_incoming(ref.id, operation, starts_empty=True)
-            if operation
-            else self._open_for_reading(ref, snapshot)
-        )
+        access: AbstractAsyncContextManager[Tree | None]
+        if operation:
+            access = self._fill_incoming(ref.id, operation, starts_empty=True)
+        else:
+            access = self._open_for_reading(ref, snapshot)
         async with access as tree:
             if tree is None:
                 raise CopyMismatch(f"the incoming copy of volume {ref.name} is already complete")
