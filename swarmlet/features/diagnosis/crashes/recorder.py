@@ -137,7 +137,11 @@ class CrashRecorder:
             self._run_began.set()
         if isinstance(event, events.ProbeFinished) and event.run == local_state.run.number:
             history.record_probe(event, time.time())
-        if isinstance(local_state.pending_operation, events.StopContainer) and local_state.pending_operation.grace_s and history.kill_at is None:
+        if (
+            isinstance(local_state.pending_operation, events.StopContainer)
+            and local_state.pending_operation.grace_s
+            and history.kill_at is None
+        ):
             history.kill_at = time.monotonic() + local_state.pending_operation.grace_s
 
     async def _load_earlier_records(self, watched: _WatchedTask, task: Task) -> None:
