@@ -11,7 +11,9 @@ from lab.peer_hooks import TRUSTING_HOOKS
 from lab.ports import a_free_port
 from lab.stolen_node import hold_relay
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
-from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable
+from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
+from swarmlet.cluster.transport.errors import NOT_PERMITTED
+from swarmlet.cluster.transport.tunnels import DELIVER
 from swarmlet.dataplane.launch import OUTPUT_FILE_NAME, PREVIOUS_OUTPUT_SUFFIX
 from swarmlet.dataplane.protocol.messages import SOCKET_NAME, ControlKind, write_message
 from swarmlet.dataplane.protocol.port_stats import decode_port_stats
@@ -195,3 +197,28 @@ async def test_t2_8_relay_of_a_removed_node_is_closed_even_while_draining(host: 
             await relay.ended
             with pytest.raises(PeerUnavailable):
                 await hold_relay(thief, host.setup.node, task.task, task.target_port)
+
+
+async def test_a_member_may_not_call_the_rpcs_of_the_transport(host: DataPlaneHost) -> None:
+    class UnusedChannel:
+        async def accept(self) -> None:
+            raise AssertionError("the data plane has accepted a tunnel")
+
+        async def send(self, message: bytes) -> None:
+            raise NotImplementedError
+
+        async def receive(self) -> bytes:
+            raise NotImplementedError
+
+    host.start()
+    member = NodeId("member")
+    network = PeerNetwork(
+        member, CA.credentials(member), Address("127.0.0.1", 0), lambda _: host.setup.relays, hooks=TRUSTING_HOOKS
+    )
+    async with network, host.agent() as (_, output), asyncio.timeout(DEADLINE_S):
+        await wait_for_message(output, ControlKind.SETUP)
+
+        with pytest.raises(RemoteError) as refused:
+            await network.duplex(host.setup.node, DELIVER, None, UnusedChannel())
+
+    assert refused.value.code == NOT_PERMITTED

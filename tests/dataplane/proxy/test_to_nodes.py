@@ -47,8 +47,8 @@ async def three_nodes(serving: Address) -> AsyncIterator[NodeConnector]:
             node,
             credentials,
             Address("127.0.0.1", 0),
-            resolve or addresses.get,
-            hooks=TRUSTING_HOOKS,  # type: ignore[arg-type]
+            resolve or addresses.get,  # type: ignore[arg-type]
+            hooks=TRUSTING_HOOKS,
         )
 
     alice, bob, carol = network(ALICE, known_to_alice.get), network(BOB), network(CAROL)
