@@ -95,7 +95,7 @@ class ActionRunner:
     async def _claim_transfer_slot(self, stack: StackName) -> AsyncIterator[None]:
         """Wait until the stack and the node are below their limits of full copies.
 
-        A stack's test copies count as it.
+        A stack shares its limit with its test copies.
         """
         stack_transfers = self._stack_transfers.setdefault(
             identify_original(stack), asyncio.Semaphore(STACK_BULK_TRANSFERS_MAX)

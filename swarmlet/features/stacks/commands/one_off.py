@@ -60,8 +60,7 @@ def _follow_output(client: ApiClient, service: str, name: str, request: OneOffRe
             printer = make_log_printer(timestamps=False, names={})
             follow_task_logs(client, [started.task], LogOptions(follow=True), printer)
             if sending is not None:
-                # Raise any error from sending, because a command that got only a part of its input may still exit with
-                # 0.
+                # Raise any error from sending: a command that got only a part of its input may still exit with 0.
                 sending.result()
     return _wait_for_end(client, service, name)
 

@@ -178,8 +178,7 @@ class CopyPlanner:
     ) -> None:
         """Record that an action has failed, and give up the operation if it keeps failing."""
         self._failure_count = self._failure_count + 1 if action == self._failed_action else 1
-        # While the source node is unreachable, stay below the limit of attempts. The leader decides when a node is
-        # lost.
+        # While the source node is unreachable, stay below the limit of attempts.
         if action.kind in (ActionKind.COPY, ActionKind.FILL) and not assignment.is_peer_alive:
             self._failure_count = min(self._failure_count, ATTEMPTS_MAX // 2)  # the leader decides when a node is lost
         self._failed_action = action
