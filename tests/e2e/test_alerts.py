@@ -21,6 +21,7 @@ def crash_loop(agent: Agent) -> dict:
     )
 
 
+@pytest.mark.full
 def test_feed_and_deploy_results_survive_a_leader_change() -> None:
     with cluster(3, "process") as lab, closing(Webhook(lab)) as webhook:
         lab.start()

@@ -221,6 +221,7 @@ def corrupt(path: Path) -> None:
         file.write(b"corrupt")
 
 
+@pytest.mark.full
 async def test_transfers_survive_faults(tmp_path: Path) -> None:
     """The cases share one cluster, because forming it takes longer than all of them."""
     async with a_cluster(tmp_path) as nodes:

@@ -103,6 +103,7 @@ def test_leader_crash_during_an_acme_order_leaves_one_order_and_one_certificate(
     assert (authority.logged(ORDERED), authority.logged(ISSUED)) == (1, 1)
 
 
+@pytest.mark.full
 def test_certificates_survive_a_data_key_rotation(
     five: Cluster, authority: CertificateAuthority, settings: list[str]
 ) -> None:

@@ -78,6 +78,7 @@ def test_link_logs_in_ten_live_tabs_and_logout_ends_them(pair: Cluster, url: str
         assert errors == []
 
 
+@pytest.mark.full
 def test_oidc_session_and_streams_survive_a_restart_without_repeats(pair: Cluster, url: str, browser: Browser) -> None:
     worker = pair.agents[1]
     with open_page(browser) as (page, _):
@@ -103,6 +104,7 @@ def test_oidc_session_and_streams_survive_a_restart_without_repeats(pair: Cluste
             expect(events.get_by_text(f"deployed revision 1 of {stack}")).to_have_count(1)
 
 
+@pytest.mark.full
 def test_idle_socket_outlasts_the_proxy_timeout_and_is_stale_after_sleep(
     pair: Cluster, url: str, browser: Browser
 ) -> None:

@@ -80,6 +80,7 @@ def test_offline_node_is_reported_and_catches_up_with_a_ca_rotation(four: Cluste
     wait_for_problem(away, "clock is 365 days ahead")
 
 
+@pytest.mark.full
 def test_single_node_recovers_from_an_expired_or_not_yet_valid_certificate() -> None:
     """Docker Swarm fails in both cases (moby/moby#24132, docker/for-linux#400)."""
     with cluster(1, "process") as lab:
@@ -95,6 +96,7 @@ def test_single_node_recovers_from_an_expired_or_not_yet_valid_certificate() -> 
         eventually("it renews again", lambda: certificates(alone, "expires_at")[0] < later, WITHIN_S)
 
 
+@pytest.mark.full
 def test_t1_14_cluster_with_expired_certificates_needs_one_voter_recovered(four: Cluster) -> None:
     one, *_, worker = four.agents
     for agent in four.agents:
@@ -111,6 +113,7 @@ def test_t1_14_cluster_with_expired_certificates_needs_one_voter_recovered(four:
     four.wait_formed(WITHIN_S)
 
 
+@pytest.mark.full
 def test_a_cluster_whose_clocks_were_all_ahead_comes_back_by_itself() -> None:
     with cluster(3, "process") as lab:
         for agent in lab.agents:
@@ -134,6 +137,7 @@ def test_a_cluster_whose_clocks_were_all_ahead_comes_back_by_itself() -> None:
         lab.start()
 
 
+@pytest.mark.full
 def test_t1_14_node_with_an_expired_certificate_needs_a_join_token(four: Cluster) -> None:
     one, *_, away = four.agents
     away.stop()

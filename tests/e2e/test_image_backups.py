@@ -40,6 +40,7 @@ def replace_hosts(lab: Cluster, *restore: str) -> Agent:
     return voter
 
 
+@pytest.mark.full
 def test_a_backup_file_brings_pushed_and_loaded_images_to_a_new_host(tmp_path: Path) -> None:
     backup, names = str(tmp_path / "backup"), ("shop/web:1", "nginx:1")
     with cluster(1, "process") as one:

@@ -129,6 +129,7 @@ class FileSizeLimit:
             self.heal()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", [FullFileSystem, FileSizeLimit])
 def test_leader_with_a_failed_disk_steps_down_keeps_serving_and_recovers(
     hosts_lab: Cluster, kind: Callable[[Cluster, Agent], Any]
@@ -196,6 +197,7 @@ def _status_of(agent: Agent, entry_agent: Agent) -> str:
 # A damaged log
 
 
+@pytest.mark.full
 def test_corrupt_log_is_reported_and_refetched_under_the_same_node_id(hosts_lab: Cluster) -> None:
     agent = hosts_lab.agents[2]
     node_id = agent.get("/v1/status")["node_id"]
@@ -226,6 +228,7 @@ def test_corrupt_log_is_reported_and_refetched_under_the_same_node_id(hosts_lab:
 # Address changes
 
 
+@pytest.mark.full
 def test_a_cluster_whose_hosts_all_have_new_addresses_comes_back_by_itself(hosts_lab: Cluster) -> None:
     put(hosts_lab.agents[0], "moved", "yes")
     before = {agent.name: agent.get("/v1/status")["node_id"] for agent in hosts_lab.agents}

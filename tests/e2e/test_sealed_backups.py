@@ -67,6 +67,7 @@ def test_t6_11_only_a_current_recipient_can_decrypt_and_restore_a_backup(tmp_pat
         assert voter.cli("secret", "reveal", "db").stdout == "hush"
 
 
+@pytest.mark.full
 def test_backup_can_be_restored_without_a_key_and_its_secrets_set_again(tmp_path: Path) -> None:
     service = {"image": "swarmlet-demo:latest", "command": ["counter"], "secrets": ["db"], "configs": ["own"]}
     service["environment"] = ["WORD=kept"]

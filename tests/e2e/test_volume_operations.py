@@ -184,6 +184,7 @@ async def archive_of(rows: bytes, *, is_cut: bool = False) -> AsyncIterator[byte
     yield buffer.getvalue()[: len(rows) // 2 if is_cut else None]
 
 
+@pytest.mark.full
 async def test_a_volume_is_imported_moved_snapshotted_restored_exported_and_deleted(tmp_path: Path) -> None:
     monday = os.urandom(3 << 20)
     async with three_agents(tmp_path) as trio:

@@ -116,7 +116,6 @@ def test_flows_resume_after_a_service_sleeps_and_a_dns_lookup_wakes_it(three_hos
     eventually("it wakes", lambda: not has_no_task(three_hosts), 30)
 
 
-@pytest.mark.cluster
 def test_no_flow_is_black_holed_after_a_scale_to_zero_and_back(three_hosts: Cluster) -> None:
     with answered_flows(three_hosts) as ways:
         three_hosts.agents[0].cli("service", "scale", "flows.echo", "0")

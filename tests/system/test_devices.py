@@ -72,7 +72,6 @@ def given(cluster: Cluster) -> list[str]:
     return sorted(found)
 
 
-@pytest.mark.cluster
 def test_each_task_gets_its_own_device_and_the_next_one_waits(hosts: Cluster, tmp_path: Path) -> None:
     agent = hosts.agents[0]
     everyone = sorted(name for agent in hosts.agents for name in names(agent))

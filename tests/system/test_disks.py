@@ -78,7 +78,6 @@ def test_single_node_keeps_its_tasks_when_its_agent_starts_on_a_full_disk() -> N
         assert before["id"] in fetch_body(agent.host.address, PORT)
 
 
-@pytest.mark.cluster
 def test_tasks_that_cannot_start_on_a_full_disk_run_elsewhere() -> None:
     with cluster(3, "linked") as lab:
         agent, full = lab.agents[0], lab.agents[2]

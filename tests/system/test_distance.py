@@ -12,6 +12,7 @@ pytestmark = pytest.mark.cluster
 WITHIN_S = 60.0
 
 
+@pytest.mark.full
 def test_traffic_stays_near_until_only_a_distant_task_is_left() -> None:
     with cluster(3, "linked", sites=[PUBLIC] * 3) as hosts:
         first, second, distant = hosts.agents

@@ -233,7 +233,6 @@ def test_job_interrupted_by_a_quick_reboot_runs_again(three_hosts: Cluster, tmp_
     assert sorted(line for entry in notes.iterdir() for line in entry.read_text().split()) == ["begun", "begun", "done"]
 
 
-@pytest.mark.cluster
 def test_after_a_power_cut_a_container_starts_at_the_first_try(three_hosts: Cluster, tmp_path: Path) -> None:
     """The other agents are killed too, so that the task is not replaced in the meantime."""
     agent = three_hosts.leader()

@@ -205,7 +205,6 @@ def test_a_drain_keeps_within_the_disruption_budget(hello: Cluster, tmp_path: Pa
     agent.cli("stack", "rm", "budget")
 
 
-@pytest.mark.cluster
 def test_cordoned_node_gets_no_new_tasks_and_keeps_existing_ones(hello: Cluster) -> None:
     agent, cordoned = hello.agents[0], hello.agents[2]
     before = {task["id"] for task in on(hello, cordoned)}

@@ -55,7 +55,6 @@ def ready_at(cluster: Cluster, service: str, agent: Agent) -> dict[str, Any] | N
     return next((task for task in cluster.tasks(service, agent=agent) if task["ready"]), None)
 
 
-@pytest.mark.cluster
 def test_init_service_completes_before_its_dependent_starts(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
 

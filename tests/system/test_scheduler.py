@@ -104,7 +104,6 @@ def test_explain_covers_a_placed_task_and_an_unplaceable_one(three_hosts: Cluste
     agent.cli("stack", "rm", "why")
 
 
-@pytest.mark.cluster
 def test_high_priority_task_preempts_no_more_than_it_needs(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     cpus = {node["name"]: node["cpus"] for node in agent.get("/v1/nodes")["items"]}
