@@ -21,7 +21,7 @@ BUDGET_BYTES_S = 1_000.0
 BURST_S = 10.0
 """Burst size, in seconds of budget."""
 COARSE_S = 60.0
-"""The minimum time between updates that concern only tasks that are not autoscaled."""
+"""The minimum time between updates, unless an autoscaled task has changed or a new task has appeared."""
 OVERHEAD_BYTES = 60
 """Size of a gossip record without its value."""
 SENDS_PER_DIGIT = 4

@@ -49,7 +49,7 @@ class PodManager:
     async def ensure_pod(self, pod: str, network: str, extra_settings: Mapping[str, Any]) -> AsyncIterator[str]:
         """Ensure that a pod exists for the duration of the block, and yield its engine name.
 
-        `network` and the extra settings in `extra_settings` apply if the pod has to be created. Raises `EngineRefused`.
+        `network` and `extra_settings` apply if the pod has to be created. Raises `EngineRefused`.
         """
         name = f"{pod}-{self._node_id}"  # several nodes may share one engine
         async with self._lock(name):

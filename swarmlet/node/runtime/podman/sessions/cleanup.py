@@ -81,9 +81,8 @@ class SessionCleaner:
         finally:
             self._start_cleanup(record)
             if record.current_step is not None:
-                await asyncio.wait(
-                    [record.current_step]
-                )  # the step may use a connection that the caller is about to close
+                # The step may use a connection that the caller is about to close.
+                await asyncio.wait([record.current_step])
 
     async def close(self) -> None:
         """Wait briefly for pending cleanups, then cancel them."""
