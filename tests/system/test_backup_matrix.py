@@ -16,7 +16,7 @@ from tests.system.databases import IDLE, Stack, a_stack, image_store, output
 from tests.system.recorded_writes import DATABASES, SECOND, Database, read_rows, writing
 
 LAYOUTS = ("one", "two", "shared", "misplaced")
-IN_CLUSTER_TIER = {("postgres", "two", 1), ("redis", "misplaced", 2)}
+IN_CLUSTER_TIER = {("postgres", "two", 1)}
 CASES = [
     pytest.param(*case, marks=pytest.mark.cluster if case in IN_CLUSTER_TIER else pytest.mark.full)
     for case in product(DATABASES, LAYOUTS, (1, 2))

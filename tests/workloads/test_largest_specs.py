@@ -169,6 +169,7 @@ def test_every_list_and_mapping_of_a_service_is_tried() -> None:
     }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("field", COLLECTIONS)
 def test_the_longest_list(field: str) -> None:
     Trial().run(grow_to(GROWTHS[field], SERVICE_BYTES_MAX))
