@@ -91,8 +91,8 @@ def _allocate(state: ClusterState, pool: _AddressPool) -> list[Transaction]:
     out_of_range = [stored for address, stored in table.objects.items() if not is_in_cidr(address, pool.cidr)]
     displaced_owners = {getattr(stored.value, pool.owner_field) for stored in out_of_range}
     existing_owners = set(pool.owners)
-    new_owners = existing_owners - table.by[pool.owner_field].keys()
-    owners_in_need = new_owners | displaced_owners
+    owners_with_address = table.by[pool.owner_field].keys()
+    owners_in_need = (existing_owners - owners_with_address) | displaced_owners
 
     # A release record remembers who last had a free address, because clients may still have that address cached.
     release_records = state.tables[RELEASED].by["kind"].get(pool.prefix, {})
@@ -104,8 +104,8 @@ def _allocate(state: ClusterState, pool: _AddressPool) -> list[Transaction]:
     former_owners: dict[str, str] = {}
     for record in sorted(release_records.values(), key=lambda record: (record.revision, record.key)):
         former_owners[record.value.address] = record.value.owner
-    old_addresses = {stored.value.key.removeprefix(pool.prefix) for stored in out_of_range}
-    taken_addresses = table.objects.keys() - old_addresses
+    out_of_range_addresses = {stored.value.key.removeprefix(pool.prefix) for stored in out_of_range}
+    taken_addresses = table.objects.keys() - out_of_range_addresses
     new_addresses = _pick_free_addresses(pool, owners_in_need & existing_owners, taken_addresses, former_owners)
 
     steps = [stored.build_delete() for stored in out_of_range]
@@ -125,6 +125,7 @@ def _release_orphaned(state: ClusterState, pool: _AddressPool) -> Iterator[Trans
 
     The general garbage collection would delete these allocations too, but without recording the former owner.
     """
+    # An allocation has exactly one kind of owner. `ownership` gives that kind's key prefix and the field that names it.
     (ownership,) = KINDS[pool.prefix].owners
     allocations_by_owner = state.tables[pool.prefix].by[ownership.field]
     for owner in sorted(allocations_by_owner.keys() - pool.owners):
@@ -169,18 +170,18 @@ def _pick_free_addresses(
             if address not in former_owners:
                 yield address
 
-    taken = set(taken_addresses)
+    unavailable_addresses = set(taken_addresses)
     new_addresses = {}
     # Owners that had an address before choose first, so that no other owner takes that address.
     for owner in sorted(owners, key=lambda owner: (owner not in previous_address_of, owner)):
-        if len(taken) >= len(pool.offsets):
+        if len(unavailable_addresses) >= len(pool.offsets):
             break
         # Prefer the owner's previous address, then one that was never used. An address that another owner has released
         # is the last resort, because clients may still have it cached.
         candidates = chain(previous_address_of.get(owner, ()), generate_unused_addresses(owner), released_addresses)
         for address in candidates:
-            if address not in taken:
-                taken.add(address)
+            if address not in unavailable_addresses:
+                unavailable_addresses.add(address)
                 new_addresses[owner] = address
                 break
     return new_addresses

@@ -64,6 +64,7 @@ def unmet_dependencies(view: ClusterView, service: Service, *, ignore_own_tasks:
     # A hold is a stored reason why the service must not start yet, such as a pending snapshot of its volumes.
     if service.hold and not ignore_own_tasks:
         return DependencyWait(service.hold)
+    # A skipped service has already run to completion on this data. It starts no task, so it has nothing to wait for.
     if not service.spec.depends_on or service.is_skipped:
         return None
 
@@ -137,6 +138,7 @@ def is_shutting_down(view: ClusterView, service: Service) -> bool:
     elif service.is_stopped:  # only a stop ends a job's runs; a restart does not
         for run in view.state.job_runs_of(service.id):
             tasks += view.run_tasks.get(run.value.id, ())
+    # A task is retired if it dates from before that stop or restart.
     return any(record.is_retired(service) and not view.is_task_dead(record) for record in tasks)
 
 
@@ -342,10 +344,14 @@ def job_run_awaited_by_deploy(state: ClusterState, service: Service) -> JobRun |
     before that, and for scheduled jobs. Runs from an earlier deploy of the same revision do not count.
     """
     job = state.jobs.get(service.id)
+    # `deployed` is the last revision for which a deploy has started a run.
     if job is None or job.value.deployed != service.revision:
         return None
     runs = state.job_runs_of(service.id)
-    return runs[-1].value if runs and runs[-1].value.revision == service.revision else None
+    if not runs:
+        return None
+    latest_run = runs[-1].value
+    return latest_run if latest_run.revision == service.revision else None
 
 
 RERUN_AFTER_FAILURE = "rerun: it failed"
@@ -363,7 +369,7 @@ def rerun_failed_init_services(state: ClusterState, services: Iterable[Service],
     deployed_revisions = {service.id: service.revision for service in services}
     for stored in state.tasks.values():
         task = stored.value
-        has_failed = task.desired is DesiredTaskState.RUN and bool(task.final_exit_code)
+        has_failed = task.desired is DesiredTaskState.RUN and task.final_exit_code not in (None, 0)
         # Once the failed task is stopped, the next reconcile pass starts a new task in its place.
         if has_failed and deployed_revisions.get(task.service) == task.revision:
             yield stored.build_update(desired=DesiredTaskState.STOP, stop_reason=RERUN_AFTER_FAILURE, stopped_at=now)
@@ -406,7 +412,7 @@ def _record_exit(view: ClusterView, record: TaskRecord) -> Transaction | None:
         return record.stored.build_update(final_exit_code=record.exit_code)
 
     # Count this replica's earlier reruns. Each has left a stopped task with the code `UNKNOWN_EXIT`.
-    # REPLICATED also works for a global service: its tasks have replica index 0, and so are keyed by their node.
+    # The service's real mode is not needed: `slot_key` recognizes a global task by its replica index 0 in any mode.
     slot = slot_key(record.task, ServiceMode.REPLICATED)
     rerun_count = 0
     for sibling in view.tasks_of(record.task.service):

@@ -143,6 +143,7 @@ class _PassCache(Struct):
         # with a transaction is reconciled again.
         self.services_to_revisit = frozenset(result.service_transactions)
         self.problems = result.problems
+        # Garbage collection is among the independent transactions, so without any there was nothing to clean up.
         if not result.independent_transactions:
             self.garbage_free_revision = self.revision
         # A service that this pass did not reconcile is still waiting for capacity if it was before.
@@ -168,8 +169,8 @@ class IncrementalReconciler:
         allocations = Allocations()
         result, view, decisions = run_full_pass(inputs, allocations)
         if view is None or decisions is None or result.node_transactions:
-            # The pass only repaired timestamps, or it updates nodes. Either write invalidates everything that could be
-            # cached, so the next pass will be a full one as well.
+            # The pass ended early to repair timestamps, and so has no view, or it updates nodes. Either write
+            # invalidates everything that could be cached, so the next pass will be a full one as well.
             return result
 
         # Build the capacity ledger only for its side effect: `allocations` then caches each node's reserved resources,
@@ -237,7 +238,9 @@ def _is_cache_valid(cache: _PassCache, inputs: ReconcileInput, changes: StateCha
     if inputs.voters != previous.voters:
         return False
     # Once the leader receives gossip, nodes that it has never heard from start to time out.
-    if (inputs.listening_since is None) != (previous.listening_since is None):
+    receives_gossip = inputs.listening_since is not None
+    received_gossip_before = previous.listening_since is not None
+    if receives_gossip != received_gossip_before:
         return False
 
     # The cached wake-up times are wall-clock times, which are wrong after the clock has jumped or gone backwards.
@@ -259,40 +262,40 @@ def _find_due_services(cache: _PassCache, inputs: ReconcileInput, changes: State
         return None
     cache.inputs = inputs
 
-    # Find the services whose cached task records must be rebuilt. These are the services with reported changes, the
-    # services that enter or leave quarantine (exclusion after an error), and all services whose tasks run under a
-    # time-limited lease, because leases are renewed and expire without any reported change.
+    # Find the services whose cached task records must be rebuilt. These are the services with reported changes
+    # (`changes.services`), the services that enter or leave quarantine (exclusion after an error), and all services
+    # whose tasks run under a time-limited lease, because leases are renewed and expire without any reported change.
     quarantined = include_pod_members(state, inputs.quarantined)
     entering_or_leaving_quarantine = quarantined ^ view.quarantined
-    changed_services = changes.services | view.services_with_leases | entering_or_leaving_quarantine
+    services_to_refresh = changes.services | view.services_with_leases | entering_or_leaving_quarantine
 
     # Images matter too. A task that cannot pull its image may move once another node has cached it. And a pull that
     # begins or ends on a node affects every service with a task there.
     updated_nodes = {id_: inputs.observed.nodes[id_] for id_ in changes.updated_nodes}
     have_images_changed = any(_images_changed(view, node) for node in updated_nodes.values())
     if have_images_changed:
-        changed_services |= view.services_lacking_images
+        services_to_refresh |= view.services_lacking_images
     for node in updated_nodes.values():
         if _pulls_changed(view, node):
-            changed_services |= {task.service for task in state.tasks_on(node.id)}
-    changed_services = cache.add_pod_services(changed_services)
+            services_to_refresh |= {task.service for task in state.tasks_on(node.id)}
+    services_to_refresh = cache.add_pod_services(services_to_refresh)
 
     # Check whether a task that found no node earlier might fit now. These checks compare against the previous pass's
     # view, so they must run before the view is updated.
     has_desired_state_changed = has_new_commits and bool(changes.services)
-    may_fit_now = has_desired_state_changed or quarantined != view.quarantined or have_images_changed
+    may_fit_now = has_desired_state_changed or bool(entering_or_leaving_quarantine) or have_images_changed
     capacity_before = None
     if cache.awaiting_capacity:
         may_fit_now |= any(_failed_pulls_changed(view, node, inputs.now) for node in updated_nodes.values())
-        capacity_before = _capacity_fingerprint(view, changed_services)
+        capacity_before = _capacity_fingerprint(view, services_to_refresh)
 
     # Apply the new state to the cached view, rebuilding only the changed services' task records.
     view.state = state
     view.now = inputs.now
     view.quarantined = quarantined
     view.update_observed_nodes(updated_nodes)
-    view.refresh_tasks(changed_services, inputs.observed, inputs.leases)
-    if not changed_services.isdisjoint(cache.services_in_pods):
+    view.refresh_tasks(services_to_refresh, inputs.observed, inputs.leases)
+    if not services_to_refresh.isdisjoint(cache.services_in_pods):
         view.pods = group_pod_tasks(state, view.tasks, quarantined)
 
     # A service is also due if the last pass wrote to it, if its timer has fired, or if it may be waiting for one of the
@@ -302,13 +305,14 @@ def _find_due_services(cache: _PassCache, inputs: ReconcileInput, changes: State
         if id_ is not None and wake_at <= inputs.now:
             services_with_fired_timer.add(id_)
     revisited_services = cache.services_to_revisit | services_with_fired_timer
-    due_services = changed_services | revisited_services
-    due_services |= _find_indirectly_affected(cache, changes, changed_services)
+    due_services = services_to_refresh | revisited_services
+    due_services |= _find_indirectly_affected(cache, changes, services_to_refresh)
 
     # Retry the services that wait for capacity: periodically, and whenever capacity may have become free.
     if cache.awaiting_capacity:
+        # A service that is revisited after a write or a timer may have stopped tasks, so it causes a retry too.
         is_retry_due = inputs.now >= cache.capacity_retry_at or may_fit_now or bool(revisited_services)
-        if is_retry_due or _capacity_fingerprint(view, changed_services) != capacity_before:
+        if is_retry_due or _capacity_fingerprint(view, services_to_refresh) != capacity_before:
             cache.capacity_retry_at = inputs.now + CAPACITY_RETRY_S
             due_services |= cache.awaiting_capacity
     return cache.add_pod_services(due_services)
@@ -337,14 +341,18 @@ def _try_update_relations(cache: _PassCache, inputs: ReconcileInput, changes: St
 
 
 def _find_indirectly_affected(
-    cache: _PassCache, changes: StateChanges, changed_services: Iterable[ServiceId]
+    cache: _PassCache, changes: StateChanges, refreshed_services: Iterable[ServiceId]
 ) -> set[ServiceId]:
-    """Return the services that may be waiting for one of the changed services. Also updates `unfinished_drains`."""
+    """Return the services that may be waiting for a changed service. Also updates `unfinished_drains`.
+
+    `changes.services` has the services with a reported change. `refreshed_services` has all whose task records were
+    rebuilt, which adds those that can change without a report, as when a lease expires.
+    """
     # A service waits for its dependencies before it starts, so a change to one of them may unblock it.
     affected = cache.relations.find_dependents(changes.services)
 
     # A service that is being stopped waits until its dependents have stopped. These are always in its own stack.
-    changed_stacks = set(map(stack_of, changed_services))
+    changed_stacks = set(map(stack_of, refreshed_services))
     affected |= {id_ for id_ in cache.relations.stopped_or_restarted if stack_of(id_) in changed_stacks}
 
     # The tasks of global services stay on a draining node until all other tasks have left it. So they are affected

@@ -76,7 +76,7 @@ class ReconcilePlans(Struct, frozen=True):
 
 
 EvictionGroups = Mapping[PodKey, Sequence[TaskRecord]]
-"""Evicted tasks that stop together: a pod instance, or a single task under a key of its own."""
+"""Evicted tasks that stop together: a pod instance, or a single task under the key from `_single_task_key`."""
 
 
 def stop_evicted_groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None:
@@ -102,7 +102,9 @@ def stop_evicted_groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan
         tasks = groups[key]
         services = [plans[service_id].service for service_id in services_by_group[key]]
         exhausted_service = _find_exhausted_budget(tasks, budgets)
-        if not all(may_stop_first(view, record, services) for record in tasks):
+        # Stopping is pointless if the tasks could stay where they are and no other node would accept the group.
+        may_stop_group = all(may_stop_first(view, record, services) for record in tasks)
+        if not may_stop_group:
             unplaceable_counts.update(record.task.service for record in tasks)
         elif exhausted_service is not None:
             for record in tasks:
@@ -149,13 +151,21 @@ def _group_evicted_tasks(view: ClusterView, plans: Mapping[ServiceId, ServicePla
     groups: dict[PodKey, list[TaskRecord]] = defaultdict(list)
     for service_id, plan in plans.items():
         for record in plan.pending_evictions:
-            key = pod_key_of(record.task)
-            if key is None or key not in view.pods.leaving:
-                # The task is not evicted with a pod, so it forms a group of its own, under a made-up key that has its
-                # id.
-                key = PodKey(StackName(service_id), record.id, record.task.slot)
-            groups[key].append(record)
+            pod = pod_key_of(record.task)
+            if pod is not None and pod in view.pods.leaving:
+                groups[pod].append(record)
+            else:
+                groups[_single_task_key(service_id, record)].append(record)
     return groups
+
+
+def _single_task_key(service_id: ServiceId, record: TaskRecord) -> PodKey:
+    """Return the group key of a task that is evicted alone.
+
+    The task is treated as a pod with one member, so that pods and single tasks can be sorted and stopped alike. The
+    service id and the task id stand in for the names of the stack and the pod, and so match no real pod.
+    """
+    return PodKey(stack=StackName(service_id), pod=record.id, slot=record.task.slot)
 
 
 def _list_group_services(view: ClusterView, key: PodKey, tasks: Iterable[TaskRecord]) -> set[ServiceId]:
@@ -178,7 +188,8 @@ def _compute_budget(plan: ServicePlan, groups: EvictionGroups) -> DisruptionBudg
     stuck_count = 0
     for key in groups:
         is_own_pod = key.stack == plan.service.stack and key.pod == spec.template.pod
-        if not is_own_pod or key.slot > plan.desired_replicas:
+        is_desired_replica = key.slot <= plan.desired_replicas
+        if not is_own_pod or not is_desired_replica:
             continue
         slot = plan.slots.get((key.slot, NO_NODE))
         task = None if slot is None else slot.best_task

@@ -157,10 +157,10 @@ def plan_and_place_services(
     plans = ReconcilePlans.build(view, scope)
     if scope is not None and plans.changes_capacity:
         # Free capacity must go to the highest priority, which may be a waiting service outside the scope.
-        competitors = set(competing) - set(scope)
-        scope = competitors | set(scope)
-        view.clear_reconcile_timers(competitors)
-        plans |= ReconcilePlans.build(view, competitors)
+        added_services = set(competing) - set(scope)
+        scope = added_services | set(scope)
+        view.clear_reconcile_timers(added_services)
+        plans |= ReconcilePlans.build(view, added_services)
     scheduled = place_planned_tasks(view, plans, allocations, scope)
     return _build_decisions(view, scheduled, scope)
 
@@ -356,7 +356,7 @@ def add_service_transactions(view: ClusterView, plan: ServicePlan, decisions: Se
         plan.service.id, plan.stops.values(), created=len(plan.creations), spared=len(plan.cancelled_evictions)
     )
     progress = plan.progress
-    rollout_step = progress.to_transaction()
+    rollout_step = progress.to_transaction()  # stores the rollout's progress, or else rolls the service back
 
     # Store the rollout's progress before the task changes that follow from it. A rollback is handled below.
     if rollout_step and not progress.rollback_transaction:
@@ -469,7 +469,10 @@ def _classify_steps(view: ClusterView, plan: ServicePlan) -> _ServiceSteps:
 
 
 def _summarize(service: ServiceId, stops: Collection[StopDecision], created: int = 0, spared: int = 0) -> str:
-    """Describe a service's task changes, as in "shop.web: tasks 2 created, 1 marked for shutdown"."""
+    """Describe a service's task changes, as in "shop.web: tasks 2 created, 1 marked for shutdown".
+
+    `spared` counts the tasks whose eviction was withdrawn. A stop with `drop` deletes the task's record.
+    """
     stopped = sum(not stop.drop for stop in stops)
     deleted = len(stops) - stopped
     counts = {"created": created, "marked for shutdown": stopped, "forgotten": deleted, "left in place": spared}

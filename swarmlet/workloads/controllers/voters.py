@@ -131,7 +131,7 @@ def next_membership_change(
     # An operator's list of voters takes effect once every node on it is able to vote. Until then the voters stay as
     # they are, unless one of them has been demoted to a worker and must be replaced.
     has_demoted_voter = bool(consensus.voters & members.workers)
-    if listed is not None and listed <= snapshot.able_to_vote:
+    if listed is not None and listed.issubset(snapshot.able_to_vote):
         new_voters = listed
     elif listed is None or has_demoted_voter:
         new_voters = _select_voters(snapshot)

@@ -55,7 +55,7 @@ def has_future_timestamps(state: ClusterState, services: Iterable[ServiceId], no
     partial_state = ClusterState()
     for prefix, table in state.tables.items():
         if "service" not in table.by:
-            continue
+            continue  # the table has no index by service, so its objects belong to none
         for service in services:
             for stored in table.by["service"].get(service, {}).values():
                 name = stored.value.key.removeprefix(prefix)

@@ -21,8 +21,8 @@ def collect_garbage(state: ClusterState, written_keys: Collection[str]) -> list[
     for table in state.tables.values():
         if table.kind.outlives_owners:
             continue
-        for owner in table.kind.owners:
-            steps += _delete_orphans(state, table, owner, written_keys)
+        for ownership in table.kind.owners:
+            steps += _delete_orphans(state, table, ownership, written_keys)
     steps += _delete_unreferenced(state)
     return batch_transactions(steps, GARBAGE_COLLECTION_REASON)
 
@@ -37,22 +37,22 @@ def _delete_unreferenced(state: ClusterState) -> Iterator[Transaction]:
 
 
 def _delete_orphans(
-    state: ClusterState, table: ObjectTable, owner: OwnerReference, written_keys: Collection[str]
+    state: ClusterState, table: ObjectTable, ownership: OwnerReference, written_keys: Collection[str]
 ) -> Iterator[Transaction]:
     """Yield the transactions that delete the objects in `table` whose owner is gone or no longer needs them.
 
-    `owner` describes which field of these objects names their owner, and of which kind that owner is.
+    `ownership` describes which field of these objects names their owner, and of which kind that owner is.
     """
-    for owner_name, owned_objects in table.by[owner.field].items():
-        owner_key = owner.prefix + owner_name
+    for owner_name, owned_objects in table.by[ownership.field].items():
+        owner_key = ownership.prefix + owner_name
         if owner_key in written_keys:
             continue  # this pass changes the owner, so the next pass decides
-        stored_owner = state.tables[owner.prefix].objects.get(owner_name)
+        stored_owner = state.tables[ownership.prefix].objects.get(owner_name)
         if stored_owner is None and owner_key in state.unreadable:
             # The owner still exists. A newer swarmlet version wrote it, so this leader cannot decode it.
             continue
-        if stored_owner is not None and owner.needs(stored_owner.value):
-            continue
+        if stored_owner is not None and ownership.needs(stored_owner.value):
+            continue  # an existing owner can stop needing an object, as when a job is redeployed as a plain service
 
         # The deletion fails if the owner is created or changed meanwhile. Revision 0 stands for an absent key.
         owner_guard = RevisionPrecondition(owner_key, stored_owner.revision if stored_owner else 0)
@@ -66,7 +66,7 @@ def _owns_any(state: ClusterState, prefix: str, key: str) -> bool:
     """Return whether an object of any kind names the object at `key` as its owner."""
     name = key.removeprefix(prefix)
     for kind in KINDS.values():
-        for owner in kind.owners:
-            if owner.prefix == prefix and name in state.tables[kind.prefix].by[owner.field]:
+        for ownership in kind.owners:
+            if ownership.prefix == prefix and name in state.tables[kind.prefix].by[ownership.field]:
                 return True
     return False

@@ -216,7 +216,8 @@ def _is_wait_for_node_over(view: ClusterView, job: Service, record: TaskRecord) 
         return record.lease_end <= view.now
 
     # Ending the wait helps only if the retry can run on another node, which local data prevents.
-    can_move = not view.data_of(job, record.task.slot) and has_eligible_node(view, [job])
+    local_volumes = view.data_of(job, record.task.slot)
+    can_move = not local_volumes and has_eligible_node(view, [job])
     # A global job does not retry on another node. It ends the wait anyway, or one dead node would block all later runs.
     is_global = job.spec.mode is ServiceMode.GLOBAL
     return (is_global or can_move) and view.is_overdue(record.node, job)
@@ -289,7 +290,8 @@ def _may_be_running(view: ClusterView, record: TaskRecord, outcome: TaskOutcome)
     """Return whether a task counts against the run's parallelism, because its container may be running."""
     if outcome is TaskOutcome.NONE:
         return True
-    if outcome not in INTERRUPTED_OUTCOMES or record.on_lost_node or record.readiness is TaskReadiness.ENDED:
+    has_finished = outcome not in INTERRUPTED_OUTCOMES or record.readiness is TaskReadiness.ENDED
+    if has_finished or record.on_lost_node:
         return False
     # The leader has interrupted the task, but its node may not have stopped the container yet.
     return record.should_run or not view.is_task_dead(record)
@@ -314,16 +316,17 @@ def _decide_run_state(
         if completion.failure_count > policy.retries:
             numbers_out_of_retries.append(number)
 
-    # A jump of the cluster's clock restarts the deadline, instead of failing the run.
+    # A jump of the cluster's clock restarts the deadline, instead of failing the run. A `deadline_s` of 0 means none.
     deadline_at = max(run.created_at, view.clock_jumped_at) + policy.deadline_s
     if policy.deadline_s:
         view.schedule_reconcile(deadline_at)
 
-    if not has_work_left and run.succeeded:
+    # `run.succeeded` and `run.lost` are counts: of successful completions, and of interrupted tasks.
+    if not has_work_left and run.succeeded > 0:
         plan.end(RunState.SUCCEEDED, now)
     elif not has_work_left:
         plan.end(RunState.FAILED, now, "all of its nodes were lost or are no longer eligible")
-    elif run.cause is RunTrigger.ONE_OFF and run.lost:  # a one-off command never gets a second task
+    elif run.cause is RunTrigger.ONE_OFF and run.lost > 0:  # a one-off command never gets a second task
         plan.end(
             RunState.FAILED,
             now,
@@ -345,7 +348,8 @@ def _find_cancellation_reason(plan: JobRunPlan, is_latest: bool, is_redeployed: 
     run = plan.run
     # A one-off command may finish after a deploy once it has started, and runs even if its service is stopped.
     is_one_off = run.cause is RunTrigger.ONE_OFF
-    if run.revision != plan.service.revision and not (is_one_off and run.started):
+    may_outlast_deploy = is_one_off and run.started > 0
+    if run.revision != plan.service.revision and not may_outlast_deploy:
         return "a new revision was deployed"
     if plan.service.is_stopped and not is_one_off:
         return "the job was stopped"
@@ -363,7 +367,8 @@ def _has_lost_its_node(view: ClusterView, plan: JobRunPlan, number: int, complet
     """
     run = plan.run
     is_global = bool(run.nodes)
-    if not is_global or completion.running_count or completion.failure_count > run.policy.retries:
+    is_out_of_retries = completion.failure_count > run.policy.retries
+    if not is_global or completion.running_count > 0 or is_out_of_retries:
         return False
     # A global job has one completion for each of its nodes, numbered from 1.
     record = view.nodes.get(run.nodes[number - 1])

@@ -47,8 +47,8 @@ def start_due_run(view: ClusterView, service: Versioned[Service], runs: Iterable
     stored = view.state.jobs.get(service.value.id)
     old_job = stored.value if stored else Job(service=service.value.id)
     if service.value.is_stopped or service.value.hold:
-        # A job that is stopped or on hold starts no runs. Clearing the key makes its schedule count from when it is
-        # started again, so that the times in between are not reported as missed.
+        # A job that is stopped or on hold starts no runs. `schedule_key` records the schedule in effect. Clearing it
+        # makes the schedule count as new when the job resumes, so that the times in between are not reported as missed.
         new_job = old_job.model_copy(update={"schedule_key": ""})
         run = None
     elif policy.schedule:
@@ -110,11 +110,11 @@ def skip_used_run_numbers(state: ClusterState, job: Job) -> Job:
 def _run_for_deploy(view: ClusterView, versioned: Versioned[Service], job: Job) -> tuple[Job, JobRun | None]:
     """Return the updated job, and a new run if the service's current revision has not had one."""
     service = versioned.value
-    if job.deployed == service.revision:
+    if job.deployed == service.revision:  # `deployed` is the last revision that got a run
         return job, None
     if service.is_skipped:  # this revision has already run on the stack's data, for example before a rollback
         return job.model_copy(update={"deployed": service.revision}), None
-    nodes = global_job_nodes(view, service)
+    nodes = global_job_nodes(view, service)  # empty if the job is not global
     if nodes is None:
         return job, None  # the run stays due until the global job has a node
 

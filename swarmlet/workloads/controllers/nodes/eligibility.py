@@ -60,8 +60,8 @@ class NodeEligibility:
 
         # Fast path: without constraints or a platform, only the image's architectures can rule the node out.
         placement = spec.placement
-        runs_image = placement.architectures is None or scheduler_node.architecture in placement.architectures
-        if runs_image and not placement.constraints and not placement.platform:
+        can_run_image = placement.architectures is None or scheduler_node.architecture in placement.architectures
+        if can_run_image and not placement.constraints and not placement.platform:
             return ""
 
         key = (id(spec), node)
@@ -160,7 +160,7 @@ def find_eviction_reason(
 ) -> str:
     """Return why the task must be evicted from its node; empty if it may stay."""
     # An eviction may have been requested explicitly, for example by rebalancing. Other causes take precedence.
-    requested_reason = task.relocate
+    requested_reason = task.relocate  # the reason given with the request; empty without one
     if record is None:
         return requested_reason
     node = record.node

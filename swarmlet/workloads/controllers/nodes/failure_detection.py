@@ -156,6 +156,7 @@ class HostReachabilityTracker:
                 self._hosts[node] = _Host(silent_since=now)
             if self._is_probe_due(self._hosts[node], now):
                 due_nodes.append(node)
+        # A host that was never probed gets the time 0, and so comes first.
         due_nodes.sort(key=lambda node: (self._hosts[node].probed_at or 0.0, node))
         return due_nodes[:CONCURRENT_PROBES_MAX]
 

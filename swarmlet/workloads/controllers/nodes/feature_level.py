@@ -27,6 +27,7 @@ def raise_feature_level(
     all_nodes = _member_ids(state, observed) | set(members)
     common_level = min((node_feature_level(observed, node) for node in all_nodes), default=FIRST_LEVEL)
     new_level = min(common_level, SUPPORTED_LEVEL)
+    # A new cluster has no stored level yet. Its first level is stored even if that is no increase.
     if state.feature_level is not None and new_level <= state.active_feature_level:
         return None
 
@@ -84,6 +85,7 @@ def _member_ids(state: ClusterState, observed: ObservedState) -> set[NodeId]:
     """Return the stored nodes, and the live nodes that have joined but are not stored yet."""
     member_ids = set(state.nodes)
     for node_id, node in observed.nodes.items():
-        if node.liveness is Liveness.ALIVE and state.role_of(node_id):
+        has_joined = state.role_of(node_id) is not None
+        if node.liveness is Liveness.ALIVE and has_joined:
             member_ids.add(node_id)
     return member_ids

@@ -125,7 +125,8 @@ def _apply_identity(node: Node, stored: Versioned[NodeIdentity] | None, *, is_ne
     if stored is None or stored.value.is_removed:
         return None if is_new else node
     identity = stored.value
-    update: dict[str, object] = {"name": identity.name, "is_worker": identity.role is NodeRole.NODE}
+    is_worker = identity.role is NodeRole.NODE  # as opposed to the role VOTER
+    update: dict[str, object] = {"name": identity.name, "is_worker": is_worker}
     # The labels and taints given on joining apply only once. Afterwards operators edit them on the node itself.
     if is_new:
         update["labels"] = identity.labels
@@ -155,7 +156,7 @@ def _next_node_state(
             return None
         return Node(id=observed.id, name=observed.name, status=status, status_since=now)
     if node.status is not NodeStatus.UP and observed is None:
-        return node
+        return node  # gossip has no news of a node that is already stored as down or departed
     if node.status is NodeStatus.DOWN and status is NodeStatus.LEFT:
         # The node's tasks already count as lost. A late announcement of its departure must not give them a new grace
         # period.
@@ -223,7 +224,7 @@ def build_scheduler_node(
         disk_failed=observed is not None and observed.node_problems.disk_failed,
         lacks_log=observed is not None and observed.connectivity.lacks_log,
         recent_failures=recent_failure_count,
-        host_ports=dict.fromkeys(taken_ports, 1),
+        host_ports=dict.fromkeys(taken_ports, 1),  # the value is the number of users of the port
     )
 
 

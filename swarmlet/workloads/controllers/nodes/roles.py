@@ -43,7 +43,7 @@ def build_role_change(state: ClusterState, observed: ObservedState, name: str, r
 
     # Only the role is stored here. The leader then adjusts the Raft membership (see `voters`).
     steps = [_update_identity(state, stored, role=role)]
-    is_demotion = role is NodeRole.NODE
+    is_demotion = role is NodeRole.NODE  # the role of a worker, which never votes
     if is_demotion:
         _check_another_can_lead(state, observed, stored.value)
         steps += _remove_from_voter_list(state, node_id)

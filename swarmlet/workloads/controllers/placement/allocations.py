@@ -134,7 +134,8 @@ class Allocations:
 
         # Sum the reservations on a copy of the node. The order is fixed, because floating-point sums depend on it, and
         # an incremental pass must get exactly the same result as a full one.
-        node_total = replace(node).copy_reservations_from(node)
+        node_total = replace(node)  # a shallow copy, which the next line gives reservation tables of its own
+        node_total.copy_reservations_from(node)
         for _, allocations in sorted(self._by_node[node_id].items()):
             for allocation in allocations:
                 if id(allocation) not in excluded_ids:
@@ -207,11 +208,8 @@ def _allocate_run_tasks(view: ClusterView, service_id: ServiceId) -> Iterator[Al
 
 def holds_no_resources(view: ClusterView, record: TaskRecord) -> bool:
     """Return whether the task no longer counts on its node: it is stopped or lost, or has exited and should not run."""
-    return (
-        record.is_gone
-        or view.is_task_dead(record)
-        or (not record.should_run and record.readiness is TaskReadiness.ENDED)
-    )
+    has_exited_for_good = not record.should_run and record.readiness is TaskReadiness.ENDED
+    return record.is_gone or view.is_task_dead(record) or has_exited_for_good
 
 
 def _with_task_devices(record: TaskRecord, request: PlacementRequest) -> PlacementRequest:

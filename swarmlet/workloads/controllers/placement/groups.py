@@ -42,7 +42,8 @@ def group_refusals(
     # Work on copies of the nodes' reservations, so that the ledger stays unchanged.
     trial_nodes = {}
     for node, scheduler_node in ledger.cluster.nodes.items():
-        trial_nodes[node] = replace(scheduler_node).copy_reservations_from(scheduler_node)
+        shallow_copy = replace(scheduler_node)
+        trial_nodes[node] = shallow_copy.copy_reservations_from(scheduler_node)
 
     # Release the resources of the tasks that would not be in the group's way: the members' own current tasks, tasks
     # that could be preempted, and tasks that are stopping.
@@ -52,6 +53,7 @@ def group_refusals(
         task = allocation.task.task
         # A replicated task is identified by its slot, and a global one by its node.
         is_member = Replica(task.service, task.slot) in members or Replica(task.service, 0, task.node) in members
+        # A pod member is never preempted, because the rest of its pod would be useless without it.
         is_victim = may_preempt and allocation.request.priority < group_priority and not task.template.pod
         is_stopping = not allocation.task.should_run
         if (is_member or is_victim or is_stopping) and allocation.node in trial_nodes:

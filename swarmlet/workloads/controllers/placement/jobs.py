@@ -132,7 +132,8 @@ def place_one_off_runs(view: ClusterView, service: ServiceId, placer: TaskPlacer
 def _is_blocked(view: ClusterView, plan: JobRunPlan, is_earlier_run_busy: bool) -> bool:
     """Return whether a run may not start yet because of an earlier run or a dependency, and report the reason."""
     run = plan.run
-    if run.started or not run.state.is_active:
+    has_started_tasks = run.started > 0
+    if has_started_tasks or not run.state.is_active:
         return False
     if is_earlier_run_busy and run.policy.concurrency is not ConcurrencyPolicy.ALLOW:
         plan.report.add_message(f"run {run.number} waits for the tasks of an earlier run to stop")
@@ -164,13 +165,15 @@ def _build_run_update(view: ClusterView, plan: JobRunPlan) -> _RunUpdate | None:
     """Bring `plan.run` up to date and return the transaction that stores it, or None if nothing has changed."""
     stored_run = plan.before.value
     stops = list(plan.stops.values())[:TASKS_PER_PASS_MAX]
-    if len(stops) < len(plan.stops) and plan.run.state is not stored_run.state:
+    are_stops_deferred = len(stops) < len(plan.stops)
+    if are_stops_deferred and plan.run.state is not stored_run.state:
         # More tasks have finished than one transaction can record. Undo the run's change of state for now; a later pass
         # makes it again, once all outcomes are recorded.
         plan.run = plan.run.model_copy(update={"state": stored_run.state, "ended_at": 0.0, "reason": ""})
     if plan.creations:
+        # `started` counts the tasks that the run has started so far.
         changes = {"state": RunState.RUNNING, "started": plan.run.started + len(plan.creations)}
-        if not plan.run.started:
+        if plan.run.started == 0:
             changes["started_at"] = view.now
         plan.run = plan.run.model_copy(update=changes)
     if plan.run == stored_run and not stops:
@@ -199,5 +202,5 @@ def _describe_run_update(plan: JobRunPlan) -> str:
         changes.append(f"{len(plan.stops)} tasks finished")
     if run.state is not plan.before.value.state:
         changes.append(f"{run.state}: {run.reason}" if run.reason else f"{run.state}")
-    summary = ", ".join(changes) or "counted"
+    summary = ", ".join(changes) or "counted"  # otherwise only the run's task counters have changed
     return f"{run.service} run {run.number}: {summary}"

@@ -96,7 +96,7 @@ class TaskPlacer:
             return
 
         # Find the instance's tasks that stay on the node. The plans' slots already omit the tasks that this pass stops.
-        slot_key = (pod.slot, NO_NODE)
+        slot_key = (pod.slot, NO_NODE)  # only a global service's slots are tied to a node
         remaining_tasks: list[TaskRecord] = []
         for member in members:
             for record in plans[member.id].slots.get(slot_key, ()):
@@ -111,7 +111,9 @@ class TaskPlacer:
         self._pod_guards[pod] = remaining_tasks[0].unchanged_precondition
         # A missing member can run nowhere else, so other services must not fill the node before it is placed.
         for member in members:
-            if slot_key not in plans[member.id].slots and pod.slot <= member.spec.replicas:
+            has_task = slot_key in plans[member.id].slots
+            is_desired_replica = pod.slot <= member.spec.replicas
+            if is_desired_replica and not has_task:
                 self._hold_capacity(pod, member)
 
     def place_missing_tasks(self, plan: ServicePlan, *, surge: bool) -> None:
@@ -124,7 +126,9 @@ class TaskPlacer:
         # instance that is being evicted gets no new members.
         vacancies_by_revision: dict[RevisionHash, list[MissingTask]] = {}
         for vacancy in plan.vacancies:
-            if vacancy.overlaps_old_task is surge and vacancy.pod not in self.view.pods.leaving:
+            is_selected = vacancy.overlaps_old_task == surge
+            is_pod_evicted = vacancy.pod in self.view.pods.leaving
+            if is_selected and not is_pod_evicted:
                 vacancies_by_revision.setdefault(vacancy.service.revision, []).append(vacancy)
         for vacancies in vacancies_by_revision.values():
             self.place(plan, vacancies, f"{plan.desired_replicas} tasks")
@@ -151,6 +155,8 @@ class TaskPlacer:
             if needs is None:
                 # The task's volumes are not available yet, so a later pass places it.
                 continue
+            # `assigned` has the volumes that already have a node. The task may also mount new volumes (`claims`), or
+            # have nodes ruled out by the volumes of related tasks (`refusals`).
             if needs.assigned:
                 self._place_with_existing_volumes(plan, vacancy, request, needs)
             elif needs.claims or needs.refusals:
@@ -169,7 +175,9 @@ class TaskPlacer:
         """
         service = self.view.state.services[vacancy.service.id].value
         slot, bound_node = vacancy.key
-        if bound_node or service.spec.mode is not ServiceMode.GLOBAL or service.id not in self.view.volumes.users:
+        has_volumes_per_node = service.spec.mode is ServiceMode.GLOBAL and service.id in self.view.volumes.users
+        # The service's own replicas are always bound to a node, so an unbound vacancy is that of a one-off command.
+        if bound_node or not has_volumes_per_node:
             return vacancy
         return replace(vacancy, key=(slot, node_for_one_off(self.view, service)))
 
@@ -185,7 +193,7 @@ class TaskPlacer:
             return
 
         # The task does not fit. If tasks that are already stopping will make room, report the wait as temporary.
-        data_node = min(data_nodes)
+        data_node = min(data_nodes)  # normally the only one; volumes on several nodes are reported below
         node_name = self.view.node_name(data_node)
         replica_name = describe_vacancy(self.view, vacancy)
         is_bound_elsewhere = vacancy.node not in (None, data_node)
@@ -262,6 +270,7 @@ class TaskPlacer:
             elif vacancy.pod:
                 placement = self._place_in_pod(vacancy.pod, vacancy.service, request)
             elif request.data_nodes:
+                # There is normally one such node. If the volumes are on several, each of them rejects the task.
                 placement = ledger.place_on(min(request.data_nodes), request)
             else:
                 placement = earlier_refusal or ledger.place(request)
@@ -271,6 +280,7 @@ class TaskPlacer:
                 results.placed.append((vacancy, placement))
                 continue
 
+            # The task does not fit now.
             if vacancy.evicted_task is not None and vacancy.evicted_task.task.relocate_to:
                 # The new task was to replace one that rebalancing moves to a specific node. That node no longer accepts
                 # it, so cancel the move and keep the old task.
@@ -291,7 +301,8 @@ class TaskPlacer:
             # A task that is bound to a node or a pod says nothing about the others, which are bound elsewhere.
             if vacancy.node is None and not vacancy.pod:
                 # No node fits this task, so none fits the identical ones after it.
-                results.unplaced_count += len(vacancies) - index - 1
+                untried_count = len(vacancies) - index - 1
+                results.unplaced_count += untried_count
                 break
         return results
 
@@ -312,8 +323,8 @@ class TaskPlacer:
             for member in members:
                 self._hold_capacity(pod, member)
 
-        # Replace this member's placeholder with its real reservation. `is_global` makes the scheduler ignore a cordon,
-        # which must not keep a member from joining its pod.
+        # Replace this member's placeholder with its real reservation. A cordon must not keep a member from joining its
+        # pod. The scheduler ignores cordons for global services, so the request is marked as global.
         self.reservations.release_held_capacity((service.id, pod.slot))
         placement = ledger.place_on(self._pod_nodes[pod], replace(request, is_global=True))
         if isinstance(placement, Unplaceable):
@@ -440,7 +451,7 @@ class TaskPlacer:
         slot, node = vacancy.key
         if plan.run_id:
             return f"run {plan.run_id} completion {slot}"
-        if node:
+        if node:  # the slot of a global service
             return f"node {node} up since {self.view.nodes[node].node.status_since}"
         return f"slot {slot}"
 

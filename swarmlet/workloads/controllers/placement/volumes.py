@@ -92,6 +92,7 @@ class VolumeAssigner:
         local_names = tuple(claim.name for claim in claims if is_node_local(state, claim))
         group = self._group_of(local_names)
         if replica not in group.replicas:
+            # Those volumes do not lead to this replica, so extend the group by the replica and all that is tied to it.
             group = self._group_of(local_names, (replica,))
         needs = VolumeNeeds(service, claims, group)
         volume_names = [*group.volumes, *(claim.name for claim in claims)]
@@ -112,7 +113,8 @@ class VolumeAssigner:
         # one.
         wait_reason = blocking_operation(state, volume_names)
         if not wait_reason:
-            wait_reason = self._describe_earlier_writer(claims, None if plan.run_id else replica)
+            refilled_replica = None if plan.run_id else replica  # a job's task or one-off command replaces no task
+            wait_reason = self._describe_earlier_writer(claims, refilled_replica)
         if not wait_reason:
             if replica.node:
                 # The replica belongs to a global service, so its node is fixed. Only its volumes' names are open.
@@ -158,7 +160,8 @@ class VolumeAssigner:
 
         # If this task has decided the node for a whole placement group, keep room there for the other members.
         is_first_of_group = not needs.assigned and len(needs.group.replicas) > 1
-        if is_first_of_group and step.operations:
+        creates_volumes = bool(step.operations)
+        if is_first_of_group and creates_volumes:
             self._hold_capacity(needs, node)
         volumes_by_target = {claim.mount.target: volumes[claim.name].ref for claim in needs.claims}
         return volumes_by_target, step
@@ -209,7 +212,8 @@ class VolumeAssigner:
         ledger = self._reservations.ledger
         allocations = self._reservations.allocations.all(self._view)
         refusals_without_preemption = group_refusals(state, group, ledger, allocations, may_preempt=False) | refusals
-        if len(refusals_without_preemption) < len(self._view.nodes):
+        some_node_accepts = len(refusals_without_preemption) < len(self._view.nodes)
+        if some_node_accepts:
             return refusals_without_preemption
         return group_refusals(state, group, ledger, allocations, may_preempt=True) | refusals
 
@@ -236,7 +240,7 @@ class VolumeAssigner:
 
         # With several eligible nodes, wait until each has reported on all paths, since the content may be on any of
         # them.
-        unreported_nodes = [view.node_name(node) for node, report in reports.items() if not report.keys() >= paths]
+        unreported_nodes = [view.node_name(node) for node, report in reports.items() if not paths.issubset(report)]
         if unreported_nodes and len(reports) > 1:
             return {}, f"{waits.list_names(unreported_nodes)} must first report whether {min(paths)} has content there"
 
@@ -293,6 +297,7 @@ class VolumeAssigner:
         name only if it is still free and the node accepts all those services.
         """
         view = self._view
+        # `first_copy` is NAME while no node has taken that name, and otherwise empty.
         if claim.first_copy:
             for service in view.volumes.usage.group_of([claim.first_copy]).services:
                 spec = view.state.services[service].value.spec

@@ -124,8 +124,9 @@ def assess_autoscaling(
     old_history = history
     if old_history is None:
         old_history = AutoscalerState(service=service.id, levels=(_build_recommendation(now, current),), seen_at=now)
-    recommendations = old_history.levels
+    recommendations = old_history.levels  # oldest first; each is a range from `low` to `high`
     was_scale_down_pending = recommendations[-1].high < current
+    # `seen_at` is the time of the last heartbeat. One more interval is allowed, in case the next one is merely late.
     has_missed_heartbeat = now > old_history.seen_at + 2 * HEARTBEAT_INTERVAL_S
     if was_scale_down_pending and has_missed_heartbeat:
         # No leader has watched the metrics for a while, so the load may have been high meanwhile. Assume that the
@@ -138,7 +139,8 @@ def assess_autoscaling(
     # A count outside the service's minimum and maximum is corrected at once. Any other change is limited first by the
     # stabilization window, and then by the rate policies.
     timers: list[float] = []
-    if scaling.clamp_replicas(current) != current:
+    is_out_of_bounds = scaling.clamp_replicas(current) != current
+    if is_out_of_bounds:
         recommended = scaling.clamp_replicas(current)
         desired = recommended
         reasons = [f"its bounds are {scaling.replicas_min} and {scaling.replicas_max}"]

@@ -50,8 +50,10 @@ def append_recommendation(
     history = list(recommendations)
     if not history or (history[-1].low, history[-1].high) != (replicas, replicas):
         history.append(ReplicaRecommendation(since=now, low=replicas, high=replicas))
-    # An entry is valid until the next one begins. So the oldest entry can go once the second began before the window.
-    while len(history) > 1 and history[1].since <= now - window_s:
+    # An entry applies until the next one begins. So the oldest entry ended at the second entry's `since`, and is
+    # dropped if that is before the window.
+    window_start = now - window_s
+    while len(history) > 1 and history[1].since <= window_start:
         del history[0]
     if len(history) > RECOMMENDATIONS_MAX:
         history = _merge_recommendations(history, window_s / SLICES_PER_WINDOW)
@@ -99,11 +101,12 @@ def apply_stabilization_window(
 
     # Use the most cautious count: the lowest for scaling up, the highest for scaling down. But never go past the
     # current count in the opposite direction. The limit ends when the recommendations that cause it leave the window.
+    counts_in_window = [desired, *last_recommended_at.keys()]
     if is_scale_up:
-        replicas = max(current, min([desired, *last_recommended_at]))
+        replicas = max(current, min(counts_in_window))
         limiting_times = [ended_at for count, ended_at in last_recommended_at.items() if count <= replicas]
     else:
-        replicas = min(current, max([desired, *last_recommended_at]))
+        replicas = min(current, max(counts_in_window))
         limiting_times = [ended_at for count, ended_at in last_recommended_at.items() if count >= replicas]
     if replicas == desired:
         return LimitedReplicas(replicas)
@@ -163,7 +166,7 @@ def _policy_limit(
     """Return the furthest replica count that a policy allows, counted from the start of its period."""
     change_in_period = sum(delta for changed_at, delta in past_changes if changed_at > now - policy.period_s)
     start_count = current - change_in_period
-    if policy.tasks:
+    if policy.tasks:  # a policy allows either a number of tasks or a percentage
         return start_count + policy.tasks if is_scale_up else start_count - policy.tasks
     # Round in the direction of the change. Otherwise a small percentage of a few replicas would allow no change.
     if is_scale_up:

@@ -20,7 +20,9 @@ def expire_dead_tasks(view: ClusterView, plan: ServicePlan) -> None:
     """Add deletions to the plan for the service's dead tasks that exceed the retention limits."""
     dead_by_slot: dict[SlotKey, list[TaskRecord]] = defaultdict(list)
     for record in view.tasks_of(plan.service.id):
-        if view.is_task_dead(record) or (record.id in plan.stops and record.is_gone):
+        # A task that this pass stops is dead at once if it no longer runs, as on a lost node.
+        is_newly_dead = record.id in plan.stops and record.is_gone
+        if view.is_task_dead(record) or is_newly_dead:
             dead_by_slot[slot_key(record.task, plan.service.spec.mode)].append(record)
 
     desired_slots = frozenset(plan.desired_slots)

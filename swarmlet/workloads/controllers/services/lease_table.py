@@ -77,9 +77,10 @@ class LeaseTable:
             # The caller may start a replacement because this lease has expired, so a late renewal must be refused.
             if task_id in self._stopping_since and expires_at <= now:
                 self._revoked_tasks.add(task_id)
-            wall_expiries[task_id] = wall_now + expires_at - now
+            wall_expiries[task_id] = wall_now + expires_at - now  # converts monotonic to wall-clock time
 
-        # A task that this leader does not know yet may hold a lease from an earlier term.
+        # A task that this leader does not know yet may hold a lease from an earlier term, granted at the latest when
+        # this term began. `LEADER_WAIT_FACTOR` adds a margin, because the node's clock may run at another rate.
         default_expiry = wall_now + self._term_began_at + LEASE_S * LEADER_WAIT_FACTOR - now
         return ExclusiveTaskLeases(wall_expiries, default_expiry)
 

@@ -121,7 +121,7 @@ def _plan_vacancies(
             plan.vacancies = []  # before its first start, the service starts no task of any revision
         else:
             # Only tasks of the current revision wait for the dependencies. Keep the vacancies that have an earlier
-            # revision, so that lost tasks are still replaced.
+            # revision, so that lost tasks are still replaced. Their `service` is a copy with that revision's spec.
             plan.vacancies = [vacancy for vacancy in plan.vacancies if vacancy.service is not plan.service]
         plan.report.add_message(dependency_wait.description)
         plan.report.awaited.update(dependency_wait.dependency_names)
@@ -264,11 +264,11 @@ def _choose_slots_to_remove(slots: Collection[ReplicaSlot], count: int) -> list[
     if count <= 0:
         return []
     # Rank the slots by the readiness of their best task, and then by whether they have a task of the current revision.
-    value_by_slot = {slot.key: (slot.best_task.readiness, bool(slot.updated)) for slot in slots}
+    usefulness_by_slot = {slot.key: (slot.best_task.readiness, bool(slot.updated)) for slot in slots}
 
     # List each node's slots in the order in which they would be removed.
     slots_by_node: dict[NodeId, list[ReplicaSlot]] = defaultdict(list)
-    for slot in sorted(slots, key=lambda slot: (value_by_slot[slot.key], -replica_index(slot))):
+    for slot in sorted(slots, key=lambda slot: (usefulness_by_slot[slot.key], -replica_index(slot))):
         slots_by_node[slot.best_task.task.node].append(slot)
 
     # A slot's crowding is the number of slots that its node would still have just before this slot is removed. Removing
@@ -279,7 +279,7 @@ def _choose_slots_to_remove(slots: Collection[ReplicaSlot], count: int) -> list[
             crowding[slot.key] = len(node_slots) - position
 
     removal_order = sorted(
-        slots, key=lambda slot: (value_by_slot[slot.key], -crowding[slot.key], -replica_index(slot), slot.key)
+        slots, key=lambda slot: (usefulness_by_slot[slot.key], -crowding[slot.key], -replica_index(slot), slot.key)
     )
     return removal_order[:count]
 
@@ -340,7 +340,9 @@ def _evict_task(
 def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
     """Report the failing new tasks that keep old ones from being stopped."""
     for slot in plan.slots.values():
-        new_task = slot.new_task if slot.outdated else None
+        if not slot.outdated:
+            continue  # the slot has no old task left to keep
+        new_task = slot.new_task
         if new_task is None:
             continue
         if failure := rollout.describe_task_failure(new_task):

@@ -115,8 +115,8 @@ def new_rollout(state: ClusterState, service: Service, now: float, **extra_field
     # has left the traffic split between revisions, `serving` stays unset and this is a normal rollout.
     serving = NO_REVISION
     if previous is not None and service.spec.rollout.blue_green:
-        if previous.serving:
-            serving = previous.serving
+        if previous.serving != NO_REVISION:
+            serving = previous.serving  # the previous rollout is an unfinished blue-green one
         elif previous.state is RolloutState.DONE:
             serving = previous.revision
 
@@ -172,11 +172,11 @@ def record_rollout_start(
 
     # Record how the previous revision ended. An outcome that it already has is overwritten only by a failure.
     history = revisions_of(state, service.id)
-    previous = history.get(previous_rollout.value.number) if previous_rollout else None
-    if previous is not None:
-        is_unfinished = previous.value.outcome is RevisionOutcome.ROLLING
+    previous_entry = history.get(previous_rollout.value.number) if previous_rollout else None
+    if previous_entry is not None:
+        is_unfinished = previous_entry.value.outcome is RevisionOutcome.ROLLING
         if is_unfinished or previous_outcome is RevisionOutcome.FAILED:
-            outcome_update = previous.build_update(outcome=previous_outcome, reason=why[:REASON_CHARS_MAX])
+            outcome_update = previous_entry.build_update(outcome=previous_outcome, reason=why[:REASON_CHARS_MAX])
             transaction = transaction.merge(outcome_update)
 
     for old in _revisions_to_prune(history):
@@ -211,7 +211,7 @@ def build_rollback(
 
     # If two tasks of the old spec would write to the same files, they must not overlap. The old spec may date from
     # before the service was made stop-first, so carry the current stop-first order over to it.
-    may_stop_task = spec.max_unavailable.count_for(spec.replicas) > 0
+    may_stop_task = spec.max_unavailable.count_for(spec.replicas) > 0  # otherwise stop-first could never proceed
     is_stop_first_now = current.spec.rollout.update.order is UpdateOrder.STOP_FIRST
     if spec.has_overlapping_writes and may_stop_task and is_stop_first_now:
         spec = spec.model_copy(update={"rollout": spec.rollout.with_stop_first_order()})
@@ -253,7 +253,8 @@ def _revisions_to_prune(history: History) -> Iterator[Versioned[Revision]]:
     numbers = sorted(history)
     healthy_numbers = [number for number in numbers if history[number].value.outcome is RevisionOutcome.HEALTHY]
     last_healthy_number = max(healthy_numbers, default=0)
-    excess = max(0, len(numbers) + 1 - HISTORY_MAX)
+    count_with_new_revision = len(numbers) + 1
+    excess = max(0, count_with_new_revision - HISTORY_MAX)
     for number in numbers[:excess]:
         if number != last_healthy_number:  # keep the revision that a rollback would return to
             yield history[number]
@@ -285,7 +286,7 @@ def resume_rollout(state: ClusterState, service: ServiceId, now: float) -> Trans
     # Ignore failures from before the resume. Otherwise the failures that paused the rollout would pause it again.
     if rollout.state is RolloutState.PAUSED:
         return stored.build_update(why, state=RolloutState.RUNNING, reason="", failures_count_from=now)
-    # A canary that has reached its current step is promoted to the next step.
+    # A canary that has reached its current step is promoted to the next step. Until then `step_reached_at` is 0.
     if rollout.state is RolloutState.RUNNING and rollout.step_reached_at:
         return stored.build_update(why, step=rollout.step + 1, step_reached_at=0.0, failures_count_from=now)
     raise _no_rollout_error(service, "resume")

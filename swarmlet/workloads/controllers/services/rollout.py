@@ -182,7 +182,8 @@ def _is_eviction_replacement(old_task: TaskRecord, retained_task: TaskRecord, co
 
     Such a replacement runs either the evicted task's revision or the fallback (last healthy) revision.
     """
-    if not retained_task.eviction_reason or old_task.eviction_reason:
+    is_only_retained_task_evicted = bool(retained_task.eviction_reason) and not old_task.eviction_reason
+    if not is_only_retained_task_evicted:
         return False
     if old_task.task.revision == retained_task.task.revision:
         return True
@@ -195,6 +196,7 @@ def find_replacement_task(slot: ReplicaSlot, context: RolloutContext) -> TaskRec
     if not any(old_task.eviction_reason for old_task in slot.outdated):
         return None
     # Before a blue-green switch the new revision gets no traffic, so only a task of an old revision can take over.
+    # Otherwise any task can, and iterating over the slot yields all of them.
     candidates = slot.outdated if context.awaits_blue_green_switch else slot
     for record in candidates:
         if not record.eviction_reason and record.id not in context.failed_task_ids:
@@ -472,7 +474,7 @@ def is_readiness_overdue(
 def is_failing(status: TaskStatus | None) -> bool:
     """Return whether the task is unlikely to become ready without a change, although it is still retried."""
     if status is None or status.is_unobserved:
-        return False
+        return False  # there is no report, or the container engine has not confirmed it since the agent started
     if status.ready:
         # A task that keeps crashing soon after it starts may be ready at this moment, between two crashes.
         return status.in_observation and status.early_crashes >= FAILING_RESTARTS
@@ -480,6 +482,7 @@ def is_failing(status: TaskStatus | None) -> bool:
     # A slow start can use up the health check's retries. So "unhealthy" counts only for a task that was ready before,
     # and a task that never was fails by its readiness deadline instead.
     is_unhealthy = status.health is Health.UNHEALTHY and not status.never_ready
+    # A task is `parked` when it has failed so often that its node only rarely retries it.
     return status.parked or status.restarts >= FAILING_RESTARTS or is_unhealthy or lacks_image
 
 
@@ -495,7 +498,8 @@ def is_stuck(status: TaskStatus | None) -> bool:
 def is_stuck_since_creation(view: ClusterView, record: TaskRecord, policy: RolloutPolicy) -> bool:
     """Return whether the replica slot's first task has been stuck from the start, beyond the failure grace period."""
     has_predecessor = record.task.generation > 0
-    if record.status is None or not record.status.never_ready or has_predecessor:
+    was_never_ready = record.status is not None and record.status.never_ready
+    if has_predecessor or not was_never_ready:
         return False
     return is_stuck(record.status) and view.now >= record.task.created_at + policy.failure_grace_period_s
 

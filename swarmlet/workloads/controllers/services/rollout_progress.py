@@ -80,15 +80,15 @@ class RolloutProgress(Struct):
         """Load the service's rollout, or start a new one if its revision has changed."""
         stored = view.state.rollouts.get(service.value.id)
         if stored is None or stored.value.revision != service.value.revision:
-            current = revision_history.new_rollout(view.state, service.value, view.now)
+            current_rollout = revision_history.new_rollout(view.state, service.value, view.now)
         else:
-            current = _end_blue_green_if_disabled(stored.value, service.value)
-            current = _restart_timers_after_clock_jump(current, view.clock_jumped_at)
+            current_rollout = _end_blue_green_if_disabled(stored.value, service.value)
+            current_rollout = _restart_timers_after_clock_jump(current_rollout, view.clock_jumped_at)
         # A rollout is blue-green while its `serving` revision is set. That runs both revisions at once, which would put
         # two writers on one volume, so a service that writes to a volume gets a normal rollout.
-        if current.serving != NO_REVISION and service.value.id in view.volumes.writers:
-            current = current.model_copy(update={"serving": NO_REVISION})
-        return cls(view, service, desired_replicas, current)
+        if current_rollout.serving != NO_REVISION and service.value.id in view.volumes.writers:
+            current_rollout = current_rollout.model_copy(update={"serving": NO_REVISION})
+        return cls(view, service, desired_replicas, current_rollout)
 
     @property
     def _rollout_policy(self) -> RolloutPolicy:
@@ -194,7 +194,8 @@ class RolloutProgress(Struct):
             canary_slots_max = math.ceil(self.desired_replicas * percent / 100)
             step_context = replace(context, canary_slots_max=canary_slots_max)
 
-            # The step counts as reached only while its percentage of the replicas has an available new task.
+            # The step counts as reached only while its percentage of the replicas has an available new task. At other
+            # times `step_reached_at` is 0.
             available_tasks = rollout.available_new_tasks(self.view, slots, context.policy)
             if len(available_tasks) < canary_slots_max:
                 if self.rollout.step_reached_at:
@@ -205,7 +206,9 @@ class RolloutProgress(Struct):
 
             # Without a hold time, only a manual promotion ends the step.
             if canary.hold_s is None:
-                if self._canary_analysis or any(slot.outdated for slot in slots):
+                # With neither an analysis nor an old task left, the rollout completes without a promotion.
+                needs_promotion = self._canary_analysis is not None or any(slot.outdated for slot in slots)
+                if needs_promotion:
                     self.message = f"the rollout waits at {percent} % until it is resumed"
                 return step_context
 
@@ -403,7 +406,8 @@ class RolloutProgress(Struct):
         if stored is None or stored.value.rollback_to:
             return False  # a rollback of a stack is never rolled back
         deploy = stored.value
-        if deploy.changed.get(service.spec.name) != service.revision:
+        deployed_revision = deploy.changed.get(service.spec.name)
+        if deployed_revision != service.revision:
             return False  # this revision of the service does not come from that deploy
 
         # While a dependency is still rolling out, the service may be crashing only because the dependency is not up.
@@ -445,7 +449,8 @@ class RolloutProgress(Struct):
     def mark_done_if_complete(self, slots: Collection[ReplicaSlot], context: RolloutContext) -> None:
         """Mark the rollout as done if every slot holds only an available new task."""
         available_tasks = rollout.available_new_tasks(self.view, slots, context.policy)
-        stable_count = sum(not (task.status and task.status.crash_looping) for task in available_tasks)
+        crash_looping_tasks = [task for task in available_tasks if task.status and task.status.crash_looping]
+        stable_count = len(available_tasks) - len(crash_looping_tasks)
         self.has_available_task = bool(available_tasks)
         self.has_recovered = stable_count >= self.desired_replicas
 
@@ -471,7 +476,7 @@ class RolloutProgress(Struct):
         digests = revision_history.image_digests(self.view.state, service.id, service.revision)
         tasks = self.view.tasks_of(service.id)
         nodes_with_tasks = {record.task.node for record in tasks}
-        required_node_count = min(2, len(nodes_with_tasks))
+        required_node_count = min(2, len(nodes_with_tasks))  # the reporting worker, and a second node if there is one
 
         nodes_by_reported_digest: dict[tuple[str, str], set[NodeId]] = {}
         for record in tasks:
@@ -564,7 +569,9 @@ def _diagnosis_suffix(failed_tasks: Iterable[TaskRecord]) -> str:
 
 def _end_blue_green_if_disabled(rollout: Rollout, service: Service) -> Rollout:
     """Turn a blue-green rollout into a normal one if blue-green was disabled before the traffic switched."""
-    if service.spec.rollout.blue_green or rollout.serving in (NO_REVISION, rollout.revision):
+    # `serving` is the revision that has the traffic: none in a normal rollout, and the new one after the switch.
+    awaits_switch = rollout.serving not in (NO_REVISION, rollout.revision)
+    if service.spec.rollout.blue_green or not awaits_switch:
         return rollout
     return rollout.model_copy(update={"serving": NO_REVISION})
 
@@ -577,5 +584,5 @@ def _restart_timers_after_clock_jump(rollout: Rollout, jumped_at: float) -> Roll
     counted_from = max(rollout.started_at, rollout.failures_count_from)
     if rollout.state is not RolloutState.RUNNING or jumped_at <= counted_from:
         return rollout
-    step_reached_at = jumped_at if rollout.step_reached_at else 0.0
+    step_reached_at = jumped_at if rollout.step_reached_at else 0.0  # 0 means that the canary step is not reached
     return rollout.model_copy(update={"failures_count_from": jumped_at, "step_reached_at": step_reached_at})

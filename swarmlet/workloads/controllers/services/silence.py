@@ -68,7 +68,9 @@ def classify_lost_tasks(view: ClusterView, service: Service, running_tasks: Sequ
         is_replaced = key in serving_slots or has_all_replicas
         if _must_stop_anyway(view, service, record):
             classified.to_stop.append(record)
-        elif record is not urgent_task and not _must_vacate(view, service, record, tasks_by_slot[key]):
+            continue
+        gives_up_slot = record is urgent_task or _must_vacate(view, service, record, tasks_by_slot[key])
+        if not gives_up_slot:
             classified.keeping_slot.append(record)
         elif is_replaced and _is_pod_serving(view, record):
             classified.to_stop.append(record)
@@ -127,7 +129,7 @@ def _must_vacate(view: ClusterView, service: Service, record: TaskRecord, slot_t
         return True
 
     # Waiting for the node gains nothing once a replacement has been created. The same holds once another member of the
-    # task's pod has a task that determines the pod's node (its "anchor").
+    # task's pod runs on a live node, which the pod then has as its "anchor". `status_since` is when the node was lost.
     has_replacement = any(other.task.created_at >= node.status_since for other in slot_tasks if other is not record)
     if has_replacement or pod_key_of(record.task) in view.pods.anchors:
         return True
@@ -143,6 +145,7 @@ def _is_in_leased_pod(view: ClusterView, service: Service) -> bool:
 def _is_serving(view: ClusterView, record: TaskRecord) -> bool:
     """Return whether a task is ready or has succeeded, and its revision is not waiting for a blue-green switch."""
     rollout = view.state.rollouts.get(record.task.service)
+    # `serving` is the only revision that gets traffic in a blue-green rollout. Without it, all revisions get traffic.
     has_traffic = rollout is None or rollout.value.serving in (NO_REVISION, record.task.revision)
     return has_traffic and (record.readiness is TaskReadiness.READY or record.succeeded)
 

@@ -83,7 +83,8 @@ def _is_waiting_for_image_pull(view: ClusterView, plan: ServicePlan, old_task: T
 
     # The result is None while the node is pulling, an empty string after success, and otherwise the error message.
     pull_error = facts.prepulls.get(image_name_hash(spec.template.image))
-    if pull_error == "":
+    has_pulled = pull_error == ""
+    if has_pulled:
         return False
     if view.eligibility.misplacement_reason(plan.service.id, spec, old_task.task.node):
         return False  # the new task will run on another node

@@ -80,12 +80,14 @@ class VacancyFinder(Struct, frozen=True):
     def _slots_with_stopping_task(self) -> set[SlotKey]:
         """Return the empty slots of a stop-first service that cannot be refilled until their last task has stopped."""
         service = self.plan.service
-        if not (self.context.is_stop_first or self.view.requires_stop_first(service)):
+        is_stop_first = self.context.is_stop_first or self.view.requires_stop_first(service)
+        if not is_stop_first:
             return set()
         occupied_keys: set[SlotKey] = set()
         for record in self.view.tasks_of(service.id):
             # A task that was told to stop still holds its ports and volumes until it has stopped.
-            if not (record.is_gone or self.view.is_task_dead(record)):
+            has_stopped = record.is_gone or self.view.is_task_dead(record)
+            if not has_stopped:
                 occupied_keys.add(slot_key(record.task, service.spec.mode))
         return occupied_keys - self.plan.slots.keys()
 
@@ -108,9 +110,10 @@ class VacancyFinder(Struct, frozen=True):
         # Keep the evicted task's revision if this slot already has a new task that cannot take over, or if new tasks
         # have failed elsewhere. If that revision is unavailable, a slot that already has a new task gets no
         # replacement.
-        if slot.updated or self.context.failed_task_ids:
+        has_new_task = bool(slot.updated)
+        if has_new_task or self.context.failed_task_ids:
             same_revision = revision_history.service_at_revision(self.view.state, current, evicted.task.revision)
-            if same_revision is not None or slot.updated:
+            if same_revision is not None or has_new_task:
                 return same_revision
 
         # While the rollout is limited to some slots, an eviction must not spread the new revision any further. So the
@@ -151,7 +154,8 @@ class VacancyFinder(Struct, frozen=True):
             _, node_id = slot.key
             node = self.view.nodes.get(node_id)
             # The slot of a global service is tied to one node, so it is updated only while that node is alive.
-            if not self.plan.is_global or (node is not None and node.is_alive):
+            is_node_alive = node is not None and node.is_alive
+            if not self.plan.is_global or is_node_alive:
                 yield MissingTask(slot.key, self.plan.service, overlaps_old_task=True)
 
     def _may_update(self, slot: ReplicaSlot) -> bool:

@@ -217,7 +217,9 @@ def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
 
     # A file from the project directory, or the initial content of a volume (`seed_value`), has changed. Report only
     # that fact, because the contents are never shown.
-    is_same_project_file = _is_file(path) and before and after and before["path"] and before["path"] == after["path"]
+    # Here `path` locates the field in the spec, whereas a file's "path" is its source in the project, if it has one.
+    is_file_in_both = _is_file(path) and before and after
+    is_same_project_file = is_file_in_both and before["path"] and before["path"] == after["path"]
     if is_same_project_file or path.endswith(".seed_value"):
         key = _compose_name(path.removesuffix(".seed_value"))
         yield FieldChange(key, "the files sent earlier", "the changed files")

@@ -58,6 +58,7 @@ class DryRun(Struct):
         """Apply a transaction to the simulated state. Guards are not checked, as there is no other writer."""
         revision = self.after.revision + 1
         for operation in transaction.operations:
+            # If the operation writes a task, remember that task as it was. For any other key, `previous` is unused.
             task_id = TaskId(operation.key.removeprefix(TASKS))
             previous = self.after.tasks.get(task_id)
             if isinstance(operation, Put):
@@ -155,6 +156,7 @@ def simulate_deploy(
             return dry_run
         now = result.wake_at
 
+    # The pass limit was reached. If a watched service has a problem, that explains the result instead of the limit.
     dry_run.truncated = dry_run.problems.keys().isdisjoint(watched)
     return dry_run
 

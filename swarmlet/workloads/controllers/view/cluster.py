@@ -119,7 +119,8 @@ class ClusterView(Struct):
         # lease ends.
         for records in self.tasks.values():
             for task in records:
-                if task.lease_end and task.node is not None and task.node.node.status is NodeStatus.LEFT:
+                has_agent_stopped = task.node is not None and task.node.node.status is NodeStatus.LEFT
+                if task.lease_end and has_agent_stopped:  # `lease_end` is 0 for a task without a lease
                     self.schedule_reconcile(task.lease_end)
 
         for record in self.nodes.values():
@@ -211,8 +212,9 @@ class ClusterView(Struct):
             self.services_in_pods.add(service)
         if task.template.needs_lease:
             self.services_with_leases.add(service)
-        # `may_start` is still true if the successful exit has been reported but not stored yet.
-        if task.run == NO_RUN and record.succeeded and task.may_start:
+        # Storing the exit code makes `may_start` false, so until then the success is known only from the node's report.
+        is_success_unrecorded = record.succeeded and task.may_start
+        if task.run == NO_RUN and is_success_unrecorded:
             self.services_with_new_successes.add(service)
 
     def _build_task_record(
@@ -314,7 +316,7 @@ class ClusterView(Struct):
         if not record.is_lost:
             return False
         if record.node.status is NodeStatus.LEFT and service.spec.replace_after_s is None:
-            # Only the node's agent has stopped, and its grace period is over. That replaces the default wait.
+            # Only the node's agent has stopped. Its grace period, which is over, took the place of the default wait.
             return True
         # The wait counts from the node's last sign of life, which was shortly before it was declared down.
         silent_since = record.node.status_since - FAILURE_DETECTION_S
@@ -331,7 +333,9 @@ class ClusterView(Struct):
 
     def _is_unknown_to_its_node(self, task: TaskRecord) -> bool:
         """Return whether a live node still reports no status for a task, long after the task was marked to stop."""
-        if task.status is not None or task.node is None or task.node.liveness is not Liveness.ALIVE:
+        if task.status is not None:
+            return False
+        if task.node is None or task.node.liveness is not Liveness.ALIVE:
             return False
         if task.task.template.needs_lease:
             # A task with a lease counts as stopped only when its node says so or the lease has expired.
@@ -367,7 +371,7 @@ class ClusterView(Struct):
     def global_service_nodes(self, service: Service) -> list[NodeRecord]:
         """Return the nodes on which a global service should have a task."""
         if service.is_skipped and service.spec.job is None:
-            return []
+            return []  # this revision has already run to completion on the current data
         nodes_with_task = {record.task.node for record in self.tasks_of(service.id) if record.should_run}
         nodes = []
         for record in self.up_nodes():

@@ -52,7 +52,7 @@ def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float)
         volume_class=volume_class,
         node=NO_NODE if is_network else node,
         created_at=now,
-        is_provisioned=is_network,
+        is_provisioned=is_network,  # a network share exists already, so no node has to create it
         service=service.id if claim.is_anonymous else ServiceId(""),
         slot=claim.slot,
         target=normpath(mount.target) if claim.is_anonymous else "",
@@ -224,6 +224,7 @@ def _register_image_volumes(
 ) -> Transaction:
     """Return the transaction that creates an anonymous volume for each VOLUME path and adds it to the task."""
     declared_targets = {mount.target for mount in task.template.mounts}
+    # The task's volumes that its spec does not declare are those registered earlier for its image.
     registered_count = len(task.volumes.keys() - declared_targets)
     if registered_count + len(targets) > IMAGE_VOLUMES_MAX:
         raise _refusal(task.id, f"its image declares more than {IMAGE_VOLUMES_MAX} volumes")

@@ -93,7 +93,8 @@ def describe_held_drain(view: ClusterView, task: TaskRecord) -> str:
     """Describe why a task with local volumes keeps running on a draining node, and what will end the wait."""
     node_name = view.node_name(task.task.node)
     group = view.volumes.usage.group_of(replicas=[Replica(task.task.service, task.task.slot)])
-    if not immovable_reason(view.state, group):
+    can_move = not immovable_reason(view.state, group)
+    if can_move:
         volume_names = list_names(group.volumes)
         return f"stays on {node_name} until its volumes have moved ({volume_names}): see 'swarmlet volume ls'"
 

@@ -55,7 +55,10 @@ def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) 
         lacks_volume = mounted is None and claim.name in state.volumes
         if has_other_volume or lacks_volume:
             return f"volume {claim.name} must be mounted at {claim.mount.target}"
-    return "" if task.volumes else _pod_volume_elsewhere(view, task)
+    if task.volumes:
+        return ""
+    # A task without volumes of its own must still follow those of its pod.
+    return _pod_volume_elsewhere(view, task)
 
 
 def _may_run_during_failover(view: ClusterView, record: TaskRecord) -> bool:
@@ -72,7 +75,8 @@ def _may_run_during_failover(view: ClusterView, record: TaskRecord) -> bool:
         operation = view.state.operation_of(stored.value) if stored else None
         if operation is not None:
             operation_kinds.add(operation.kind)
-    if operation_kinds != {OperationKind.FAILOVER}:
+    is_only_failover_running = operation_kinds == {OperationKind.FAILOVER}
+    if not is_only_failover_running:
         return False
 
     # The exception does not apply if the task's node reports that a volume it should store is missing.
@@ -157,7 +161,8 @@ def _is_superseded(view: ClusterView, task: Task, claim: VolumeClaim, replica: R
     """
     # Job runs and one-off commands may write concurrently with other tasks. So may a task that reaches the files only
     # through their host path.
-    if task.run or all(ref.name != claim.name for ref in task.volumes.values()):
+    mounts_volume_by_name = any(ref.name == claim.name for ref in task.volumes.values())
+    if task.run or not mounts_volume_by_name:
         return False
 
     service = view.state.services[task.service].value
