@@ -111,13 +111,14 @@ def _claim_guards(review: AdmissionReview) -> tuple[tuple[RevisionPrecondition, 
 
     Every such claim rewrites one cluster-wide lock object, so that two stacks cannot take the same port concurrently.
     """
-    has_claims = bool(ingress.new_ingress_locations(review)) or volumes.has_new_written_volumes(review)
-    if not has_claims and not ports.new_port_claims(review):
+    claims_routes_or_volumes = bool(ingress.new_ingress_locations(review)) or volumes.has_new_written_volumes(review)
+    if not claims_routes_or_volumes and not ports.new_port_claims(review):
         return (), ()
-    lock_write = build_write(PortClaimLock(by=min(review.change.services)), review.state.port_claim_lock)
+    claimant = min(review.change.services)  # any service of the change will do
+    lock_write = build_write(PortClaimLock(by=claimant), review.state.port_claim_lock)
     # A rollback that only takes back ports reserved for it checks the lock but does not rewrite it, so that concurrent
     # rollbacks do not conflict with each other.
-    if has_claims or ports.new_port_claims(review, exclude_rollback_ports=True):
+    if claims_routes_or_volumes or ports.new_port_claims(review, exclude_rollback_ports=True):
         return lock_write.compares, lock_write.operations
     return lock_write.compares, ()
 

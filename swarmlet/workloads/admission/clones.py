@@ -62,6 +62,7 @@ def check_git_stack_names(state: ClusterState, stack: StackName, *, has_previews
         if _is_preview_name(stack, other_stack):
             raise _refuse_follow(stack, f"its name is reserved for a preview of {other_stack}: choose another name")
         # Host names have no underscores, so the previews of `my_shop` and `my-shop` would get the same hosts.
+        # Pull request 1 serves as an example of each stack's previews.
         shares_hosts = _is_preview_host(f"{stack}-pr-1", other_stack) or _is_preview_host(f"{other_stack}-pr-1", stack)
         if has_previews and shares_hosts:
             raise _refuse_follow(
@@ -119,14 +120,16 @@ def _is_preview(state: ClusterState, stack: str, previewed_stack: str) -> bool:
 def _is_preview_name(stack: str, previewed_stack: str) -> bool:
     """Return whether a stack name has the form of a preview's, like `shop-pr-12`."""
     number = stack.removeprefix(f"{previewed_stack}-pr-")
-    return number != stack and number.isdecimal()
+    has_prefix = number != stack
+    return has_prefix and number.isdecimal()
 
 
 def _is_preview_host(host: str, previewed_stack: str) -> bool:
     """Return whether a host name begins like `shop-pr-12` or `shop-pr-12-api-shop-example`."""
     label = format_stack_label(host.partition(".")[0])
     suffix = label.removeprefix(f"{format_stack_label(previewed_stack)}-pr-")
-    return suffix != label and re.fullmatch(r"[0-9]+(-.*)?", suffix) is not None
+    has_prefix = suffix != label
+    return has_prefix and re.fullmatch(r"[0-9]+(-.*)?", suffix) is not None
 
 
 def _refuse_follow(stack: StackName, why: str) -> AdmissionError:

@@ -77,10 +77,11 @@ def check_task_limit(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     # tasks' specs, at an average of `BYTES_PER_TASK` each.
     limit = effective_policy(state, stack).tasks_max
     assert limit is not None
+    size_bytes_max = max(max(limit, count) * BYTES_PER_TASK, size_before)
     if count > max(limit, count_before):
         usage = f"would have up to {count:,} tasks"
         yield _refusal(stack, describe_exceeded_limit(stack, usage, f"{limit:,}", "--max-tasks N"))
-    elif size_bytes > max(limit * BYTES_PER_TASK, size_before, count * BYTES_PER_TASK):
+    elif size_bytes > size_bytes_max:
         usage = f"would have {count:,} tasks with {format_size(size_bytes)} of settings together"
         allowed = f"{limit:,} tasks of {format_size(BYTES_PER_TASK)}"
         yield _refusal(stack, describe_exceeded_limit(stack, usage, allowed, "--max-tasks N"))
@@ -106,7 +107,7 @@ def measure_stored_bytes(state: ClusterState, store: StoredSizes, stack: str) ->
     """Return the size of a stack's objects in the store, including the templates that they share."""
     keys: set[str] = set()
     for prefix, table in state.tables.items():
-        stack_field = table.kind.stack
+        stack_field = table.kind.stack  # the field that names an object's stack; None for cluster-wide objects
         if stack_field is None:
             continue
         for name, stored in table.objects.items():
@@ -133,7 +134,8 @@ def _measure_growth(state: ClusterState, transaction: Transaction) -> Counter[st
         stored = state.tables[kind.prefix].objects.get(key.removeprefix(kind.prefix))
         if stored:
             old_stack = kind.stack.find(stored.value)
-            # An existing object may always grow a little, so that a full stack can still be stopped or scaled down.
+            # Count the old object as a little larger than it is. It may then always grow by that much, so that a full
+            # stack can still be stopped or scaled down.
             growth[old_stack] -= len(encode(stored.value)) + STATUS_CHANGE_BYTES
         if value is not None:
             new_stack = kind.stack.parse(extract_string_field(value, kind.stack.field)) or ""

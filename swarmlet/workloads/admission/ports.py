@@ -115,7 +115,8 @@ def check_reserved_ports(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
             yield claim.to_refusal("port-reserved", why)
 
         occupied_nodes = context.foreign_ports.get(claim.number, ())
-        if occupied_nodes and len(occupied_nodes) == context.live_node_count and claim.port.protocol == "tcp":
+        is_occupied_everywhere = bool(occupied_nodes) and len(occupied_nodes) == context.live_node_count
+        if is_occupied_everywhere and claim.port.protocol == "tcp":
             why = f"another program listens there on every node ({format_name_list(occupied_nodes)})"
             yield claim.to_refusal("port-reserved", why)
 
@@ -255,7 +256,8 @@ def allocate_dynamic_ports(review: AdmissionReview) -> DesiredChange:
 
 
 def _has_dynamic_port(spec: ServiceSpec) -> bool:
-    return not all(port.published for port in spec.template.ports)
+    """Return whether the spec publishes a port without a number, which must then be allocated."""
+    return any(not port.published for port in spec.template.ports)
 
 
 def _allocate_port(
@@ -267,7 +269,10 @@ def _allocate_port(
     taken_numbers: Container[int],
 ) -> int:
     """Choose the number for a dynamically published port: its previous number if possible, or else a free one."""
-    choices = range(port.choice[0], port.choice[1] + 1) if port.choice else default_range
+    choices = default_range
+    if port.choice:  # the Compose file gives a range from which to choose
+        first_number, last_number = port.choice
+        choices = range(first_number, last_number + 1)
 
     port_identity = (port.target, port.host_address, port.protocol)
     for previous in previous_ports:

@@ -33,7 +33,8 @@ def check_secret_access(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
                     f"{kind} create {file.source} --stack {stack}`, or share one with `swarmlet {kind} allow`"
                 )
                 yield AdmissionRefusal("secret-not-granted", SERVICES + id_, message, key=f"{kind}s")
-            # A rotation's new value is not stored yet, because it is written in the same transaction.
+            # `file.value` is the id of a value. That of a rotation (`rotates_to`) is not stored yet, because it is
+            # written in the same transaction.
             elif file.value not in state.tables[SECRET_VALUES].objects and file.value != review.change.rotates_to:
                 message = f"{id_}: that value of the {kind} '{file.source}' was removed: deploy the stack instead"
                 yield AdmissionRefusal("secret-removed", SERVICES + id_, message, key=f"{kind}s")

@@ -202,9 +202,9 @@ class _Tenancy:
                 return False
 
         # Stack names may contain underscores, so `a_b_data` could belong to `a_b` or to `a`. The longer name wins.
-        name_start = resource.name[: NAME_CHARACTERS_MAX + 1]
+        name_start = resource.name[: NAME_CHARACTERS_MAX + 1]  # the longest possible stack name and its underscore
         prefixes = [resource.name[:end] for end, letter in enumerate(name_start) if letter == "_"]
-        for stack in reversed(prefixes):
+        for stack in sorted(prefixes, key=len, reverse=True):
             if stack in self._foreign_stacks:
                 return False
             if self._may_deploy(stack):
@@ -232,7 +232,8 @@ def _zero_numbers(name: str) -> str:
 
 def _matches_host(pattern: str, host: str) -> bool:
     """Return whether a route's host pattern matches a host: empty for any, the same name, or `*.` and its parent."""
-    return pattern in ("", host, "*." + host.partition(".")[2])
+    _, _, parent_domain = host.partition(".")
+    return pattern in ("", host, f"*.{parent_domain}")
 
 
 def _list_resources(service: Service) -> Iterator[SharedResource]:

@@ -99,6 +99,7 @@ def _data_warnings(before: ClusterState, after: ClusterState, old: Service, new:
     replicas = [(slot, NO_NODE) for slot in range(1, max(1, common_count) + 1)]
     if ServiceMode.GLOBAL in (old.spec.mode, new.spec.mode):
         nodes = {task.value.node for task in before.tasks_of(old.id)}
+        # The node selects the volumes of a global spec. Slot 1 selects those of a replicated one, if the mode changes.
         replicas = [(1, node) for node in sorted(nodes)]
 
     for slot, node in replicas:
@@ -199,6 +200,7 @@ def _are_nested(one: str, other: str) -> bool:
 
 def _protection_warnings(state: ClusterState, service: Service) -> Iterator[str]:
     """Warn about backup or replication settings that have no effect, because the cluster does not manage the volume."""
+    # Only volumes that the cluster manages have claims. The first replica stands for all.
     managed_sources = {claim.mount.source for claim in claims_of(state, service, 1)}
     for source, options in service.spec.volume_options.items():
         if source not in managed_sources and (options.backup or options.replicas > 1):

@@ -132,7 +132,8 @@ def _describe_mode_problem(spec: ServiceSpec, mount: Mount) -> str:
         return ""
 
     # If no mode is declared and several tasks would write, the author must choose between shared and separate files.
-    if spec.volume_mode is not None or not (is_global or task_count > 1):
+    has_several_writers = is_global or task_count > 1
+    if spec.volume_mode is not None or not has_several_writers:
         return ""
     if is_global:
         tasks = "a task on every node"
@@ -324,7 +325,7 @@ def _is_own_written_volume(mount: Mount) -> bool:
 def _external_names(spec: ServiceSpec, mount: Mount) -> list[str]:
     """Return the names of the volumes that must exist for an `external` mount, for all possible replicas."""
     if spec.mode is ServiceMode.GLOBAL:
-        return [SLOT_PLACEHOLDER.sub("0", mount.source)]
+        return [SLOT_PLACEHOLDER.sub("0", mount.source)]  # all tasks of a global service have slot 0
     replica_count = spec.job.completions if spec.job else count_concurrent_tasks(spec)
     slots = range(1, max(1, replica_count) + 1)
     if SLOT_PLACEHOLDER.search(mount.source):
@@ -342,6 +343,7 @@ def _written_mounts(spec: ServiceSpec) -> list[Mount]:
     """Return the mounts whose data all replicas would write, unless `volume_mode` separates them."""
     mounts = []
     for mount in spec.template.mounts:
+        # A mount without a source is anonymous, and one without a volume class holds no data that the cluster manages.
         is_written = mount.source and mount.volume_class and not mount.read_only
         # A name with `{{.Task.Slot}}` already gives each replica its own volume.
         if not is_written or SLOT_PLACEHOLDER.search(mount.source):
@@ -363,7 +365,9 @@ def _services_to_check(review: AdmissionReview) -> Iterator[tuple[ServiceId, Ser
             continue
         old_spec = stored.value.spec
         has_other_mounts = old_spec.template.mounts != spec.template.mounts or old_spec.volume_mode != spec.volume_mode
-        if has_other_mounts or count_concurrent_tasks(spec) > max(1, count_concurrent_tasks(old_spec)):
+        # Scaling from 0 to 1 does not count, because a single writer conflicts with no other.
+        has_more_writers = count_concurrent_tasks(spec) > max(1, count_concurrent_tasks(old_spec))
+        if has_other_mounts or has_more_writers:
             yield id_, spec
 
 

@@ -32,6 +32,7 @@ def current_state_key(state: ClusterState, vault: Vault) -> StateKey | None:
         key: StateKey = stored.value
         # The data key is rotated when a voter is removed. That voter may still know the state keys from before the
         # rotation, so only a key that was created under its present data key is used.
+        # `secret.by` identifies the data key that encrypts the state key now, and changes with each rotation.
         is_newer_than_rotation = key.secret.by == key.first_encrypted_by
         if is_newer_than_rotation and not vault.is_data_key_missing(state, key.secret):
             return key
@@ -70,7 +71,8 @@ def decrypt(state: ClusterState, vault: Vault, location: str, ciphertext: bytes)
     """
     key = state_key_of(state, ciphertext)
     if key is None or vault.is_data_key_missing(state, key.secret):
-        raise SecretUndecryptable if vault.is_ready(state) else NoDataKey
+        has_received_keys = vault.is_ready(state)
+        raise SecretUndecryptable if has_received_keys else NoDataKey
     try:
         return _cipher(vault.decrypt(state, key.secret)).decrypt(ciphertext[ID_BYTES:], [_encode_location(location)])
     except InvalidTag:

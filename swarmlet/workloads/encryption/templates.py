@@ -48,7 +48,8 @@ async def ensure_state_key(consensus: Consensus, vault: Vault) -> StateKey:
     Raises `NoDataKey`, or any error of `Consensus.submit`.
     """
     if consensus.replica.state.feature_level is None:
-        # A node that has just joined has an empty copy of the store. It must catch up to see the existing keys.
+        # The leader stores a feature level early on, so this copy of the store is still empty, as on a node that has
+        # just joined. It must catch up to see the existing keys.
         await consensus.read_barrier()
     for _ in range(KEY_CREATION_ATTEMPTS_MAX):
         state = consensus.replica.state

@@ -57,23 +57,23 @@ def build_variables_change(
     old_names = set(stored.value.names) if stored else set()
     old_values = _decrypt_values(state, vault, stored.value) if stored else {}
 
-    values = {name: value for name, value in {**old_values, **changes}.items() if value is not None}
+    new_values = {name: value for name, value in {**old_values, **changes}.items() if value is not None}
     # A restore without secrets keeps the names but loses the values. Such a name stays until it is set or unset, so
     # that deploys keep failing rather than run without the variable.
-    names = (old_names - changes.keys()) | values.keys()
-    plaintext = json.encode(values)
+    new_names = (old_names - changes.keys()) | new_values.keys()
+    plaintext = json.encode(new_values)
 
-    removed_names = old_names - names
-    updated_names = {name for name in values if values[name] != old_values.get(name)}
+    removed_names = old_names - new_names
+    updated_names = {name for name in new_values if new_values[name] != old_values.get(name)}
     changed_names = sorted(removed_names | updated_names)
     if not changed_names:
         return Transaction((), ()), []
-    if len(names) > VARIABLES_MAX or len(plaintext) > VARIABLES_BYTES_MAX:
+    if len(new_names) > VARIABLES_MAX or len(plaintext) > VARIABLES_BYTES_MAX:
         raise _refuse(stack, f"may store {VARIABLES_MAX} variables of {VARIABLES_BYTES_MAX:,} bytes in all: unset some")
 
     data_key_transaction, encrypt = vault.prepare_encryption(state)
-    ciphertext = encrypt(plaintext) if values else None
-    variables = StackVariables(stack=stack, names=tuple(sorted(names)), values=ciphertext, changed_at=now)
+    ciphertext = encrypt(plaintext) if new_values else None
+    variables = StackVariables(stack=stack, names=tuple(sorted(new_names)), values=ciphertext, changed_at=now)
     write = build_write(variables, stored, f"change {format_name_list(changed_names)} of {stack}")
     return write.merge(data_key_transaction), changed_names
 

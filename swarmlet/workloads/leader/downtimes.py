@@ -38,7 +38,8 @@ class NodeDowntimeTracker:
         """Record the current liveness of all nodes. Call it on every change, even on followers."""
         gone_nodes = [node for node, node_liveness in liveness.items() if node_liveness in DEAD_OR_LEFT]
         self._gone_since = {node: self._gone_since.get(node, now) for node in gone_nodes}
-        if self.listening_since is None and liveness.keys() - {self._node_id}:
+        other_nodes = liveness.keys() - {self._node_id}
+        if self.listening_since is None and other_nodes:
             self.listening_since = now
 
     def gone_since(

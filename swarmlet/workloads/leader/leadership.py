@@ -153,7 +153,7 @@ class _Reconciliation:
             )
         except ServiceFault as fault:
             if fault.service in quarantined:
-                raise
+                raise  # the service fails although the pass excludes it, so another attempt would fail too
             log.error("service_quarantined", service=fault.service, exc_info=fault)
             self._quarantine.record_fault(fault.service, str(fault), state, now)
             return AT_ONCE  # repeat the pass without that service, so that the others are still reconciled

@@ -38,6 +38,7 @@ class CandidateNodeQueue:
             topology_keys.update(scorer.topology_keys)
             self._scorers.append(scorer)
             if NODE_ID in scorer.topology_keys:
+                # A score that mixes per-node and per-zone terms provides its per-node terms separately.
                 self._node_level_scores.append(scorer.node_level_value or scorer.value)
 
         # A per-node filter removes single nodes from a cell. A per-domain filter accepts or rejects a whole cell.

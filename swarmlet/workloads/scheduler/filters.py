@@ -201,7 +201,8 @@ def _build_presence_filter(
 
     def refusal(node: SchedulerNode) -> str | None:
         has_such_tasks = count(node) > 0
-        return f"{subject} is {describe_domain(topology_key, node)}" if has_such_tasks is reject_if_present else None
+        is_rejected = has_such_tasks if reject_if_present else not has_such_tasks
+        return f"{subject} is {describe_domain(topology_key, node)}" if is_rejected else None
 
     return NodeFilter(refusal, topology_key)
 

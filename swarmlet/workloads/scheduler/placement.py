@@ -147,7 +147,8 @@ class ClusterCapacity:
         """Place a task on the best node, or return None. Faster than `place`, which collects reasons."""
         # Building a queue of ranked nodes pays off only from the second identical task on. The identity check spares
         # the field-by-field comparison in the common case.
-        if self._previous_request is not request and self._previous_request != request:
+        is_new_request = self._previous_request is not request and self._previous_request != request
+        if is_new_request:
             self._candidate_queue = None
             best = self._find_best_node(request)
         else:
@@ -208,7 +209,8 @@ class ClusterCapacity:
                 break
             values = [scorer.value(node) for node in nodes]
             best_value = min(values)
-            if values.count(best_value) < len(values):
+            do_all_tie = values.count(best_value) == len(values)
+            if not do_all_tie:
                 nodes = [node for node, value in zip(nodes, values, strict=True) if value == best_value]
         # The nodes are still ordered by name and id, so ties are broken as in `CandidateNodeQueue`.
         return nodes[0] if nodes else None

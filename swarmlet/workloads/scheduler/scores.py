@@ -72,7 +72,10 @@ def _score_node_preference(preference: NodePreference) -> NodeScorer:
     def is_met(node: SchedulerNode) -> bool:
         return constraint.is_satisfied_by(node.attribute(constraint.attribute))
 
-    return NodeScorer(lambda node: weight * is_met(node), lambda node: description if is_met(node) else "")
+    return NodeScorer(
+        value=lambda node: weight if is_met(node) else 0,
+        explain=lambda node: description if is_met(node) else "",
+    )
 
 
 def _score_service_affinity(affinity: ServiceAffinity, cluster: ClusterTopology) -> NodeScorer:
@@ -87,7 +90,7 @@ def _score_service_affinity(affinity: ServiceAffinity, cluster: ClusterTopology)
     def value(node: SchedulerNode) -> float:
         if affinity.anti:
             return affinity.weight * count(node)
-        return -affinity.weight * (count(node) > 0)
+        return -affinity.weight if count(node) > 0 else 0
 
     def explain(node: SchedulerNode) -> str:
         return f"{count(node)} of {affinity.service} {describe_domain(affinity.per, node)}, to be {relation}"
@@ -211,7 +214,8 @@ def most_allocated(request: PlacementRequest, cluster: ClusterTopology) -> NodeS
         return sum(_reserved_shares(node, if_unknown=0.0))
 
     def explain(node: SchedulerNode) -> str:
-        return f"{1 - reserved_share_sum(node) / 2:.0%} free"
+        mean_reserved_share = reserved_share_sum(node) / 2  # of CPU and memory
+        return f"{1 - mean_reserved_share:.0%} free"
 
     if request.placement.strategy is PlacementStrategy.BINPACK:
         # The CPU and memory shares are each a fraction of 1, so this is the sum of the two free shares.

@@ -202,6 +202,7 @@ class Isolation:
         if not self._has_routes:
             return Restrictions(services=services)
         recorder = RouteRecorder(self._state, self._source_stack, self.names, hosts)
+        # `specs` also has the services that are not copied. `originals` has the copied ones, with any default route.
         routes = recorder.record_routes({**specs, **originals}, copies.keys())
         return Restrictions(services=services, routes=tuple(routes))
 
@@ -242,10 +243,13 @@ class Isolation:
             if copied_route is not None:
                 routes.append(copied_route)
 
+        # A copy has at most one replica, so it needs no separate volume per replica, whatever mode the original has.
+        replica_count = 1 if is_running or spec.job is not None else 0
+        volume_mode = None if spec.volume_mode is None else VolumeMode.SHARED
         return copy_fields(
             spec,
             template=self._isolate_template(original, replica, spec.template),
-            replicas=int(is_running or spec.job is not None),
+            replicas=replica_count,
             depends_on={name: condition for name, condition in spec.depends_on.items() if name in originals},
             optional_dependencies=tuple(name for name in spec.optional_dependencies if name in originals),
             links={alias: name for alias, name in spec.links.items() if name in originals},
@@ -256,9 +260,9 @@ class Isolation:
             allow_from=self._isolate_callers(spec.allow_from, originals),
             ingress=tuple(routes),
             placement=self._isolate_placement(spec.placement),
-            volume_mode=spec.volume_mode and VolumeMode.SHARED,
+            volume_mode=volume_mode,
             volume_options=self._isolate_volume_options(spec),
-            priority=-PRIORITY_MAX if self._clone else 0,
+            priority=-PRIORITY_MAX if self._clone else 0,  # a clone gets the lowest priority, other copies the default
         )
 
     def _isolate_callers(
@@ -386,7 +390,8 @@ class Isolation:
         if mount.kind is MountKind.TMPFS or not mount.source:
             return _copy_mount(mount, mount.kind, mount.source)
         if mount.kind is MountKind.VOLUME:
-            seed = mount.seed and self.names.rename_secret(mount.seed)
+            # A seed is the volume's initial files. It is stored like a secret, and so is renamed like one.
+            seed = self.names.rename_secret(mount.seed) if mount.seed else ""
             return _copy_mount(mount, MountKind.VOLUME, self._rename_volume(mount), seed)
 
         # The remaining mounts are host paths. Harmless system paths and single files stay mounted, but read-only.

@@ -42,6 +42,7 @@ class CopyNames:
             if name.startswith(prefix):
                 key = name.removeprefix(prefix)
                 break
+        # In a volume's name, `~` introduces the suffix of one replica's volume, as in `shop_data~2`.
         return f"{self.stack}_{key}".replace("~", "-")
 
     def rename_secret(self, name: str) -> str:
@@ -55,7 +56,8 @@ class CopyNames:
         """Return the ID of a service's counterpart in the copy. A service of another stack keeps its ID."""
         if not self.is_own_service(service):
             return service
-        return f"{self.stack}.{service.partition('.')[2]}"
+        _, _, service_name = service.partition(".")
+        return f"{self.stack}.{service_name}"
 
     def map_hosts(self, specs: Iterable[ServiceSpec], domain: str) -> dict[str, str]:
         """Return a mapping from the original's ingress hosts to the copy's.
@@ -110,12 +112,13 @@ def check_names_are_free(state: ClusterState, name: StackName, copies: Mapping[s
 
     # Compare the copy's names with them. `unlisted_networks` are shared on purpose.
     for spec in copies.values():
-        names = set(spec.networks or [default_network_name(name)]) - set(spec.unlisted_networks)
-        names.update(mount.source for mount in spec.template.mounts)
-        if shared_names := names & taken_names:
+        used_names = set(spec.networks or [default_network_name(name)]) - set(spec.unlisted_networks)
+        used_names.update(mount.source for mount in spec.template.mounts)
+        if shared_names := used_names & taken_names:
             raise _refuse_sharing(name, min(shared_names), "choose another name")
         for route in spec.ingress:
-            wildcard = "*." + route.host.partition(".")[2]
+            _, _, parent_domain = route.host.partition(".")
+            wildcard = f"*.{parent_domain}"
             if route.host in taken_hosts:
                 raise _refuse_sharing(name, route.host, "choose another name")
             if wildcard in taken_hosts:

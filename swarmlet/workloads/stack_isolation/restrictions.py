@@ -261,7 +261,7 @@ def _list_common_constraints(originals: Collection[OriginalService]) -> list[Con
     """Return the placement constraints that all of a stack's services have. They keep its secrets off other nodes."""
     counts = Counter[Constraint]()
     for original in originals:
-        counts.update(dict.fromkeys(original.constraints, 1))
+        counts.update(dict.fromkeys(original.constraints, 1))  # a repeated constraint counts once per service
     return [constraint for constraint, count in counts.items() if count == len(originals)]
 
 
@@ -279,7 +279,8 @@ def _restrict_callers(
         return callers
 
     def is_inside(caller: AllowedSource) -> bool:
-        return caller.service.partition(".")[0] == stack or caller.network in own_networks
+        caller_stack, _, _ = caller.service.partition(".")
+        return caller_stack == stack or caller.network in own_networks
 
     original_outsiders = [caller for caller in original_callers if not is_inside(caller)]
     # The new spec allows everyone, so allow the copy's own networks and the original's outside clients.
@@ -334,10 +335,11 @@ def _restrict_volume_sizes(spec: ServiceSpec, originals: Iterable[OriginalServic
     options = dict(spec.volume_options)
     for original in originals:
         for source, original_options in original.volume_options.items():
-            if (
-                source in mounted_sources
-                and original_options.size_bytes <= options.get(source, original_options).size_bytes
-            ):
+            if source not in mounted_sources:
+                continue
+            own_options = options.get(source)
+            has_lower_limit = own_options is not None and own_options.size_bytes < original_options.size_bytes
+            if not has_lower_limit:
                 options[source] = original_options
     return options
 

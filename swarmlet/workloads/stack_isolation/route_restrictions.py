@@ -178,7 +178,7 @@ def update_recorded_routes(recorded: Restrictions, current: Restrictions) -> Res
     denials = []
     denies_new_routes = recorded.denies_new_routes
     for route in recorded.routes:
-        is_restricted = add_restrictions(UNRESTRICTED, route.policy) != UNRESTRICTED
+        is_restricted = _has_restrictions(route.policy)
         successors = current_routes.list_successors(route)
         # A successor is a current route with the same host and path.
         if successors:
@@ -240,6 +240,12 @@ def add_restrictions(policy: HttpPolicy, other: HttpPolicy) -> HttpPolicy:
     )
 
 
+def _has_restrictions(policy: HttpPolicy) -> bool:
+    """Return whether a policy restricts requests, rather than only matching and forwarding them."""
+    # `add_restrictions` takes only the restricting fields from its second argument.
+    return add_restrictions(UNRESTRICTED, policy) != UNRESTRICTED
+
+
 def _combine_rate_limits(first: RequestRateLimit | None, second: RequestRateLimit | None) -> RequestRateLimit | None:
     """Return the lower rate and the lower burst of two optional limits."""
     limits = [limit for limit in (first, second) if limit is not None]
@@ -279,6 +285,7 @@ class _OriginalRoutes:
         counterparts = self._hosts_by_copy_host[host] | self._known_hosts.intersection(source_hosts)
         # The original may serve a host without naming it, through a wildcard or a route for any host.
         served_hosts = {source_host for source_host in source_hosts if self._list_tables(source_host)}
+        # Without a counterpart, use all hosts that reach tasks. Without any of those, use the copy's own host name.
         restricting_hosts = counterparts or self._proxied_hosts or {host}
         return sorted(restricting_hosts | served_hosts)
 
@@ -325,7 +332,8 @@ class _OriginalRoutes:
 
     def _list_tables(self, host: str) -> list[_RouteTable[OriginalRoute]]:
         """Return the route tables that apply to a host, by precedence: its name, its wildcard, then any host."""
-        patterns = dict.fromkeys((host, "*." + host.partition(".")[2], ""))
+        _, _, parent_domain = host.partition(".")
+        patterns = dict.fromkeys((host, f"*.{parent_domain}", ""))
         return [self._tables[pattern] for pattern in patterns if pattern in self._known_hosts]
 
     def _find_policy_for_new_target(self, copied: _CopiedRoute) -> HttpPolicy:
@@ -390,7 +398,7 @@ def _split_routes(
     taken_paths = {(copied.route.path, copied.policy.is_exact) for copied in routes}
     for original_route in original.list_routes(original_host):
         location = _Location.of(original_route.path, original_route.policy)
-        sample_path = location.samples[-1]
+        sample_path = location.samples[-1]  # the most distinctive of the route's example paths
         matched = original.match(original_host, sample_path)
         # Skip a route that another route of the original hides, or whose path the copy already has.
         if original_route not in matched or (original_route.path, original_route.policy.is_exact) in taken_paths:
@@ -427,7 +435,7 @@ def _choose_policy_of_split_route(
     if broader_route is None:
         # No route of the copy serves the path, but a restricted path still needs a denial. The ingress refuses an
         # ambiguous path like `/./public` only if the path, read literally, matches a restricted route.
-        is_restricted = any(add_restrictions(UNRESTRICTED, route.policy) != UNRESTRICTED for route in matched)
+        is_restricted = any(_has_restrictions(route.policy) for route in matched)
         return DENIED if is_restricted else None
     policy = original.restrict(broader_route, matched)
     if policy == broader_route.policy:
@@ -471,8 +479,9 @@ def _list_rotations(
     for route in recorded.routes:
         for successor in current_routes.list_successors(route):
             for user, former_hash in route.policy.users.items():
-                if successor.policy.users.get(user, former_hash) != former_hash:
-                    replacements[user, former_hash] = successor.policy.users[user]
+                new_hash = successor.policy.users.get(user)
+                if new_hash is not None and new_hash != former_hash:
+                    replacements[user, former_hash] = new_hash
 
     # If a password has changed again, point its earlier recorded changes at the latest hash too.
     present_hashes = {}
@@ -483,8 +492,8 @@ def _list_rotations(
 
     # A hash that one of the current routes still accepts has not been replaced.
     for route in current.routes:
-        for login in route.policy.users.items():
-            present_hashes.pop(login, None)
+        for user, accepted_hash in route.policy.users.items():
+            present_hashes.pop((user, accepted_hash), None)
 
     rotations = []
     for (user, former_hash), present_hash in present_hashes.items():

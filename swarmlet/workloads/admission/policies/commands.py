@@ -116,7 +116,8 @@ def _update_policy(state: ClusterState, scope: str, action: str, /, **changes: F
     operation = Delete(new_policy.key) if new_policy == SecurityPolicy(scope=scope) else put(new_policy.key, new_policy)
     reason = f"policy of {'the cluster' if scope == CLUSTER_SCOPE else scope}: {action}"
     compare = RevisionPrecondition(new_policy.key, state.revision_of(new_policy.key))
-    return Transaction((compare,), () if new_policy == old_policy else (operation,), reason=reason)
+    operations = () if new_policy == old_policy else (operation,)
+    return Transaction((compare,), operations, reason=reason)
 
 
 def _without_exception(exceptions: Iterable[PolicyException], service: str, rule: str) -> tuple[PolicyException, ...]:

@@ -248,7 +248,8 @@ def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -
     # covers its data directories too.
     paths_by_stack: dict[str, set[str]] = defaultdict(set)
     for finding in findings:
-        if finding.rule not in rules_by_service[finding.service]:
+        needs_exception = finding.rule in rules_by_service[finding.service]
+        if not needs_exception:
             paths_by_stack[stack_of(finding.service)].add(finding.host_path)
 
     for finding in findings:
@@ -260,7 +261,7 @@ def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -
 
         if is_session:
             duration = " --for 1h"
-        elif broken_rules <= RESTRICTED.keys():
+        elif broken_rules.issubset(RESTRICTED):  # the strictest security level has the rules of all levels
             # An image needs its privileges permanently, so an exception from a security level does not expire. An
             # admin's additional requirements are meant to be met eventually, so exceptions from them do.
             duration = ""
@@ -284,7 +285,8 @@ def _services_to_check(review: AdmissionReview) -> dict[ServiceId, ServiceSpec]:
     if change.restarts or change.rotates_to or not change.services:
         return {}
     desired_specs = dict(change.services)
-    # Stored specs have their dependencies linked, so do the same here, or unchanged services would look changed.
+    # A stored spec records the revisions of the services that it is deployed with (`linked_revisions`). Fill these in
+    # here too, or unchanged services would look changed.
     if change.deployed_stack:
         specs_by_name = {spec.name: spec for spec in desired_specs.values()}
         linked_stack = link_service_revisions(StackSpec(name=change.deployed_stack, services=specs_by_name))

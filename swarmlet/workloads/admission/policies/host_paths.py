@@ -34,7 +34,8 @@ def bound_path_of(mount: Mount) -> str:
     # A volume can bind a host path too, through its driver options.
     options = mount.driver_options
     flags = set(options.get("o", "").split(","))
-    has_plain_bind_flags = flags <= _PLAIN_BIND_OPTIONS and flags & {"bind", "rbind"}
+    is_bind = "bind" in flags or "rbind" in flags
+    has_plain_bind_flags = is_bind and flags.issubset(_PLAIN_BIND_OPTIONS)
     if has_plain_bind_flags and options.get("type", "none") in ("none", "bind"):
         return normalize_host_path(options.get("device", ""))
     return ""

@@ -28,11 +28,10 @@ def find_restrictions_to_inherit(state: ClusterState, stack: str) -> SecurityPol
     if stored is None:
         return inherited
     own_restrictions = _drop_grants(stored.value)
-    return (
-        own_restrictions
-        if inherited is None
-        else add_inherited_restrictions(own_restrictions, own_restrictions, inherited)
-    )
+    if inherited is None:
+        return own_restrictions
+    # The cluster's defaults are not merged in here, so the stack's own policy is also the one to make stricter.
+    return add_inherited_restrictions(policy=own_restrictions, own=own_restrictions, inherited=inherited)
 
 
 def find_inherited_restrictions(state: ClusterState, stack: str) -> SecurityPolicy | None:
@@ -54,7 +53,7 @@ def build_policy_copy(state: ClusterState, inherited: SecurityPolicy | None, sta
         return Transaction((), ())
     stored = state.tables[POLICIES].objects.get(stack)
     own = stored.value if stored else SecurityPolicy(scope=stack)
-    return build_write(add_inherited_restrictions(own, own, inherited), stored)
+    return build_write(add_inherited_restrictions(policy=own, own=own, inherited=inherited), stored)
 
 
 def add_inherited_restrictions(
@@ -67,9 +66,13 @@ def add_inherited_restrictions(
         own: The policy stored under the copy's name. Its limits override inherited ones, so an admin can raise them.
         inherited: The original's restrictions.
     """
+    # The inherited level applies, if there is one, unless the copy already has the strictest level.
+    level = policy.level
+    if level is not SecurityLevel.RESTRICTED:
+        level = inherited.level or level
     return SecurityPolicy(
         scope=policy.scope,
-        level=policy.level if policy.level is SecurityLevel.RESTRICTED else inherited.level or policy.level,
+        level=level,
         registries=inherited.registries or policy.registries,
         required=_unite(policy.required or (), inherited.required or ()) or policy.required,
         vulnerabilities=_choose_stricter(policy.vulnerabilities, inherited.vulnerabilities),

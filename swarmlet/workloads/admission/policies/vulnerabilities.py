@@ -91,7 +91,8 @@ def assess_image(state: ClusterState, image: str, now: float) -> Assessment:
         is_database_update_due = scanner.candidate is not None or now >= scanner.next_check_at
         if is_database_stale and is_database_update_due:
             return Assessment(ScanStatus.PENDING, "waiting for the vulnerability database", scan)
-        if scan.requested_by or is_scan_outdated or (scan.failure and database):
+        is_retry_due = scan.failure is not None and database is not None
+        if scan.requested_by or is_scan_outdated or is_retry_due:
             return Assessment(ScanStatus.PENDING, "waiting for the scan", scan)
 
     # Only a complete scan with a current database gives a verdict. `scan.gap` says why a scan was incomplete.
@@ -107,7 +108,8 @@ def assess_image(state: ClusterState, image: str, now: float) -> Assessment:
         reasons.append(recent_failure.reason)
     if reasons or scan.gap:
         return Assessment(ScanStatus.UNKNOWN, REASON_SEPARATOR.join(reasons) or scan.gap, scan)
-    return Assessment(ScanStatus.VULNERABLE if scan.groups else ScanStatus.CLEAN, "", scan)
+    has_findings = bool(scan.groups)
+    return Assessment(ScanStatus.VULNERABLE if has_findings else ScanStatus.CLEAN, "", scan)
 
 
 def find_violations(state: ClusterState, service: ServiceId, scan: ImageScan, now: float) -> list[str]:
@@ -174,7 +176,7 @@ def check_image(
         rule = VULNERABILITIES
         problem = f"the vulnerabilities of its image are unknown, as {assessment.reason}"
     elif names := name_vulnerabilities(find_violations(state, id_, assessment.scan, now)):
-        rule = names[0]
+        rule = names[0]  # an exception can name a single vulnerability, so suggest one for the first
         problem = f"its image has {format_name_list(names)}; see 'swarmlet image scan {image}'"
     else:
         return
