@@ -135,8 +135,9 @@ class ActionRunner:
         """Snapshot the volumes that a clone copies, unless the worker of another volume of the clone has done so."""
         async with self._origin_locks.setdefault(name, asyncio.Lock()):
             copy = await self._store.find_copy(refs[0].id)
-            if copy is None or all(info.name != name for info in copy.snapshots):
-                await self._take_snapshots(refs, name, name, progress)
+            is_taken = copy is not None and any(info.name == name for info in copy.snapshots)
+            if not is_taken:
+                await self._take_snapshots(refs, name, set_id=name, progress=progress)
 
     async def _replicate(self, assignment: Assignment, progress: Progress) -> None:
         """Fetch the snapshots that the primary takes of a whole group at one instant."""
@@ -144,7 +145,8 @@ class ActionRunner:
         ids = _ids_of(assignment.group)
         copies = {member.id: await self._store.find_copy(member.id) for member in group}
         # A volume without a replica comes last, so that the others have a common snapshot while it is filled.
-        first, *others = sorted(group, key=lambda member: not _is_replica(copies[member.id]))
+        replicated_first = sorted(group, key=lambda member: not _is_replica(copies[member.id]))
+        first, *others = replicated_first
         # The first request makes the primary snapshot the whole group. The other requests name that snapshot.
         name = await self._fetch_replica(first, ids, progress, group=tuple(member.ref for member in others))
         for member in others:
@@ -179,7 +181,7 @@ class ActionRunner:
             return
         await self._begin_incoming(volume, operation)
         copy: Coroutine[Any, Any, object]
-        if operation.source == operation.target:
+        if operation.source == operation.target:  # a move within one node converts the volume to btrfs
             copy = self._store.copy_to_incoming(volume.ref, operation.id, is_final=is_final, progress=progress)
         else:
             receive = partial(self._store.receive, volume.id, operation.id, progress=progress)
@@ -210,6 +212,7 @@ class ActionRunner:
         elif source.node == operation.target:
             snapshot = source.names[volume.name]
             origin = source.origins.get(volume.name)
+            # A clone is filled from snapshots of the original volumes, which are taken only now.
             if snapshot.startswith(CLONE_SNAPSHOT_PREFIX):
                 await self._snapshot_origins(list(source.origins.values()), snapshot, progress)
             await store.copy_to_incoming(volume.ref, operation.id, snapshot=snapshot, origin=origin, progress=progress)
@@ -224,7 +227,7 @@ async def count_bytes(chunks: AsyncIterable[bytes], progress: Progress) -> Async
     copied_bytes = 0
     async for chunk in chunks:
         copied_bytes += len(chunk)
-        progress(copied_bytes, 0)
+        progress(copied_bytes, 0)  # a total of 0 means unknown
         yield chunk
         await asyncio.sleep(0)  # a source that always has data would otherwise starve the event loop
 
@@ -240,6 +243,7 @@ def _is_replica(copy: Copy | None) -> bool:
 def _is_full_copy(action: Action, volume: Volume, operation: VolumeOperation | None) -> bool:
     """Return whether an action may copy a whole volume, and so counts towards `BULK_TRANSFERS_MAX`."""
     if action.kind is ActionKind.FILL and operation and operation.restore_from:
+        # Within one node, btrfs restores a snapshot without copying any data.
         is_instant = volume.volume_class is VolumeClass.BTRFS and operation.restore_from.node == operation.target
         return not is_instant and operation.restore_from.kind in (RestoreSourceKind.SNAPSHOT, RestoreSourceKind.BACKUP)
     if action.kind is ActionKind.SNAPSHOT:

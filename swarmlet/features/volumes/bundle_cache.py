@@ -53,7 +53,7 @@ class BundleCache:
         """
         sources = []
         for file in template.files:
-            if file.path:
+            if file.path:  # a bundle, as opposed to a secret or a config
                 source = await self._unpack(file, indexes[file.value])
                 sources.append((file, source))
 
@@ -94,13 +94,17 @@ class BundleCache:
         async with self._lock:
             needed_bundles = {(value, self._boot_id) for value in (*values, *self._pinned)}
             for path in await asyncio.to_thread(self._list_directories):
+                # The name is VALUE-BOOT-BYTES. Temporary directories have other names, so they are removed too.
                 value_and_boot = tuple(path.name.split("-")[:-1])
                 if value_and_boot not in needed_bundles:
                     # Rename first, so that a partly removed directory cannot be taken for a complete bundle.
+                    # The new name ends with a size of 0, so that a later call lists it if this removal is interrupted.
                     trash = await asyncio.to_thread(path.rename, self._folder / f"{secrets.token_hex(8)}-0")
                     await asyncio.to_thread(remove_tree, trash)
 
     async def _download_and_unpack(self, directory: Path, index: BundleIndex) -> None:
+        """Download a bundle into a temporary file, unpack it into a temporary directory, and rename that into place."""
+        # Unpacking is a merge of the bundle into an empty directory.
         steps = MergePlanner().plan_first(await self._reader.read_listing(index), is_unused=True)
         await asyncio.to_thread(self._check_space, index.disk_bytes)
 
@@ -142,23 +146,27 @@ class BundleCache:
         return []
 
 
-def _create_mount_points(source: Path, directory: FileMount, template: TaskTemplate) -> None:
-    """Create the mount points inside a read-only directory, since the engine cannot."""
-    is_directory = {}
-    for mount in template.mounts:
-        is_directory[mount.target] = not FILE_NAME_PATTERN.search(mount.target)
-    for file in template.files:
-        is_directory[file.target] = file.is_directory
+def _create_mount_points(source: Path, bundle: FileMount, template: TaskTemplate) -> None:
+    """Create the mount points of a task's other mounts inside a bundle, which is unpacked at `source`.
 
-    # For each mount below the directory, create the missing components of its path.
-    for target in is_directory:
-        names = relpath(target, directory.target).split("/")
+    The container engine cannot create them, because the bundle is mounted read-only.
+    """
+    is_directory_by_target = {}
+    for mount in template.mounts:
+        is_directory_by_target[mount.target] = not FILE_NAME_PATTERN.search(mount.target)
+    for file in template.files:
+        is_directory_by_target[file.target] = file.is_directory
+
+    # For each mount below the bundle, create the missing components of its path.
+    for target, is_directory in is_directory_by_target.items():
+        remaining_names = relpath(target, bundle.target).split("/")
+        is_inside_bundle = bundle.is_directory and remaining_names[0] not in (".", "..")
         path = source
-        while directory.is_directory and names and names[0] not in (".", ".."):
-            path /= names.pop(0)
+        while is_inside_bundle and remaining_names:
+            path /= remaining_names.pop(0)
             if strict_paths.is_symlink(path) or strict_paths.is_file(path):  # a link must not be followed on the host
                 break
             if not strict_paths.exists(path):
-                create = path.mkdir if names or is_directory[target] else path.touch
+                create = path.mkdir if remaining_names or is_directory else path.touch
                 create(exist_ok=True)
                 path.chmod(0o755)

@@ -64,6 +64,7 @@ class VolumeCalls:
                 for start in range(0, len(chunk), CHUNK_BYTES):
                     await asyncio.wait_for(channel.send(chunk[start : start + CHUNK_BYTES]), QUICK_JOB_TIMEOUT_S)
             await asyncio.wait_for(channel.send(END_OF_UPLOAD), QUICK_JOB_TIMEOUT_S)
+            # The target replies once it has extracted and synced the archive.
             await asyncio.wait_for(channel.receive(), JOB_TIMEOUT_S)
 
         try:

@@ -75,6 +75,7 @@ class CopyWorker:
         self._usage: Usage | None = None
         self._needs_measuring = asyncio.Event()
         self._promotable: SyncSnapshot | None = None
+        """On a replica: the snapshot that a failover would promote."""
         self._have_writers_started = False
         self.copy: Copy | None = None
         self.report: CopyReport | None = None
@@ -85,7 +86,7 @@ class CopyWorker:
         needs_unmount = assignment.is_deleted or (
             assignment.operation is not None and assignment.operation.blocks_tasks
         )
-        is_mounted = not needs_unmount or self._context.is_mounted(self._id)
+        is_mounted = self._context.is_mounted(self._id) if needs_unmount else True
         if assignment != self._assignment or is_mounted != self._is_mounted:
             self._assignment = assignment
             self._is_mounted = is_mounted
@@ -159,7 +160,7 @@ class CopyWorker:
         """Read the disk, publish a report and run the planned action, until there is nothing to do or report."""
         with subscribe_to_signals(self._woken) as woken:
             while True:
-                self.assign(self._assignment)
+                self.assign(self._assignment)  # checks again whether a container has the volume mounted
                 woken.clear()
                 # Read the cluster state before the disk. In the other order, a volume that is provisioned in between
                 # would seem to have lost its data.
@@ -186,6 +187,7 @@ class CopyWorker:
                         await self._run_unless_superseded(action, assignment, woken)
                         continue
                 elif assignment.is_deleted or (assignment.operation and assignment.operation.blocks_tasks):
+                    # The next action may be waiting for the volume's containers to exit.
                     wait_s = UNMOUNT_POLL_S
                 else:
                     wait_s = RECHECK_S
@@ -249,6 +251,7 @@ class CopyWorker:
 
         self._planner.record_success(action, started_at)
         context.counters["snapshots_replicated" if action.kind is ActionKind.REPLICATE else "actions"] += 1
+        # Replication repeats every sync interval, so its successes are only counted.
         if action.kind is not ActionKind.REPLICATE:
             log.info("volume_action_done", volume=name, action=kind, took_s=round(_now() - started_at, 3))
 
@@ -291,7 +294,7 @@ class CopyWorker:
             self._publish(self.report)
 
     def _publish(self, report: CopyReport | None) -> None:
-        """Add the sizes to a report, and publish it if it has changed."""
+        """Add the latest progress and disk usage to a report, and publish it if it has changed. None withdraws it."""
         operation, copied_bytes, total_bytes = self._progress
         if report and operation and operation == report.operation:
             report = report.model_copy(update={"copied_bytes": copied_bytes, "total_bytes": total_bytes})
@@ -327,7 +330,7 @@ class CopyWorker:
         while True:
             await wait_for_event(self._needs_measuring, interval_s)
             self._needs_measuring.clear()
-            if self.copy is None or not self.copy.epoch:
+            if self.copy is None or self.copy.epoch == 0:  # a copy has no epoch until it has been filled
                 continue
             async with self._context.measuring:
                 began = _now()

@@ -99,7 +99,8 @@ class LocalCopies:
     def update(self) -> None:
         """Pass the current assignments to the workers, and start those that are missing."""
         state = self._consensus.replica.state
-        if not (state.volumes or self.workers or self._on_disk) or not are_volumes_readable(state):
+        has_work = state.volumes or self.workers or self._on_disk
+        if not has_work or not are_volumes_readable(state):
             return
         if self._cached is None or self._cached.state is not state or self._cached.revision != state.revision:
             self._cached = _CachedAssignments(state, state.revision, Assignments(state, self._consensus.node_id))

@@ -64,8 +64,8 @@ class VolumeServer:
 
     async def _send_replica(self, caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
         await self._accept_fetch(caller, request, channel)
-        # Every round of replication gets new snapshots, because the caller assumes that they are newer than its
-        # request.
+        # The first request of a replication round names no snapshot, and gets new ones for the whole group. Older ones
+        # are never reused, because the caller measures its lag from the time of its request.
         name = request.name or await self._take_sync_snapshots(caller, request)
         await self._store.send_replica(request.ref, channel, caller, name)
 
@@ -83,9 +83,10 @@ class VolumeServer:
         if not is_move and find_initializing_volumes(state).intersection(ids):
             raise TransferFailed(f"the services of volume {request.ref.name} have not finished their first start")
 
-        group = {ref: {caller, *volume.replica_nodes} for ref, volume in volumes.items()}
+        # The caller counts as a replica node even if it is only the target of a move.
+        replica_nodes_by_ref = {ref: {caller, *volume.replica_nodes} for ref, volume in volumes.items()}
         freeze = partial(self._copies.context.runner.writers.freeze, ids)
-        return await self._store.take_sync_snapshots(group, caller, freeze)
+        return await self._store.take_sync_snapshots(replica_nodes_by_ref, caller, freeze)
 
     async def _send_snapshot(self, caller: NodeId, request: VolumeRequest) -> AsyncGenerator[bytes, None]:
         await self._catch_up(request)
@@ -112,8 +113,8 @@ class VolumeServer:
 
     async def _receive_upload(self, _caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
         await self._catch_up(request)
-        self._copies.update()
-        stored = self._consensus.replica.state.volume_operations.get(request.name)
+        self._copies.update()  # starts the volume's worker if the operation is new
+        stored = self._consensus.replica.state.volume_operations.get(request.name)  # the name is the operation's id
         source = stored and stored.value.restore_from
         worker = self._copies.workers.get(request.ref.id)
         if not (source and source.kind is RestoreSourceKind.UPLOAD and worker):

@@ -58,8 +58,10 @@ class SnapshotKeeper:
         """For each volume: the epoch's reference, the size limit that was last set on it, and the monotonic time."""
         self._incomplete_groups: dict[str, str] = {}
         """For each volume that gets no points in time: the volume of its group that is not on btrfs."""
-        self._usage: tuple[int, VolumeUsage] | None = None
-        """The cached index of volume users, with the revision of the cluster state that it was built from."""
+        self._usage: VolumeUsage | None = None
+        """The cached index of volume users."""
+        self._usage_revision = 0
+        """The revision of the cluster state from which `_usage` was built."""
 
     async def run(self) -> None:
         """Maintain all copies in rounds, until cancelled.
@@ -80,7 +82,7 @@ class SnapshotKeeper:
         workers = self._copies.workers
         problems = []
         for (id_, _purpose), (_failed_at, message) in self._errors.items():
-            if id_ in workers and message:
+            if id_ in workers and message:  # a first failure has no message
                 problems.append(message)
 
         for id_, worker in workers.items():
@@ -136,10 +138,10 @@ class SnapshotKeeper:
                 names_to_delete.append(info.name)
 
         if copy.snapshots or copy.volume_class is VolumeClass.BTRFS:
-            space = await self._store.read_space(copy.volume_class)
-            worker.record_space(*space)
+            free_bytes, capacity_bytes = await self._store.read_space(copy.volume_class)
+            worker.record_space(free_bytes, capacity_bytes)
             is_due = time.monotonic() - self._dropped_at.get(volume.id, -inf) >= FREEING_S
-            if is_due and (dropped := select_for_space(copy.snapshots, *space)):
+            if is_due and (dropped := select_for_space(copy.snapshots, free_bytes, capacity_bytes)):
                 log.warning("snapshots_dropped_for_space", volume=volume.name, snapshots=dropped)
                 counters["snapshots_dropped"] += len(dropped)
                 self._dropped_at[volume.id] = time.monotonic()
@@ -186,6 +188,7 @@ class SnapshotKeeper:
 
         # Read the disk again, because the worker may not have seen a point that was just taken for another member.
         copy = await self._store.find_copy(volume.id)
+        # A member that is configured for btrfs, but not stored on it, is waiting for its conversion.
         is_busy = any(member.operation or member.volume_class is not VolumeClass.BTRFS for member in group)
         if is_busy or copy is None or not _is_due(list_points(copy.snapshots), options.snapshot_interval_s):
             return
@@ -201,9 +204,10 @@ class SnapshotKeeper:
 
     def _find_group(self, volume: Volume) -> list[Volume]:
         state = self._consensus.replica.state
-        if self._usage is None or self._usage[0] != state.revision:
-            self._usage = state.revision, VolumeUsage(state)
-        return find_group_volumes(state, volume, self._usage[1])
+        if self._usage is None or self._usage_revision != state.revision:
+            self._usage = VolumeUsage(state)
+            self._usage_revision = state.revision
+        return find_group_volumes(state, volume, self._usage)
 
 
 def _is_due(points: Sequence[SnapshotInfo], interval_s: float) -> bool:

@@ -48,7 +48,9 @@ class VolumeWriters:
         for runner in await self._wait_until_settled(volumes):
             task = runner.task_state.task
             container = _running_container(runner)
-            if task and container and not task.run and (cause := await self._flush(runner, task, container)):
+            if task is None or not container or task.run:  # `task.run` marks the run of a job
+                continue
+            if cause := await self._flush(runner, task, container):
                 cause = " ".join(runner.hooks.redact(cause, task).split())[-WARNING_CHARACTERS_MAX:]
                 warnings.append(f"it may lack data of {task.service} ({escape_unprintable(cause)})")
         return "; ".join(warnings)
@@ -73,6 +75,7 @@ class VolumeWriters:
                 if task and task.template.needs_lease:
                     leased_task_ids.append(task.id)
             deadline = time.monotonic() + limit_s
+            # Let each task's runner measure for how long its container is frozen.
             for runner in running:
                 frozen.enter_context(runner.frozen_time.running())
             if cgroups:
@@ -86,7 +89,8 @@ class VolumeWriters:
 
             # A container that has started in the meantime was not frozen.
             runners_after = self._tasks.find_writers(volumes) or []
-            if not _list_runs(runners_after) <= runs_before or not all(map(_is_settled, runners_after)):
+            new_runs = _list_runs(runners_after) - runs_before
+            if new_runs or not all(map(_is_settled, runners_after)):
                 raise StorageError("a task of the volumes has started during the snapshot")
 
     async def have_started(self, volume: VolumeId) -> bool:

@@ -70,7 +70,8 @@ def _build_engine_command(engine: str, name: str) -> list[str]:
     is_plain = volume["Driver"] == "local" and not volume.get("Options")
     # Lenient check: a directory that this user cannot see is read through a container instead.
     if engine == "podman" and is_plain and os.path.isdir(volume["Mountpoint"]):  # noqa: PTH112  (`is_dir` may raise)
-        launcher = ("podman", "unshare") if os.geteuid() else ()
+        # For a user other than root, only Podman's user namespace shows the owners that containers see.
+        launcher = ("podman", "unshare") if os.geteuid() != 0 else ()
         return [*launcher, *GNU_TAR, "--directory", volume["Mountpoint"], "."]
     options = ("--rm", "--network=none", "--log-driver=none", f"--volume={volume['Name']}:/volume:ro")
     return [engine, "run", *options, TAR_IMAGE, *GNU_TAR, "--directory=/volume", "."]

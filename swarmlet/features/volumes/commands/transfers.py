@@ -94,9 +94,11 @@ def import_volume(
     progress = ProgressPrinter()
     # Wait for the first data before starting the import. The node gives up on an upload that sends nothing, and a
     # source such as 'volume export' may take long to begin.
-    first_chunk = b"" if DRY_RUN.get() else next(chunks, b"")
-    if not (first_chunk or DRY_RUN.get()):
-        raise ActionFailed("SourceFailed", "the source is empty, so nothing was imported: expected a tar archive")
+    first_chunk = b""
+    if not DRY_RUN.get():
+        first_chunk = next(chunks, b"")
+        if not first_chunk:
+            raise ActionFailed("SourceFailed", "the source is empty, so nothing was imported: expected a tar archive")
 
     started = client.call(START_VOLUME_IMPORT, body=request)
     sent = ByteCounter(progress, f"{volume}: sent")
@@ -157,7 +159,10 @@ def export_volume(
     progress = ProgressPrinter()
     if DRY_RUN.get():
         # The call only checks that the export would be accepted.
-        _ = client.call(START_VOLUME_EXPORT, volume) if snapshot is None else client.call(GET_VOLUME, volume)
+        if snapshot is None:
+            client.call(START_VOLUME_EXPORT, volume)
+        else:
+            client.call(GET_VOLUME, volume)
         print("dry run: exporting a snapshot changes nothing")
         return
 

@@ -82,6 +82,7 @@ class Assignments:
             if self._is_received_as_replica(volume):
                 replicas_by_name[volume.name] = volume
 
+        # A single volume is a group by itself, so the index of placement groups is built only for several.
         usage = VolumeUsage(self._state) if len(replicas_by_name) > 1 else None
         groups = dict[VolumeId, tuple[Volume, ...]]()
         for name, volume in replicas_by_name.items():
@@ -131,6 +132,7 @@ class Assignments:
             group=group,
             is_initializing=any(member.id in self._initializing for member in (volume, *group)),
             is_primary_active=is_intact and observed.liveness(volume.node) is Liveness.ALIVE,
+            # A restore from an upload or a backup names no source node.
             is_peer_alive=not data_source or observed.liveness(data_source) is Liveness.ALIVE,
         )
 

@@ -125,6 +125,7 @@ def may_hold_data(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -
         return node in state.nodes
 
     scheduler_node = _build_scheduler_node(inputs, node)
+    # Ask the scheduler about an imaginary task that has these constraints and needs no resources.
     request = PlacementRequest(service=ServiceId(""), placement=Placement(constraints=tuple(constraints)))
     rules = PreparedRules.for_request(request, ClusterTopology([scheduler_node]), _ELIGIBILITY_RULES)
     return not rules.rejection_reason(scheduler_node)

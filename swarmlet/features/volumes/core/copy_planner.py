@@ -151,13 +151,14 @@ class CopyPlanner:
         return None
 
     def due_at(self, action: Action, assignment: Assignment) -> float:
-        """Return the earliest time at which to start an action."""
+        """Return the earliest time at which to start an action, which is 0 if it need not wait."""
         if action == self._failed_action:
             return self._retry_at
         if action.kind is ActionKind.REPLICATE and assignment.volume and self._last_fetch:
             epoch, requested_at = self._last_fetch
             group = (assignment.volume, *find_replicated_group(assignment))
             interval_s = min(member.options.sync_interval_s for member in group)
+            # The first fetch of a new epoch is due at once.
             return requested_at + interval_s if epoch == action.epoch else 0.0
         return 0.0
 
@@ -178,9 +179,10 @@ class CopyPlanner:
     ) -> None:
         """Record that an action has failed, and give up the operation if it keeps failing."""
         self._failure_count = self._failure_count + 1 if action == self._failed_action else 1
-        # While the source node is unreachable, stay below the limit of attempts.
+        # While the source node is unreachable, keep retrying: the leader decides when a node is lost. Capping the count
+        # keeps it below the limit, and leaves some attempts for when the node returns.
         if action.kind in (ActionKind.COPY, ActionKind.FILL) and not assignment.is_peer_alive:
-            self._failure_count = min(self._failure_count, ATTEMPTS_MAX // 2)  # the leader decides when a node is lost
+            self._failure_count = min(self._failure_count, ATTEMPTS_MAX // 2)
         self._failed_action = action
         self._error = error
         self._retry_at = now + RETRY_BACKOFF.delay_s(self._failure_count)
@@ -267,6 +269,7 @@ class CopyPlanner:
             is_due = operation.volumes[0].id == volume.id and operation.step is not OperationStep.STOPPING
             return Action(ActionKind.SNAPSHOT, volume.epoch, operation.id) if is_due else None
 
+        # The operation is a move. It copies the data while the tasks run, and the last changes after they have stopped.
         if operation.step is OperationStep.FINALIZING:
             return Action(ActionKind.COPY, volume.epoch, operation.id, is_final=True)
         needs_pass = operation.step is OperationStep.PREPARING and self._precopied_operation_id != operation.id
@@ -284,10 +287,11 @@ class CopyPlanner:
             return OperationStep.FINALIZING if is_staged else None
         if operation.step is OperationStep.STOPPING and operation.source == assignment.node:
             # Without a pending change of role, the copy is sealed or missing, so no container can start on it.
-            is_sealed = not (copy and assignment.volume and _plan_role(assignment, assignment.volume, copy))
-            # Sealing does not end a container that is already running, so that is checked separately.
-            awaits_own_copy = is_restore and is_target and not is_staged
-            is_done = is_sealed and not facts.is_mounted and not awaits_own_copy
+            pending_role_change = copy and assignment.volume and _plan_role(assignment, assignment.volume, copy)
+            # In a restore within one node, the source is also the target, and must have the restored data too.
+            awaits_restored_data = is_restore and is_target and not is_staged
+            # Sealing does not end a container that is already running, so `is_mounted` is checked separately.
+            is_done = not pending_role_change and not facts.is_mounted and not awaits_restored_data
             return OperationStep.STOPPING if is_done else None
         return OperationStep.PREPARING if is_staged or self._precopied_operation_id == operation.id else None
 
@@ -333,7 +337,8 @@ def _plan_role(assignment: Assignment, volume: Volume, copy: Copy) -> Action | N
 
     is_current = volume.node == assignment.node and copy.epoch == volume.epoch
     is_blocked = operation is not None and operation.blocks_tasks
-    if copy.role is CopyRole.PRIMARY and (copy.epoch < volume.epoch or (is_current and is_blocked)):
+    is_outdated = copy.epoch < volume.epoch
+    if copy.role is CopyRole.PRIMARY and (is_outdated or (is_current and is_blocked)):
         return Action(ActionKind.SEAL, volume.epoch)
     if copy.role is CopyRole.STALE and copy.has_data and is_current and not is_blocked:
         return Action(ActionKind.UNSEAL, volume.epoch)
@@ -359,7 +364,9 @@ def _plan_cleanup(assignment: Assignment, volume: Volume, copy: Copy) -> Action 
     incoming = copy.incoming
     if copy.epoch > volume.epoch:
         return None  # the cluster state was restored from an older backup, so only an operator can judge this copy
-    if incoming and incoming.operation not in (CREATE, operation and operation.id):
+    # An incoming copy is in use if it belongs to the running operation, or to a first mount (`CREATE`).
+    running_operation_id = operation.id if operation else None
+    if incoming and incoming.operation not in (CREATE, running_operation_id):
         # The incoming copy belongs to an operation that has ended. If that operation committed, this may be the only
         # copy of the current epoch, so it stays until the primary is known to be intact.
         may_have_committed = incoming.is_complete and incoming.epoch == volume.epoch
@@ -409,7 +416,7 @@ def _find_role(assignment: Assignment, copy: Copy | None) -> CopyRole | None:
         return CopyRole.PRIMARY if is_intact else CopyRole.MISSING
     if copy and copy.role is CopyRole.REPLICA:
         return CopyRole.REPLICA
-    if copy and copy.epoch and not copy.incoming:
+    if copy and copy.epoch and not copy.incoming:  # it was once a primary or a replica, and is not being refilled
         return CopyRole.STALE
     is_expected = assignment.operation is not None or (volume is not None and assignment.node in volume.replica_nodes)
     return CopyRole.INCOMING if copy or is_expected else None

@@ -110,8 +110,9 @@ def _start_failover(
     tried = {attempt.target for attempt in attempts}
     untried = [node for node in nodes_with_all_replicas if node not in tried]
     if not untried:
-        return attempts[-1].error
+        return attempts[-1].error  # every candidate has failed, so report the last failure
     refusals = find_refusals(inputs, group)
+    # The refusal is empty for a node that can run the group's services.
     suitable = [node for node in untried if not refusals[node]]
     if not suitable:
         return f"its services cannot run on {node_name(state, untried[0])}, which {refusals[untried[0]]}"

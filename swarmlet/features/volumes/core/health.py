@@ -80,7 +80,9 @@ def find_faults(
         latest: Its entry in `find_latest_operations`, if failed operations are of interest.
         usage: The index of the cluster's volumes, if it is of interest whether a failover is possible.
     """
-    faults = [*_check_primary(inputs, volume)] or [*_check_disks(inputs, volume)]
+    faults = list(_check_primary(inputs, volume))
+    if not faults:  # free space matters only while the data is available
+        faults = list(_check_disks(inputs, volume))
     if not any(fault.kind in UNAVAILABLE_KINDS for fault in faults):
         faults += _check_replicas(inputs, volume)
         if usage:
@@ -173,7 +175,8 @@ def find_drain_obstacle(inputs: ReconcileInput, usage: VolumeUsage, volume: Volu
 
     refusals = find_refusals(inputs, group)
     refusals.pop(volume.node, None)
-    if not all(refusals.values()):
+    some_node_accepts = any(refusal == "" for refusal in refusals.values())
+    if some_node_accepts:
         return ""
     reasons = format_name_list(sorted(f"{node_name(state, node)} {why}" for node, why in refusals.items()))
     return f"no node can take it and its services: {reasons or 'there is no other node'}"
@@ -194,7 +197,8 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
     name = volume.name
     node = node_name(inputs.state, volume.node)
     is_member = volume.node in inputs.state.nodes
-    if volume.is_awaiting_restore and (absence_s(inputs, volume.node) is not None or is_missing(inputs, volume)):
+    is_node_away = absence_s(inputs, volume.node) is not None
+    if volume.is_awaiting_restore and (is_node_away or is_missing(inputs, volume)):
         advice = f"see 'swarmlet volume backup ls {name}'"
         yield VolumeFault(FaultKind.DATA_MISSING, f"volume {name} has no data until its backup is restored", advice)
         return
@@ -209,7 +213,7 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
     if volume.volume_class is not VolumeClass.HOST:
         remedies.append(f"restore it with 'swarmlet volume restore {name}'")
 
-    if absence_s(inputs, volume.node) is not None:
+    if is_node_away:
         summary = f"volume {name} is on {node}, which {'is not up' if is_member else 'was removed'}"
         removal_advice = f"give it up with 'swarmlet volume rm {name}' (remove its service first, or pass --force)"
         remedies = [f"bring {node} back", *remedies] if is_member else [*remedies, removal_advice]
@@ -223,9 +227,11 @@ def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault
     """Yield a fault if a volume is close to its size limit, and one for each copy whose disk is nearly full."""
     limit_bytes = volume.options.size_bytes
     used_bytes = find_used_bytes(inputs, volume) or 0
-    if limit_bytes - used_bytes < NEARLY_FULL_SHARE * limit_bytes and limit_bytes:
+    has_limit = limit_bytes != 0
+    remaining_bytes = limit_bytes - used_bytes
+    if has_limit and remaining_bytes < NEARLY_FULL_SHARE * limit_bytes:
         yield VolumeFault(
-            FaultKind.DISK_FULL if limit_bytes - used_bytes < FULL_SHARE * limit_bytes else FaultKind.DISK_NEARLY_FULL,
+            FaultKind.DISK_FULL if remaining_bytes < FULL_SHARE * limit_bytes else FaultKind.DISK_NEARLY_FULL,
             f"volume {volume.name} holds {format_size(used_bytes)}, and its 'size' is {format_size(limit_bytes)}",
             "raise 'size' and deploy, or delete files",
         )
@@ -237,6 +243,7 @@ def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault
         free_bytes = report.free_bytes
         capacity_bytes = report.capacity_bytes
         if free_bytes < min(NEARLY_FULL_SHARE * capacity_bytes, NEARLY_FULL_BYTES):
+            # Only the primary's disk is reported as full, since the services write to that disk alone.
             is_full = node == volume.node and free_bytes < min(FULL_SHARE * capacity_bytes, FULL_BYTES)
             yield VolumeFault(
                 FaultKind.DISK_FULL if is_full else FaultKind.DISK_NEARLY_FULL,
@@ -252,6 +259,7 @@ def _check_replicas(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFa
     if not volume.is_provisioned or options.replicas == 1:
         return
     # A replica reports its progress only every third of `max_lag_s`, so its reported lag may be that much too high.
+    # The limit therefore adds that third, and the pause between two transfers.
     lag_limit_s = options.max_lag_s * 4 / 3 + options.sync_interval_s
     good_copies = 1  # the primary
     reasons = []
@@ -293,7 +301,8 @@ def _check_failover(inputs: ReconcileInput, volume: Volume, usage: VolumeUsage) 
 
     replicas = [node for node in volume.replica_nodes if has_role(inputs, node, volume, CopyRole.REPLICA)]
     refusals = find_refusals(inputs, group) if replicas else {}
-    if replicas and all(refusals[node] for node in replicas):
+    every_replica_node_refuses = all(refusals[node] != "" for node in replicas)
+    if replicas and every_replica_node_refuses:
         cause = format_name_list([f"{node_name(state, node)} {refusals[node]}" for node in replicas])
         advice = "let its services run on a node that has a replica"
         yield VolumeFault(FaultKind.CANNOT_FAIL_OVER, f"{summary} ({cause})", advice)

@@ -127,7 +127,8 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
             if not refusal and node != source:
                 suitable.append(node)
         failures_by_target = Counter(failure.target for failure in failures)
-        ranked = sorted(rank_targets(inputs, suitable, volumes), key=failures_by_target.__getitem__)
+        # The sort is stable, so nodes with equally many failures keep their rank.
+        ranked = sorted(rank_targets(inputs, suitable, volumes), key=lambda node: failures_by_target[node])
         if not ranked:
             decisions.problems.append(f"volume {name} cannot {goal}: no other node can run its services")
             return False
@@ -147,7 +148,7 @@ def _assign_replicas(
     volumes = [volume for volume in volumes if volume.volume_class is VolumeClass.BTRFS]
     chosen = _choose_replica_nodes(inputs, group, volumes) if volumes else []
     for volume in volumes:
-        count = volume.options.replicas - 1
+        count = volume.options.replicas - 1  # the setting `replicas` includes the primary
         nodes = chosen[:count]
         if len(nodes) < count:
             decisions.problems.append(
@@ -169,7 +170,7 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
     """Return the nodes that should have a group's replicas: its healthy replica nodes first, then new nodes."""
     state = inputs.state
     primary = volumes[0].node
-    count = max(volume.options.replicas for volume in volumes) - 1
+    count = max(volume.options.replicas for volume in volumes) - 1  # the setting includes the primary
     assigned = list(dict.fromkeys(chain.from_iterable(volume.replica_nodes for volume in volumes)))
 
     # Keep the present replica nodes where possible, and prefer the nodes with the most up-to-date replicas.
@@ -190,7 +191,8 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
         if node not in (primary, *assigned) and is_available(inputs, node) and not stored_node.value.cordoned:
             candidates.append(node)
     # Add no replicas to the volumes of a removed stack, because its placement constraints are no longer known.
-    is_orphaned = not group.replicas and not all(volume.is_external for volume in volumes)
+    has_services = bool(group.replicas)
+    is_orphaned = not has_services and not all(volume.is_external for volume in volumes)
     if len(chosen) == count or not candidates or failing_count >= FAILING_REPLICAS_MAX or is_orphaned:
         return chosen
 
@@ -204,7 +206,9 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
     def rank(node: NodeId) -> tuple[bool, bool, int, str]:
         # A node without room for the services is a last resort: it protects the data, but cannot take over.
         zones = {zone_of(inputs, holder) for holder in (primary, *chosen)}
-        return bool(refusals[node]), zone_of(inputs, node) in zones, copies_per_node[node], node_name(state, node)
+        refuses_services = bool(refusals[node])
+        is_zone_taken = zone_of(inputs, node) in zones
+        return refuses_services, is_zone_taken, copies_per_node[node], node_name(state, node)
 
     while candidates and len(chosen) < count:
         best = min(candidates, key=rank)

@@ -41,7 +41,8 @@ class MergePlanner:
         steps = []
         for entry, offset in _with_offsets(listing):
             access = _resolve_access(entry, listing.owner)
-            # If the entry exists already, set its mode, owner and group whatever they are now (-1).
+            # If the entry exists already, set its mode, owner and group too. Each change is (position in `access`,
+            # expected value, new value), and -1 expects any value. A negative id is unknown, so it is not set.
             changes = [(index, -1, value) for index, value in enumerate(access) if value >= 0]
             replaces = None if is_unused else [ABSENT]
             step = Step(
@@ -61,14 +62,15 @@ class MergePlanner:
     def plan_update(self, listing: Listing, conflicts: Collection[str], *, is_rollback: bool = False) -> list[Step]:
         """Return the steps that deliver the user's changes, and check the paths of earlier conflicts again.
 
-        A rollback replaces only files that a merge wrote, because the last bundle may contain copies of a program's.
+        A rollback replaces only files that a merge wrote, as their modification times show. Equal content is not
+        enough, because the last bundle may contain copies of files that a program wrote.
         """
         steps = []
         for entry, offset in _with_offsets(listing):
             last = self._last_entries.get(entry.path)
-            other_signatures = {signature for signature, _ in self._versions_by_path.get(entry.path, ())} - {
-                entry.signature
-            }
+            # The disk may hold another deployed version of the path, so even an unchanged entry may need a step.
+            deployed_signatures = {signature for signature, _ in self._versions_by_path.get(entry.path, ())}
+            other_signatures = deployed_signatures - {entry.signature}
             is_changed = last is None or last.signature != entry.signature or entry.path in conflicts
             changes = self._find_access_changes(entry, listing.owner)
             if entry.is_database or not (is_changed or changes or other_signatures):
@@ -117,7 +119,7 @@ class MergePlanner:
         after = _resolve_access(entry, owner)
         changes = []
         for index in range(len(after)):
-            if is_changed[index] and after[index] >= 0:
+            if is_changed[index] and after[index] >= 0:  # an id of -1 is unknown, so it is not set
                 changes.append((index, before[index], after[index]))
         return changes
 

@@ -100,8 +100,9 @@ def build_failure(
     for volume in volumes_of(state, operation):
         stored = state.volumes[volume.name]
         # A volume has epoch 0 only while an operation is creating it.
-        if volume.epoch:
-            volume_change = stored.build_update(operation="")
+        existed_before = volume.epoch != 0
+        if existed_before:
+            volume_change = stored.build_update(operation="")  # releases the operation's claim on the volume
         elif source and source.kind is not RestoreSourceKind.EMPTY and VolumeUsage(state).services_of(volume):
             # Services wait for this volume's data, so it stays as a volume whose data is missing. It needs a new id,
             # because nodes delete all copies with the id of a failed creation.
@@ -144,6 +145,7 @@ def deleted_volumes(operation: VolumeOperation) -> list[VolumeRef]:
     """Return the volumes whose copies every node must delete: those of a deletion, or of a creation that failed."""
     if operation.kind is OperationKind.DELETE:
         return list(operation.volumes)
+    # Epoch 0 marks a volume that the operation was creating.
     return [ref for ref in operation.volumes if ref.epoch == 0 and operation.step is OperationStep.FAILED]
 
 

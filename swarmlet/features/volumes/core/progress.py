@@ -116,9 +116,8 @@ class _Progress:
 
         # The decision depends on which of the two nodes are up, so it commits only if their records are unchanged.
         keys = (NODES + operation.source, NODES + operation.target)
-        return step and step.with_preconditions(
-            *(RevisionPrecondition(key, self._state.revision_of(key)) for key in keys)
-        )
+        nodes_unchanged = (RevisionPrecondition(key, self._state.revision_of(key)) for key in keys)
+        return step.with_preconditions(*nodes_unchanged) if step else None
 
     def _decide_deletion(self) -> Transaction | None:
         """Complete a deletion once no available node reports a copy."""
@@ -132,11 +131,13 @@ class _Progress:
         operation = self._operation
         match operation.step:
             case OperationStep.PREPARING if self._has_completed(operation.target, OperationStep.PREPARING):
+                # No task has to stop for a snapshot, nor for volumes that have never been mounted.
                 is_new = not any(volume.is_provisioned for volume in self._volumes)
                 if is_new or operation.kind is OperationKind.SNAPSHOT:
                     return self._succeed()
                 return self._go_to(OperationStep.STOPPING)
             case OperationStep.STOPPING if operation.kind is OperationKind.RESTORE:
+                # The target has the restored data. If it is also the source, it reports the later step instead.
                 is_ready = self._has_completed(operation.target, OperationStep.PREPARING, OperationStep.STOPPING)
                 # A lost source cannot confirm that its tasks have stopped. That is acceptable, because its data is
                 # being replaced, and the new epoch keeps that data from being used again.
@@ -203,7 +204,7 @@ class _Progress:
         if adopted_epoch is not None and adopted_epoch >= volume.epoch:
             return None  # the target has the current data, on the former primary's own disk
         if adopted_epoch is not None:
-            since = volume.created_at
+            since = volume.created_at  # the data is from an earlier epoch, whose end is not recorded
         elif age_s is None:
             since = min(report.synced_at, fenced_at) - CLOCK_SLACK_S
         else:
@@ -282,7 +283,8 @@ class _Progress:
             return f"the tasks on {self._name(operation.source)} are not known to have stopped: see 'swarmlet ps'"
 
         target = self._inputs.observed.nodes.get(operation.target)
-        if not is_available(self._inputs, operation.target) or not (target and target.facts) or target.facts.is_new:
+        is_settled = target is not None and target.facts is not None and not target.facts.is_new
+        if not is_available(self._inputs, operation.target) or not is_settled:
             return ""  # the target is away or has just started, so its reports may still arrive
         if len(reports) < len(self._volumes):
             return f"{self._name(operation.target)} did not begin its part: see its agent's log"

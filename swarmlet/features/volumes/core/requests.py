@@ -131,8 +131,8 @@ def build_restore(
         if volume.node != existing[0].node:
             raise _refusal(volume.name, f"it is not on the node of volume {existing[0].name}: move it there first")
 
-    # A volume with intact data decides the target node, if there is one. Otherwise a single lost volume could take the
-    # others away from a node that is up.
+    # A volume with intact data decides the target node, if there is one (False sorts first). Otherwise a single lost
+    # volume could take the others away from a node that is up.
     deciding_volume = min(existing, key=lambda volume: _is_data_lost(inputs, volume), default=volumes[0])
     target = _choose_restore_target(inputs, deciding_volume, node)
     created = [volume.model_copy(update={"node": target}) for volume in volumes if not volume.epoch]
@@ -150,7 +150,7 @@ def build_snapshot_restore(inputs: ReconcileInput, name: str, snapshot: str, nod
 
 
 def find_snapshot_set(inputs: ReconcileInput, volume: Volume, snapshot: str, node: NodeId) -> dict[str, str]:
-    """Return the names of the snapshots on a node that were taken together with the given one, by volume name."""
+    """Return by volume name the given snapshot, and then the snapshots on a node that were taken together with it."""
 
     def list_snapshots(member: Volume) -> Sequence[SnapshotInfo]:
         report = live_report(inputs, node, member)
@@ -236,6 +236,7 @@ def build_lock(state: ClusterState, stack: StackName, lock: str, expected: str |
     transaction = Transaction((), (), reason=f"{'lock' if lock else 'unlock'} the volumes of {stack}")
     stack_volumes = [stored for _, stored in sorted(state.volumes.items()) if stored.value.stack == stack]
     usage = VolumeUsage(state)
+    # Locked volumes share one token, and the others have an empty one, so the maximum is the token if there is any.
     present_lock = max((stored.value.lock for stored in stack_volumes), default="")
     if stack_volumes and expected is not None and present_lock not in (expected, lock):
         name = stack_volumes[0].value.name
@@ -326,7 +327,8 @@ def build_delete(inputs: ReconcileInput, name: str, *, is_prune: bool = False, f
     services.update(task.service for task in users.tasks if task.may_start)
     if services:
         is_lost_data = volume.volume_class is not VolumeClass.NETWORK and _is_data_lost(inputs, volume)
-        if is_prune or not (force and is_lost_data):
+        gives_up_lost_data = force and is_lost_data and not is_prune
+        if not gives_up_lost_data:
             remedy = "pass --force to start them WITHOUT the data" if is_lost_data else "remove it from them first"
             raise _refusal(name, f"it is used by {format_name_list(sorted(services))}: {remedy}")
     if is_prune and not is_prunable(volume, is_used=bool(users.tasks)):
@@ -397,7 +399,9 @@ def _is_data_lost(inputs: ReconcileInput, volume: Volume) -> bool:
 def _find_promotable(inputs: ReconcileInput, node: NodeId, volume: Volume) -> CopyReport | None:
     """Return a node's report if its copy could become the primary: once-mounted data, or a complete replica."""
     report = live_report(inputs, node, volume)
-    if report is None or report.has_data:
+    if report is None:
+        return None
+    if report.has_data:
         return report
     is_replica = report.role is CopyRole.REPLICA and volume.volume_class is VolumeClass.BTRFS
     return report if is_replica and report.epoch <= volume.epoch else None
@@ -418,6 +422,7 @@ def _choose_restore_target(inputs: ReconcileInput, volume: Volume, node: NodeId)
 
     group = placement_group(state, volume)
     if not node:
+        # Join another volume of the group, on its node or on the node to which an operation is taking it.
         for name in group.volumes:
             if name not in state.volumes:
                 continue

@@ -2,8 +2,9 @@
 
 Named snapshots and the snapshots of replaced data never expire.
 
-Points in time are thinned as they age: all for `RECENT_POINTS` intervals, then every tenth, and finally
-`OLD_POINTS` for the whole period. With the defaults, that is one per minute, per ten minutes and per hour.
+Points in time are thinned as they age: all for `RECENT_POINTS` intervals, then every tenth for `MEDIUM_POINTS` such
+steps, and finally `OLD_POINTS` for the whole period. With the defaults, that is one per minute for 15 minutes, one per
+ten minutes for two hours, and then one per hour.
 """
 
 from collections.abc import Iterable, Sequence
@@ -18,6 +19,7 @@ from swarmlet.model.volumes import (
 
 RECENT_POINTS = 15
 THINNING_FACTOR = 10
+MEDIUM_POINTS = 12
 OLD_POINTS = 24
 DEPLOY_SNAPSHOTS_MAX = 10
 DEPLOY_SNAPSHOT_KEPT_S = 7 * 86_400.0
@@ -43,15 +45,17 @@ def select_expired(snapshots: Sequence[SnapshotInfo], options: VolumeOptions, no
 
     # Thin out the points: time is divided into periods, which are longer for older points, and each keeps one point.
     interval_s = options.snapshot_interval_s
-    periods_with_point = set[tuple[float, float]]()
+    medium_period_s = interval_s * THINNING_FACTOR
+    old_period_s = max(medium_period_s, options.keep_snapshots_s / OLD_POINTS)
+    periods_with_point = set[tuple[float, float]]()  # each as its length and its number since the Unix epoch
     for info in list_points(snapshots):
         age_s = now - info.created_at
-        period_s = interval_s * THINNING_FACTOR
-        if age_s > period_s * (RECENT_POINTS - 3):
-            period_s = max(period_s, options.keep_snapshots_s / OLD_POINTS)
+        is_recent = age_s <= interval_s * RECENT_POINTS
+        is_old = age_s > medium_period_s * MEDIUM_POINTS
+        period_s = old_period_s if is_old else medium_period_s
         # The oldest point of a period stays, so that a point which is kept now is not replaced by a later one.
         period = period_s, info.created_at // period_s
-        is_redundant = age_s > interval_s * RECENT_POINTS and period in periods_with_point
+        is_redundant = not is_recent and period in periods_with_point
         if age_s > options.keep_snapshots_s or is_redundant:
             expired.append(info)
         periods_with_point.add(period)
@@ -71,11 +75,9 @@ def select_for_space(snapshots: Sequence[SnapshotInfo], free_bytes: int, capacit
     # A full disk drops all snapshots but the last one, or else that last one. A nearly full disk drops the older half.
     if free_bytes < reserve_bytes:
         return names_in_drop_order[:-1] or names_in_drop_order
-    return (
-        names_in_drop_order[: len(names_in_drop_order) // 2]
-        if free_bytes < SHORT_OF_SPACE_RESERVES * reserve_bytes
-        else []
-    )
+    if free_bytes < SHORT_OF_SPACE_RESERVES * reserve_bytes:
+        return names_in_drop_order[: len(names_in_drop_order) // 2]
+    return []
 
 
 def _select(snapshots: Iterable[SnapshotInfo], prefix: str) -> list[SnapshotInfo]:

@@ -129,6 +129,7 @@ def _may_mount_any_path(state: ClusterState, service: ServiceId) -> bool:
     policy = effective_policy(state, stack)
     if policy.level is SecurityLevel.PRIVILEGED:
         return True
+    # An exception that names no service applies to all services of the stack.
     return any(
         exception.rule == HOST_PATHS and exception.service in ("", service_name) for exception in policy.exceptions
     )
@@ -141,7 +142,8 @@ def named_volumes_in_use(state: ClusterState, local_tasks: Iterable[Task]) -> fr
         names.update(_list_named_volumes(task.template, range(task.slot, task.slot + 1)))
     for stored in state.services.values():
         spec = stored.value.spec
-        names.update(_list_named_volumes(spec.template, range(spec.replicas + 1)))
+        slots = range(spec.replicas + 1)  # replicas are numbered from 1
+        names.update(_list_named_volumes(spec.template, slots))
     return frozenset(names)
 
 
@@ -160,7 +162,10 @@ def _source_of(mount: Mount, slot: int) -> str:
 
 
 def _written_data(task: Task) -> dict[str, str]:
-    """Describe the volumes that a task may write only after earlier writers have stopped, by host path or name."""
+    """Return the data that a task may write only after earlier writers have stopped.
+
+    Each key is a host path or a volume's name, and its value names that data in a message.
+    """
     mounts = {mount.target: mount for mount in task.template.mounts}
     written = {}
     for target, ref in task.volumes.items():

@@ -137,10 +137,12 @@ class VolumeMounter:
         with subscribe_to_signals(changed, self._tasks.tasks_released) as woken:
             while True:
                 woken.clear()
-                if self._tasks.active_containers() is not None:
+                are_containers_listed = self._tasks.active_containers() is not None
+                if are_containers_listed:
                     names_in_use = decisions.named_volumes_in_use(self._state(), self._tasks.local_tasks())
                     # Call the engine at the start, after a failure, and whenever a volume has gone out of use.
-                    if self._used_volume_names - names_in_use or not is_cleaned_up:
+                    newly_unused_names = self._used_volume_names - names_in_use
+                    if newly_unused_names or not is_cleaned_up:
                         self._used_volume_names &= names_in_use
                         is_cleaned_up = await self._remove_volumes_except(names_in_use)
                         if not is_cleaned_up:
@@ -175,7 +177,10 @@ class VolumeMounter:
                 ref = task.volumes.get(mount.target)
                 seed = find_desired_seed(state, mount.seed)
                 delivery = state.volumes[ref.name].value.delivery if ref and ref.name in state.volumes else None
-                if seed and delivery and seed.id == mount.seed_value and delivery.value != seed.id:
+                if not (seed and delivery):
+                    continue
+                # After a rollback, the task's own version is the desired one again, but the volume has another.
+                if seed.id == mount.seed_value and delivery.value != seed.id:
                     outdated.append((task, mount))
         return outdated
 
@@ -191,7 +196,8 @@ class VolumeMounter:
                 return
 
             # Merge only once per version and epoch, unless the last merge left conflicts or postponed deletions.
-            epoch, result = self._last_merges.pop(volume.id, (0, Delivery(value="")))
+            never_merged = (0, Delivery(value=""))
+            epoch, result = self._last_merges.pop(volume.id, never_merged)
             try:
                 is_merged = epoch == volume.epoch and result.value == seed.id
                 if not is_merged or result.conflicts or result.held_back:
@@ -252,8 +258,8 @@ class VolumeMounter:
                 if seeded := next((mount for mount in mounts if mount.seed), None):
                     await self._fill_new_volume(task, template, volume, seeded)
             elif volume.path and not await self._host_path_exists(volume):
-                # Treat the mount as writable. Even a read-only mount has a volume only if another service writes the
-                # path.
+                # Create the path as for a writable mount. A host path is tracked as a volume only if some service
+                # writes to it, even if this task mounts it read-only.
                 source = mounts[0].model_copy(update={"source": volume.path, "read_only": False})
                 if not source.may_create_source_directory:
                     raise VolumeUnavailable(f"{volume.path} does not exist on {self._node_name}: create it")

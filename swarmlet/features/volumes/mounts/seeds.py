@@ -46,7 +46,8 @@ class SeedMerger:
         keys = await self._value_keys(task.id)
         state = self._state()
         # Decrypt the index of every deployed version that is still available.
-        versions = list_bundle_versions(state, seed.secret.partition("/")[2])
+        _kind, _, bundle_name = seed.secret.partition("/")  # the id of a stored secret is KIND/NAME
+        versions = list_bundle_versions(state, bundle_name)
         indexes = {}
         for id_, value in versions.items():
             if id_ in keys and value.bundle and not is_bundle_lost(state, value.bundle):
@@ -74,7 +75,8 @@ class SeedMerger:
                         version_listing,
                         is_last=last_delivery is not None and id_ == last_delivery.value,
                     )
-            is_rollback = last_delivery is not None and seed.version < versions.get(last_delivery.value, seed).version
+            delivered_seed = versions.get(last_delivery.value) if last_delivery else None
+            is_rollback = delivered_seed is not None and seed.version < delivered_seed.version
             conflicts = last_delivery.conflicts if last_delivery else ()
             steps = await asyncio.to_thread(planner.plan_update, listing, conflicts, is_rollback=is_rollback)
 

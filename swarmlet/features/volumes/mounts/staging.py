@@ -64,6 +64,7 @@ class HostPathStager:
         requests = {}
         staged_paths = {}
         for target, path in paths.items():
+            # Hashing the target gives each mount a plain file name that is the same at every start.
             name = hashlib.sha256(target.encode()).hexdigest()[:16]
             requests[target] = PathRequest(name, path, mounts_by_target[target].may_create_source_directory)
             staged_paths[target] = StagedPath(path, str(self._store.directory / STAGING_NAME / owner / name))

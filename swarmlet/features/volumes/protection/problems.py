@@ -96,6 +96,7 @@ def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
     for volume, policy in scheduled_volumes(state):
         record = record_of(state, volume)
         newest = record and record.newest_of(volume.id)
+        # Count from the newest backup. Without one, count from when both the volume and its backup record existed.
         recorded_at = record.created_at if record else now
         since = newest.created_at if newest else max(recorded_at, volume.created_at)
         restored_at = record.restored_at if record else 0

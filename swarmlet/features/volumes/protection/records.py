@@ -93,7 +93,10 @@ def find_restores(state: ClusterState, record: VolumeBackups) -> Iterator[tuple[
 
 
 def find_backups_in_use(state: ClusterState, record: VolumeBackups) -> set[str]:
-    """Return the ids of the backups that a restore or a test reads, or is about to."""
+    """Return the ids of the backups that a restore or a test reads, or is about to.
+
+    The set includes "" if no restore is pending, so use `any` to test whether a backup is in use.
+    """
     ids = {record.pending_restore}
     for test in tests_of(state).values():
         if tested := record.find_in_set(test.value.set_id):
@@ -121,8 +124,10 @@ def build_record_write(state: ClusterState, record: VolumeBackups, reason: str =
     name = record.volume_name
     former = records.get(name)
     transaction = build_write(record.model_copy(update={"name": name}), former, reason)
+    # The record takes the volume's name back, so the stack's archived record is no longer needed.
     if own_archive := records.get(_archive_name(name, record.stack)):
         transaction = transaction.merge(own_archive.build_delete())
+    # Keep the other stack's backups under the name VOLUME@STACK.
     if former and former.value.stack != record.stack and former.value.backups:
         fields = {**IDLE, "pending_restore": "", "name": _archive_name(name, former.value.stack)}
         transaction = transaction.merge(build_write(former.value.model_copy(update=fields), None))
@@ -181,6 +186,7 @@ def build_state_outdated(state: ClusterState, name: str, now: float) -> Transact
     stored = repositories_of(state).get(name)
     if stored is None or stored.value.is_read_only:
         return Transaction((), ())
+    # If the saved state is outdated already (a time other than 0), keep the earlier time.
     return stored.build_update(state_outdated_at=stored.value.state_outdated_at or now)
 
 

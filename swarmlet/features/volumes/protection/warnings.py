@@ -25,6 +25,7 @@ def find_protection_warnings(
     unprotected = []
     for name, spec in services.items():
         id_ = service_id(stack, name)
+        # Any replica identifies the service's placement group. Use the first if none claims a volume.
         replica = next((replica for replica in usage.claims if replica.service == id_), Replica(id_, 1))
         group = _GroupProtection(after, usage, usage.group_of(replicas=[replica]))
         warnings += (*group.check_failover(), *group.check_backups(), *group.check_earlier_backups())
@@ -72,6 +73,7 @@ class _GroupProtection:
             for claim in usage.claims.get(replica, ()):
                 if claim.mount.read_only:
                     continue
+                # An external volume has its stored settings. Any other has those that the service declares.
                 stored = inputs.state.volumes.get(claim.name) if claim.mount.is_external else None
                 self._claims[claim.name] = claim
                 self.options[claim.name] = (
@@ -91,7 +93,8 @@ class _GroupProtection:
                 f"the volume {format_name_list(self.replicated)} CANNOT FAIL OVER, because its services also write to "
                 f"{format_name_list(single_copy)}: make that a named volume with 'replicas: 2', or mount it ':ro'"
             )
-        if self.replicated and len(find_storage_nodes(self._inputs, self._group, NO_NODE)) < 2:
+        # The primary and its replica need two allowed nodes.
+        if self.replicated and len(find_storage_nodes(self._inputs, self._group, primary=NO_NODE)) < 2:
             yield (
                 f"the volume {format_name_list(self.replicated)} gets NO REPLICA for now, because fewer than two nodes "
                 "are up and satisfy the placement constraints of its services"
@@ -138,7 +141,7 @@ class _GroupProtection:
             )
 
         # Backups on nodes need an allowed node other than the one that has, or will get, the volume itself.
-        allowed = find_storage_nodes(self._inputs, self._group, NO_NODE)
+        allowed = find_storage_nodes(self._inputs, self._group, primary=NO_NODE)
         takes_allowed_node = volume not in state.volumes or state.volumes[volume].value.node in allowed
         other_node_count = len(allowed) - int(takes_allowed_node)
         if url == NODES_URL and other_node_count < 1:

@@ -56,7 +56,10 @@ OPERATORS_KINDS = (OperationKind.MOVE, OperationKind.FAILOVER)
 REPORT_DELAY_S = 5.0
 """How much later than the leader this node may receive another node's report."""
 CREATABLE_NAME = re.compile(r"(?:(?P<stack>[^.~]+)\.[^~]+~[^~]*-[0-9a-f]{6}|[^~]*)(~[0-9]+)?")
-"""Matches the name of an anonymous or a named volume. Host paths and per-node copies come only from a deploy."""
+"""Matches the name of an anonymous volume (`STACK.SERVICE~PATH-HASH`) or of a named one, with an optional `~SLOT`.
+
+Host paths and per-node copies come only from a deploy.
+"""
 
 routes = Routes()
 
@@ -150,22 +153,26 @@ async def take_snapshot(call: Call[VolumeSnapshotRequest]) -> VolumeOperationVie
 async def remove_snapshot(call: Call) -> WriteReply:
     """Delete a snapshot, with those that the rest of the placement group took at the same instant."""
     agent = call.agent
-    name = call.path["snapshot"]
-    volume, node = await locate_snapshot(call, name)
+    snapshot = call.path["snapshot"]
+    volume, node = await locate_snapshot(call, snapshot)
     inputs = agent.take_snapshot().reconcile_input
     operation = inputs.state.operation_of(volume)
-    names = builders.find_snapshot_set(inputs, volume, name, node)
+    snapshot_by_volume = builders.find_snapshot_set(inputs, volume, snapshot, node)
 
-    restored = operation.restore_from.names.get(volume.name) if operation and operation.restore_from else None
-    if operation and name in (operation.snapshot, restored):
+    # Refuse to delete a snapshot that the volume's operation is taking or restoring.
+    restore_source = operation.restore_from if operation else None
+    is_being_restored = restore_source is not None and restore_source.names.get(volume.name) == snapshot
+    if operation and (operation.snapshot == snapshot or is_being_restored):
         raise web.HTTPConflict(text=f"a {operation.kind} is using it: see 'swarmlet volume inspect {volume.name}'")
     if call.is_dry_run:
-        call.end_dry_run(f"delete the snapshot {name} of volume {', '.join(names)}")
+        call.end_dry_run(f"delete the snapshot {snapshot} of volume {', '.join(snapshot_by_volume)}")
 
-    # The named volume comes last, so that the request can be repeated if it fails halfway.
-    snapshots = [(inputs.state.volumes[member].value.ref, names[member]) for member in reversed(names)]
-    for ref, snapshot in snapshots:
-        await agent.get(VolumeCalls).delete_snapshot(node, ref, snapshot)
+    # The requested snapshot is the first entry. Delete it last, so that a request that fails halfway can be repeated.
+    deletions = []
+    for member, member_snapshot in reversed(snapshot_by_volume.items()):
+        deletions.append((inputs.state.volumes[member].value.ref, member_snapshot))
+    for ref, member_snapshot in deletions:
+        await agent.get(VolumeCalls).delete_snapshot(node, ref, member_snapshot)
     return WriteReply(revision=agent.consensus.store.revision)
 
 
@@ -226,6 +233,7 @@ def build_new_volume(
     principal = call.principal
     if not (match := CREATABLE_NAME.fullmatch(name)):
         raise web.HTTPUnprocessableEntity(text="only a deploy can create a volume with this name: deploy first")
+    # The name of an anonymous volume includes its stack. Any other name could belong to another stack.
     stack = StackName(match["stack"] or request.stack or _guess_stack(inputs.state, name))
     check_permission(principal, Permission.DEPLOY, stack)
     if not match["stack"] and not may_create_volume(inputs.state, principal, stack, name):
@@ -263,7 +271,8 @@ async def locate_snapshot(call: Call, name: str) -> tuple[Volume, NodeId]:
     await call.catch_up()
     volume = volume_from_path(call, agent.consensus.replica.state)
     set_size = _count_just_taken(agent, volume, name)
-    deadline = time.monotonic() + (REPORT_DELAY_S if set_size else 0)
+    was_just_taken = set_size > 0
+    deadline = time.monotonic() + (REPORT_DELAY_S if was_just_taken else 0)
     with subscribe_to_signals(agent.membership.changed) as changed:
         while time.monotonic() < deadline:
             changed.clear()
@@ -298,6 +307,7 @@ def _authorize_operation(principal: Principal, state: ClusterState, operation: V
 
 def _guess_stack(state: ClusterState, name: str) -> str:
     """Return the stack that Compose would have put before a volume's name, if that is unambiguous."""
+    # Compose names a volume STACK_VOLUME, and both parts may contain underscores. Prefer the stacks that exist.
     prefixes = [name[: match.start()] for match in re.finditer("_", name)]
     candidates = [prefix for prefix in prefixes if prefix in state.stacks] or prefixes
     if len(candidates) != 1 or not re.fullmatch(NAME_PATTERN, candidates[0]):

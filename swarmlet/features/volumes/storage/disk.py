@@ -186,7 +186,8 @@ class Disk:
         # The snapshot may have been completed since the marker was read. It then does not become trash, and stays.
         if is_abandoned:
             marker = await self.update(volume, lambda marker: marker.without(tree) if tree in marker.trees else marker)
-            if not any(other.directory == tree.directory for other in marker.trees if other.kind is TreeKind.TRASH):
+            trash_directories = {other.directory for other in marker.trees if other.kind is TreeKind.TRASH}
+            if tree.directory not in trash_directories:
                 return
         await self.remove_files(volume, tree)
 
@@ -226,6 +227,7 @@ class Disk:
         with self._marker_lock:
             before = self._read(volume)
             marker = change(before)
+            # A marker without trees has no file, so nothing is written if it had none before either.
             if marker != before and (marker.trees or before.trees):
                 self._write(marker)
             return marker
@@ -278,8 +280,9 @@ class Disk:
         """Point the symbolic link `ID/data` at the live data, or remove the link if there is no live data."""
         link = self._volume_directory(marker.id) / "data"
         data = marker.find(TreeKind.DATA)
-        target = data and Path(os.path.relpath(self.path_of(marker.id, data), link.parent))
-        if target != (link.readlink() if strict_paths.is_symlink(link) else None):
+        target = Path(os.path.relpath(self.path_of(marker.id, data), link.parent)) if data else None
+        present_target = link.readlink() if strict_paths.is_symlink(link) else None
+        if target != present_target:
             link.unlink(missing_ok=True)
             if target:
                 link.symlink_to(target)
@@ -319,5 +322,7 @@ def _create_directory(path: Path) -> None:
         staging.mkdir(exist_ok=True)
         staging.chmod(0o755)  # whatever the agent's umask, a container's user must be able to enter its volume
         staging.rename(path)
-    for directory in (path, path.parent, path.parent.parent):
+    tree_directory = path.parent
+    volume_directory = tree_directory.parent
+    for directory in (path, tree_directory, volume_directory):
         sync_directory(directory)

@@ -159,10 +159,12 @@ class Marker(FrozenModel):
         """Make a complete tree the live data of a new epoch, and keep the previous data as a snapshot."""
         if ref.epoch <= self.epoch:
             raise self.mismatch(ref)
-        marker = self.with_snapshot_of(
-            self.find(TreeKind.DATA), f"{REPLACED_SNAPSHOT_PREFIX}{ref.epoch}", now, tree.name
-        )
+        # An incoming tree is named after its operation. With that name as their set id, the snapshots of all volumes
+        # that the operation replaces are restored together.
+        snapshot_name = f"{REPLACED_SNAPSHOT_PREFIX}{ref.epoch}"
+        marker = self.with_snapshot_of(self.find(TreeKind.DATA), snapshot_name, now, set_id=tree.name)
         marker = marker.with_completed(tree, kind=TreeKind.DATA, name="", epoch=ref.epoch)
+        # The sync snapshots can be the bases of incremental transfers only if the new data descends from them.
         if not tree.is_from_replica:
             marker = marker.without(*marker.sync_snapshots)
         return marker.changed(name=ref.name, epoch=ref.epoch, role=CopyRole.PRIMARY, acknowledged={})

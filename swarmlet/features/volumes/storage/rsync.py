@@ -54,12 +54,14 @@ async def send_tree(link: Link, helper: HelperClient, tree: str, is_final: bool,
 
     After a final pass, this returns only when the receiver has recorded the copy as complete.
     """
+    # A final pass is not measured, because the services are down while it runs. A size of 0 means unknown.
     size = "0" if is_final else await link.keep_alive(helper.run("measure", timeout_s=JOB_TIMEOUT_S, tree=tree))
     offer = Offer(is_final=is_final, total_bytes=int(size))
     await link.send(offer)
     if (await link.receive(Status)).is_complete:
-        return
+        return  # an earlier final pass has succeeded
     await _run_pass(link, helper, tree, offer, progress, is_sender=True)
+    # The receiver's copy must be complete after a final pass, and only then.
     if (await link.receive(Status)).is_complete != is_final:
         raise TransferFailed("the other node did not confirm the transfer")
 

@@ -94,7 +94,7 @@ class Snapshotter:
             if earlier and earlier.set_id != request.set_id and earlier.is_complete:
                 raise TransferFailed(f"volume {ref.name} already has a snapshot {request.name!r}")
             if earlier and not earlier.is_complete and (earlier.epoch, earlier.set_id) == (ref.epoch, request.set_id):
-                return marker
+                return marker  # resume the interrupted attempt
             return marker.without(earlier).with_tree(new_snapshot, set_id=request.set_id)
 
         tree = (await self._disk.update(ref.id, record_snapshot)).find(TreeKind.SNAPSHOT, request.name)
@@ -115,6 +115,7 @@ class Snapshotter:
             if not part.data.is_btrfs:
                 total_bytes += await self._disk.measure(part.ref.id, part.data)
                 present_bytes += await self._disk.measure(part.ref.id, part.tree)
+        # Check each file system that is involved. A btrfs snapshot copies nothing, so only the reserve must be free.
         for is_btrfs in {part.data.is_btrfs for part in parts}:
             await self._disk.require_space(0 if is_btrfs else total_bytes - present_bytes, is_btrfs=is_btrfs)
 

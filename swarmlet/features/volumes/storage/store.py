@@ -99,6 +99,7 @@ class VolumeStore:
             if current := _find_current(marker):
                 await self._disk.require_files(volume, current)
         except StorageError as error:
+            # If only the files are missing, the marker still describes the copy.
             copy = _describe(marker) if marker.trees else Copy(volume, "", CopyRole.MISSING)
             return replace(copy, role=CopyRole.MISSING, error=str(error))
         return _describe(marker) if marker.trees else None
@@ -142,7 +143,7 @@ class VolumeStore:
             marker = await self._disk.read(ref.id)
             if marker.is_primary_at(ref.epoch):
                 return
-            if marker.epoch:
+            if marker.epoch != 0:  # this node has had a copy of the volume before
                 raise marker.mismatch(ref)
             await self.begin_incoming(ref, volume_class, CREATE)
             await self.finish_incoming(ref.id, CREATE)
@@ -251,6 +252,7 @@ class VolumeStore:
         """Mark an incoming copy as complete when it is meant to be empty, or after `run_restic` has filled it."""
         async with self._fill_incoming(volume, operation) as tree:
             if tree:
+                # An empty directory was synced when it was created.
                 if await self._disk.call(lambda: any(self._disk.path_of(volume, tree).iterdir())):
                     await self.helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=self._disk.locate(volume, tree))
                 await self._mark_complete(volume, tree)
@@ -313,15 +315,17 @@ class VolumeStore:
         """
         origin = origin or ref
         async with self._open_for_reading(origin, snapshot) as source, self._fill_incoming(ref.id, operation) as tree:
-            if tree and snapshot and not (source.is_btrfs and tree.is_btrfs):
+            if tree is None:
+                return  # the incoming copy is complete already
+            shares_blocks = source.is_btrfs and tree.is_btrfs
+            if snapshot and not shares_blocks:
                 await self._require_space_to_grow(ref.id, tree, await self._disk.measure(origin.id, source))
-            if tree:
-                await self._copy_tree(origin.id, source, ref.id, tree, is_final, progress)
+            await self._copy_tree(origin.id, source, ref.id, tree, is_final, progress)
 
     async def import_tar(self, volume: VolumeId, operation: str, chunks: AsyncIterable[bytes]) -> None:
         """Fill an incoming copy from a tar stream, plain or gzipped, and mark it as complete."""
         async with self._fill_incoming(volume, operation, starts_empty=True) as tree:
-            if tree:
+            if tree:  # None if the copy is complete already
                 await archive.extract(self.helper, self._disk.locate(volume, tree), chunks, self._stall_timeout_s)
                 await self._mark_complete(volume, tree)
 
@@ -402,7 +406,7 @@ class VolumeStore:
         """
         async with self._fill_incoming(volume, operation) as tree:
             if tree is None:
-                return
+                return  # the incoming copy is complete already
             group_snapshot = await self.find_common_snapshot(volume, group)
             marker = await self._disk.read(volume)
             name = group_snapshot.name if group_snapshot else None
@@ -476,7 +480,7 @@ class VolumeStore:
     async def restore_holes(self, volume: VolumeId, operation: str) -> None:
         """Make the large files of an incoming copy sparse, where they have blocks of zeros."""
         async with self._fill_incoming(volume, operation) as tree:
-            if tree:
+            if tree:  # None if the copy is complete already
                 await self.helper.run("restore-holes", timeout_s=JOB_TIMEOUT_S, tree=self._disk.locate(volume, tree))
 
     @asynccontextmanager
@@ -613,6 +617,7 @@ def _describe(marker: Marker) -> Copy:
         else:
             partial_snapshots.append(tree.name)
 
+    # During a conversion the trees have different classes, so the most relevant tree decides.
     is_btrfs = (_find_current(marker) or incoming or marker.trees[-1]).is_btrfs
     return Copy(
         id=marker.id,

@@ -27,8 +27,13 @@ def serve(directory: Path, is_child: bool) -> None:
     os.chdir("/")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the supervisors
     listener = socket.socket(fileno=0)
-    # Descriptor 1 is a socket to the agent, which becomes readable when the agent closes it.
-    while 1 not in select.select([0, 1] if is_child else [0], [], [])[0]:
+    # A child's standard output is a socket to the agent, which becomes readable when the agent closes it.
+    agent_socket = 1
+    watched = [listener.fileno(), agent_socket] if is_child else [listener.fileno()]
+    while True:
+        readable, _, _ = select.select(watched, [], [])
+        if agent_socket in readable:
+            return
         with suppress(OSError), listener.accept()[0] as connection:
             # SO_PEERCRED returns a `struct ucred` of 12 bytes: the client's process id, user id and group id.
             _, client_uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -47,6 +52,7 @@ def _supervise(directory: Path, connection: socket.socket) -> None:
 
     stderr_reader, stderr_writer = os.pipe()
     job_pid = fork(lambda: _run_job(directory, request, [*streams, stderr_writer]))
+    # The job makes this call too. Whichever comes first, its process group exists before it may have to be killed.
     with suppress(OSError):
         os.setpgid(job_pid, job_pid)
     for descriptor in (*streams, stderr_writer):
@@ -57,7 +63,8 @@ def _supervise(directory: Path, connection: socket.socket) -> None:
     watched = [stderr_reader, connection.fileno()]
     # The pipe ends when the last process of the job has exited.
     while True:
-        if stderr_reader not in select.select(watched, [], [])[0]:
+        readable, _, _ = select.select(watched, [], [])
+        if stderr_reader not in readable:
             os.killpg(job_pid, signal.SIGKILL)
             watched = [stderr_reader]
         elif chunk := os.read(stderr_reader, 65536):

@@ -22,6 +22,7 @@ from swarmlet._util import strict_paths
 from swarmlet.features.volumes.storage.helper import FROZEN_NAME, Refused
 
 CONTAINER_CGROUP_PATTERN = r"/sys/fs/cgroup/([\w@:-][\w@:.\\-]*/)*[\w-]*[0-9a-f]{64}(\.scope)?"
+"""Matches a cgroup whose name has a container's id. No component may begin with a dot, which excludes `..`."""
 POLL_S = 0.002
 
 
@@ -33,8 +34,10 @@ def hold_frozen(directory: Path, cgroups: Sequence[str], deadline: float) -> Non
     # The helper kills a job's process group when the agent disconnects, which would leave the containers frozen. A
     # child in a new session therefore does the work, and this process only passes on its exit status.
     if child_pid := os.fork():
-        os._exit(os.waitpid(child_pid, 0)[1] != 0)
+        _, wait_status = os.waitpid(child_pid, 0)
+        os._exit(0 if wait_status == 0 else 1)
     os.setsid()
+    # Turn SIGTERM into an exception, so that the `finally` block thaws the containers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     paths = _resolve(cgroups)
     (directory / FROZEN_NAME).mkdir(exist_ok=True)

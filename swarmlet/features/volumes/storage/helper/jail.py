@@ -119,6 +119,8 @@ def enter_sandbox(root: Path, programs: Collection[str]) -> None:
     options = f"mode=777,size={SANDBOX_DATA_MIB}m,nr_inodes={SANDBOX_FILES_MAX}"
     # MS_NOEXEC is left out, because access(2) would then report executable files as not executable.
     mount("tmpfs", "data", MS_NOSUID | MS_NODEV, "tmpfs", options)
+    # Share the host's paths, except for /etc/passwd, which is written below. Sorting puts parents first, so a path
+    # that a parent's mount already shows is skipped.
     for host_path in sorted({*PROGRAM_PATHS, *DEVICES, *NETWORK_PATHS, *programs} - {"/etc/passwd"}):
         if not strict_paths.exists(Path(host_path.lstrip("/"))):
             _bind_read_only(Path(host_path))
@@ -159,6 +161,7 @@ def _change_root(capabilities: Collection[int]) -> None:
     os.chroot(".")
     os.chdir("/")
     call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    # Capabilities are numbered within a 64-bit mask.
     for capability in set(range(64)).difference(capabilities):
         try:
             call("prctl", PR_CAPBSET_DROP, capability, 0, 0, 0)

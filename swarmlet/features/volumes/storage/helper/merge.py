@@ -74,10 +74,15 @@ class Merge:
         # Delete children before their parents. If there are too many files to delete, delete none and report that.
         deletions = [step for step in reversed(steps) if step.signature == ABSENT]
         deletable: list[Step] = []
+
+        def collect_deletable(step: Step, parent: int, name: str) -> None:
+            """Add a step to `deletable` if it would delete a file or a link."""
+            on_disk = _read_signature(parent, name)
+            if on_disk not in (ABSENT, DIRECTORY) and _may_replace(step, on_disk, parent, name):
+                deletable.append(step)
+
         for step in deletions:
-            self._run_in_parent(
-                step, lambda step, parent, name: deletable.extend(self._find_deletable(step, parent, name))
-            )
+            self._run_in_parent(step, collect_deletable)
 
         if len(deletable) > deletions_max:
             self._counts["held_back"] = len(deletable)
@@ -99,6 +104,7 @@ class Merge:
         """
         try:
             with self._open_parent(step) as parent:
+                # The empty path is the volume's root directory.
                 action(step, parent, step.path.rpartition("/")[2] or ".")
         except OSError as error:
             if error.errno not in (*_PATH_BLOCKED_ERRORS, errno.ENOENT):
@@ -119,11 +125,6 @@ class Merge:
                 parent = os.open(name, _OPEN_DIRECTORY, dir_fd=parent)
                 descriptors.callback(os.close, parent)
             yield parent
-
-    def _find_deletable(self, step: Step, parent: int, name: str) -> list[Step]:
-        """Return `[step]` if the step would delete a file or link, and an empty list otherwise."""
-        on_disk = _read_signature(parent, name)
-        return [step] if on_disk not in (ABSENT, DIRECTORY) and _may_replace(step, on_disk, parent, name) else []
 
     def _delete(self, step: Step, parent: int, name: str) -> None:
         """Delete an entry, unless a program has modified it."""
@@ -183,7 +184,8 @@ class Merge:
                 os.open(TEMPORARY_NAME, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent), "wb"
             ) as file:
                 self._copy_content(step, file)
-                # After a power cut, the next merge would take a partly written file for a program's modification.
+                # Sync the file, or after a power cut the next merge would take it for a program's modification. That is
+                # unnecessary in a new directory (`replaces` is None), where a repeated merge overwrites everything.
                 if step.replaces is not None:
                     file.flush()
                     os.fsync(file)
@@ -255,7 +257,7 @@ def _change_access(step: Step, parent: int, name: str) -> list[int]:
     # The mask keeps the permission, sticky and setgid bits, and drops setuid.
     access = [status.st_mode & 0o3777, status.st_uid, status.st_gid]
     for index, previously_deployed, new_value in step.access_changes:
-        if previously_deployed in (-1, access[index]):
+        if previously_deployed in (-1, access[index]):  # -1 matches any present value
             access[index] = new_value
     return access
 

@@ -1,7 +1,7 @@
 """The operations of the privileged helper. Each runs in its own process, on a tree (a version of a volume's files).
 
 Every operation gets the volumes directory as its first argument. A request names trees, never paths or program
-arguments; `restic`, `freezer`, `sandbox` and `staging` are the exceptions.
+arguments; `restic`, `freezer`, `sandbox` and `staging` are the exceptions. A tree's files are in `VOLUME/TREE/data`.
 """
 
 import fcntl
@@ -53,7 +53,9 @@ TAR_OPTIONS = (
 def _resolve(directory: Path, tree: str, *, must_be_btrfs: bool = False) -> Path:
     """Return the directory of a tree, which holds its files in `data`."""
     # A tree is named `VOLUME/DIRECTORY`, with the pool's name in front if it is on btrfs.
-    pool_prefix = rf"({re.escape(POOL_NAME)}/){'' if must_be_btrfs else '?'}"
+    pool_prefix = f"({re.escape(POOL_NAME)}/)"
+    if not must_be_btrfs:
+        pool_prefix += "?"
     if not re.fullmatch(f"{pool_prefix}{NAME_PATTERN}/{NAME_PATTERN}", tree):
         raise Refused(f"{tree!r} is not the name of a tree")
     path = directory / tree
@@ -102,8 +104,10 @@ def _digest(directory: Path, tree: str, is_final: bool, syncs: bool) -> str:
     # The flush runs in parallel with the hashing, because the volume's services are down until both end.
     sync_pid = fork(lambda: sync_file_system(DATA)) if syncs and is_final else None
     digest = compute_digest(Path(DATA), is_final=is_final)
-    if sync_pid and os.waitpid(sync_pid, 0)[1]:
-        raise Refused("the copy could not be written to disk")
+    if sync_pid:
+        _, wait_status = os.waitpid(sync_pid, 0)
+        if wait_status != 0:
+            raise Refused("the copy could not be written to disk")
     return digest
 
 
@@ -134,6 +138,7 @@ def _remove(directory: Path, tree: str) -> None:
 
 
 def _empty_tree(path: Path) -> None:
+    """Delete everything in a tree's directory, including read-only subvolumes and directories."""
     for entry in path.iterdir():
         if is_btrfs(path) and not strict_paths.is_symlink(entry):
             _delete_subvolumes(entry)
@@ -213,12 +218,14 @@ def _restore(directory: Path, tree: str, **request: Any) -> None:
 def _prepare_subvolume(directory: Path, tree: str) -> Path:
     """Create and lock the directory of a tree in the pool, and return the path for its subvolume."""
     data = _resolve_data(directory, tree, must_be_btrfs=True)
-    volume_directory = data.parent.parent
+    tree_directory = data.parent
+    volume_directory = tree_directory.parent
     if not strict_paths.exists(volume_directory):
-        # The volume's directory is a subvolume too, so that the jail of `btrfs receive` can hide the rest of the pool.
+        # `_receive_snapshot` mounts only this directory in its jail, to hide the other volumes. `btrfs receive` needs
+        # that mount to be a subvolume, and not a plain directory.
         run("btrfs", "subvolume", "create", volume_directory)
-    data.parent.mkdir(exist_ok=True)
-    _lock(data.parent)
+    tree_directory.mkdir(exist_ok=True)
+    _lock(tree_directory)
     return data
 
 
@@ -236,8 +243,10 @@ def _take_snapshot(directory: Path, source: str, tree: str, is_writable: bool) -
     data = _prepare_subvolume(directory, tree)
     _empty_tree(data.parent)
     run("btrfs", "subvolume", "snapshot", *([] if is_writable else ["-r"]), original, data)  # commits to disk
-    if nested := run("btrfs", "subvolume", "list", "-o", original):
-        name = nested.splitlines()[0].partition("/data/")[2]
+    if nested_listing := run("btrfs", "subvolume", "list", "-o", original):
+        # Each line ends with a path such as VOLUME/TREE/data/NAME, of which users know only NAME.
+        first_line = nested_listing.splitlines()[0]
+        _, _, name = first_line.partition("/data/")
         raise Refused(f"{name!r} is a nested btrfs subvolume, which snapshots omit: replace it with a plain directory")
 
 
@@ -265,17 +274,19 @@ def _send_snapshot(directory: Path, tree: str, parent: str | None) -> None:
 
 def _receive_snapshot(directory: Path, tree: str) -> None:
     """Create a tree from the `btrfs send` stream on standard input."""
-    path = _prepare_subvolume(directory, tree).parent
+    tree_directory = _prepare_subvolume(directory, tree).parent
+    volume_directory = tree_directory.parent
     # `--chroot` confines writes to the new tree, but a stream's clone commands can still read outside of it. The jail
-    # therefore hides the other volumes.
-    enter_jail(path.parent, is_writable=True, capabilities=(*FILE_CAPABILITIES, CAP_SYS_ADMIN, CAP_SYS_CHROOT))
-    execute("btrfs", "--quiet", "receive", "--chroot", "-e", f"{DATA}/{path.name}")
+    # therefore shows only this volume's directory, which also has the parent snapshot of an incremental stream.
+    enter_jail(volume_directory, is_writable=True, capabilities=(*FILE_CAPABILITIES, CAP_SYS_ADMIN, CAP_SYS_CHROOT))
+    execute("btrfs", "--quiet", "receive", "--chroot", "-e", f"{DATA}/{tree_directory.name}")
 
 
 def _check_received(directory: Path, tree: str) -> None:
     """Verify that `btrfs receive` has left exactly one finished snapshot in a tree, and sync it to disk."""
     data = _resolve_data(directory, tree, must_be_btrfs=True)
-    details = run("btrfs", "subvolume", "show", data) if list(data.parent.iterdir()) == [data] else ""
+    is_only_entry = list(data.parent.iterdir()) == [data]
+    details = run("btrfs", "subvolume", "show", data) if is_only_entry else ""
     # btrfs sets the received UUID and the read-only flag only at the end of a stream.
     if not (re.search(r"(?m)^\tReceived UUID:\s+\w", details) and re.search(r"(?m)^\tFlags:\s+readonly", details)):
         raise Refused("the stream did not contain exactly one complete snapshot")

@@ -32,6 +32,7 @@ def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
         if not may_create:
             return "absent"
         raise Refused("btrfs volumes need an agent that runs as root: remove 'replicas', 'btrfs' and 'size'")
+    # Let one job at a time set up the pool. The lock ends with this process.
     fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_EX)
     pool.mkdir(exist_ok=True)
     # If the directory is on btrfs already, no loop file is needed. Device nodes in volumes must still not work.
@@ -78,6 +79,7 @@ def _create_image(image: Path, size_bytes: int) -> None:
 
 def _allocate(image: Path, size_bytes: int) -> None:
     """Allocate all blocks of the loop file up to a size. Raises `Refused` if the host's disk has no room."""
+    # `st_blocks` counts the allocated units of 512 bytes.
     missing_bytes = size_bytes - image.stat().st_blocks * 512
     free_bytes = shutil.disk_usage(image.parent).free
     if missing_bytes > 0 and missing_bytes > free_bytes - HOST_RESERVE_BYTES:

@@ -42,6 +42,7 @@ def run_restic(
     data: Path, command: str, arguments: list[str], environment: dict[str, str], files: dict[str, str]
 ) -> None:
     """Replace this process with `restic backup` or `restic restore`. `arguments` starts with that command."""
+    # Collect everything in the request that is not allowed. The error names the first item.
     refused = []
     for argument in arguments:
         option = argument.split("=")[0]

@@ -76,8 +76,10 @@ def hold_staged(directory: Path, owner: str, paths: Sequence[tuple[str, str, boo
     # The helper kills a job's process group when the agent disconnects. That is wanted above, where opening a path may
     # hang, but it must not prevent the unmounting. A child in a new session therefore holds the mounts.
     if child_pid := os.fork():
-        os._exit(os.waitpid(child_pid, 0)[1] != 0)
+        _, wait_status = os.waitpid(child_pid, 0)
+        os._exit(0 if wait_status == 0 else 1)
     os.setsid()
+    # Turn SIGTERM into an exception, so that the `finally` block unmounts the paths.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 
     staging_directory = directory / STAGING_NAME / owner
