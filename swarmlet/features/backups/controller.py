@@ -93,6 +93,7 @@ class BackupController:
         stored = records_of(state).get(volume_name)
         identity = state.identities.get(caller)
         run = find_assigned_run(stored.value, caller) if stored else None
+        # The assignment is the volume's backup record, with either the run to carry out or the backup to restore.
         assignment = (stored.value, run) if stored and run else find_assigned_restore(state, volume_name, caller)
 
         principal = f"node:{identity.value.name if identity else caller}"
@@ -132,7 +133,8 @@ class BackupController:
         if list_encrypted_texts(policy):
             raise BackupFailed(f"the hooks of volume {volume.name} cannot be decrypted: deploy its stack again")
 
-        # No service mounts a new volume that is restored next to its original, so use the original's service.
+        # A volume that is restored within its original's stack may be new and have no service, so use the original's.
+        # A volume in a copy of the stack has a service of its own.
         mounted_volume = require_volume(state, record.name) if volume.stack == record.stack else volume
         service, target = require_writer(state, mounted_volume, policy)
         template = decrypt_spec(state, vault, service.id, service.spec).template
@@ -181,7 +183,8 @@ class BackupController:
         """Save the cluster state in each repository whose copy is outdated."""
         for stored in list(repositories_of(self._state).values()):
             repository = stored.value
-            if repository.state_outdated_at and term.now() >= repository.state_failed_at + RETRY_DELAY_S:
+            is_outdated = repository.state_outdated_at != 0
+            if is_outdated and term.now() >= repository.state_failed_at + RETRY_DELAY_S:
                 await self._save_and_record(term, stored)
         return StepResult()
 
@@ -201,7 +204,7 @@ class BackupController:
         if failure and current.value.access != repository.access:
             return  # the repository's settings changed during the attempt, so the failure is obsolete
         # If the repository's record changed during the save, as a new backup does, the saved state is outdated again.
-        outdated_at = 0.0 if current.revision == stored.revision else started_at
+        outdated_at = 0.0 if current.revision == stored.revision else started_at  # 0 means up to date
         success = {"state_outdated_at": outdated_at, "state_error": "", "state_saved_at": term.now()}
         await term.commit(current.build_update(**(failure or success)))
 

@@ -58,7 +58,8 @@ class DatabaseCommands:
         self._bundles = bundles
         self._stager = stager
         # The secrets of temporary load containers get their own directory, cleared of what a crashed agent left.
-        self._files = SecretFiles(secrets_tmpfs_dir(NodeId(f"{node}-restores"), False), False)
+        directory = secrets_tmpfs_dir(NodeId(f"{node}-restores"), for_processes=False)
+        self._files = SecretFiles(directory, for_processes=False)
         for leftover in self._files.tasks():
             self._files.remove(leftover)
 
@@ -101,6 +102,7 @@ class DatabaseCommands:
                     self._files.write(temporary_task_id, template.user, file, file.content)
             self._files.link_bundles(temporary_task_id, await self._bundles.unpack_all(template, bundle_indexes))
             files_dir = str(self._files.files_dir_for(temporary_task_id))
+            # The container belongs to no task or service, so its ids are empty.
             spec = ContainerSpec(TaskId(""), ServiceId(""), "", template, volume_dirs=mounts, files_dir=files_dir)
 
             # Start the container, and pipe the dump into the load command. The staged host paths are needed only until

@@ -29,6 +29,7 @@ def build_repository(
     stored = repositories_of(state).get(name)
     # Reset `state_failed_at`, so that a failed save of the cluster state is retried at once with the new settings.
     fields = {"url": access.url, "access": encrypt(encode(access)), "state_failed_at": 0.0, **flags}
+    # Remember the former location, where the existing backups stay if the repository moves to S3 or SFTP.
     if stored and stored.value.is_on_nodes:
         fields["url_on_nodes"] = stored.value.url
     repository = BackupRepository.model_validate({**dict(stored.value if stored else {}), "name": name, **fields})

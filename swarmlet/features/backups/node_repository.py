@@ -63,7 +63,8 @@ class RepositoryServer:
 
         # Find the directory. A repository that has moved to S3 or SFTP keeps its older backups at `url_on_nodes`.
         repository = repositories_of(self._consensus.replica.state)[call.repository].value
-        url = repository.url if repository.is_on_nodes else repository.url_on_nodes or repository.url
+        has_moved = not repository.is_on_nodes and repository.url_on_nodes
+        url = repository.url_on_nodes if has_moved else repository.url
         directory = self._directory / call.repository if url == NODES_URL else Path(url)
         try:
             if url != NODES_URL:
@@ -133,7 +134,7 @@ def _commit(partial: Path, file: Path, size_bytes: int) -> None:
     _sync(partial)
     partial.rename(file)
     _sync(file.parent)
-    _sync(file.parent.parent)
+    _sync(file.parent.parent)  # the file's directory may be new too
 
 
 def _sync(path: Path) -> None:
@@ -185,6 +186,8 @@ class _Bridge:
         """Translate a request into file operations: upload, create the repository, delete, list or download."""
         if not FILE_PATTERN.fullmatch(file):
             return web.Response(status=404)
+
+        # A POST uploads a file, or creates the repository if it names none.
         if request.method == "POST" and file:
             offset = 0
             while chunk := await _read_chunk(request):

@@ -177,6 +177,7 @@ async def _delete_expired_states(restic: Restic, cluster: str) -> None:
         if COMPLETE in state.tags:
             times_of_complete[state.id] = state.created_at
         for tag in state.tags:
+            # This leaves the tags `stack=NAME`, and `complete`, which keeps the newest state of all.
             if not tag.startswith((SEQUENCE_TAG, NEEDS_IMAGES_TAG)):
                 newest_by_tag[tag] = state.id
     incomplete = {state.id for state in own_states} - times_of_complete.keys()
@@ -206,6 +207,7 @@ async def find_state(restic: Restic, stack: str = "", snapshot_id: str = "") -> 
         subject = f"stack {stack}" if stack else "a cluster"
         alternatives = f"; it has {', '.join(snapshot.id for snapshot in states)}" if states else ""
         raise BackupFailed(f"the repository has no such backup of {subject}{alternatives}")
+    # Among equal sequence numbers, `max` returns the first, so reverse the list to get the latest.
     return max(reversed(candidates), key=_sequence_of)
 
 

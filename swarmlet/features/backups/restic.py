@@ -15,7 +15,7 @@ import os
 import shutil
 import socket
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from datetime import datetime
 from functools import partial
@@ -130,7 +130,8 @@ class Restic:
 
     async def prepare(self) -> None:
         """Create the repository if it is new, and remove the locks that interrupted runs have left."""
-        if await self.ensure_exists():
+        locks = await self.ensure_exists()
+        if locks:
             await self.run("unlock")  # removes the locks that were not refreshed for 30 minutes
             await self._remove_own_locks()
 
@@ -272,7 +273,8 @@ class Restic:
         # Another node controls the files of a `rest:` repository, so read them without root and with limited memory.
         if os.geteuid() == 0:
             setpriv += [f"--reuid={RESTIC_UID}", f"--regid={RESTIC_UID}", "--clear-groups"]
-        memory_bytes = max(MEMORY_BYTES_MIN, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2)
+        host_memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        memory_bytes = max(MEMORY_BYTES_MIN, host_memory_bytes // 2)
         # Should the host run out of memory first, the kernel ends restic rather than the agent.
         return ["choom", "-n", "1000", "--", "prlimit", f"--data={memory_bytes}", *setpriv]
 
@@ -302,10 +304,10 @@ class Restic:
 
     @asynccontextmanager
     async def _start(
-        self, arguments: Collection[str], timeout_s: float
+        self, arguments: Sequence[str], timeout_s: float
     ) -> AsyncIterator[tuple[ChildProcess, asyncio.Timeout]]:
         """Start restic, and check its exit status when the block ends. If the block fails, restic is killed."""
-        command = f"restic {next(iter(arguments))}"
+        command = f"restic {arguments[0]}"
         if shutil.which("restic") is None:
             raise BackupFailed("restic is not installed: run 'apt-get install restic' on every node")
 
@@ -327,6 +329,7 @@ class Restic:
     def _build_failure(self, command: str, status: int, error_output: bytes) -> BackupFailed:
         """Build the error for a restic that has failed, without credentials."""
         lines = (self._take_ssh_errors() + error_output).decode(errors="replace").splitlines()
+        # Omit restic's notices about its retries, unless it has printed nothing else.
         final_lines = [line for line in lines if RETRY_NOTICE not in line] or lines
         words = " ".join(final_lines).split()
         cause = self._add_connection_failure(" ".join(words) or f"exit status {status}")
@@ -347,7 +350,7 @@ async def open_restic(outbound: OutboundRules, access: RepositoryAccess) -> Asyn
         BackupFailed: If the outbound rules refuse its server, or an SFTP server cannot be found.
     """
     async with AsyncExitStack() as cleanup:
-        directory = Path()
+        directory = Path()  # a placeholder, unless there are credential files to write
         if access.ca or access.ssh_key:
             directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="swarmlet-", dir=PRIVATE_TMP)))
         try:

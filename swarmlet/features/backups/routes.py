@@ -119,7 +119,11 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
         for member in find_left_out(snapshot.state, newest, group_volumes):
             uncovered.append(member.name)
     latest = record.latest_for(volume.id if volume else None)
-    test = record.last_test_of(volume.id) if volume else latest and record.last_test_of(record.owner_of(latest))
+    test = None
+    if volume:
+        test = record.last_test_of(volume.id)
+    elif latest:  # the volume was removed, so show the test of the volume that had the latest backup
+        test = record.last_test_of(record.owner_of(latest))
 
     # The view shows the first state whose condition is true.
     condition_by_state = {
@@ -186,6 +190,7 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
         if request.name:
             restore = build_restore_as(inputs, name, backup.id, request.name, node)
             stack = restore.operation.stack
+            # Names with `~` are reserved for the volumes that a deploy generates, such as anonymous ones.
             if "~" in request.name or not may_create_volume(state, call.principal, stack, request.name):
                 raise web.HTTPForbidden(text=f"choose a name that begins with '{stack}_' and has no '~'")
         else:
@@ -276,7 +281,7 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         raise web.HTTPBadRequest(text="a repository's name has only lower-case letters, digits, - and _")
     if not re.fullmatch(REPOSITORY_URL_PATTERN, requested.url, re.ASCII):
         raise web.HTTPBadRequest(text=f"the URL must be {URL_FORMS}")
-    if 0 < len(requested.password) < PASSWORD_CHARACTERS_MIN:
+    if requested.password and len(requested.password) < PASSWORD_CHARACTERS_MIN:
         raise web.HTTPBadRequest(text=f"the password must have at least {PASSWORD_CHARACTERS_MIN} random characters")
     generated_password = new_password()
 

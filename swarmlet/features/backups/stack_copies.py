@@ -116,6 +116,7 @@ class StackCopier:
         if not tested_backups:
             raise BackupFailed("the backup was removed")
         for backup in tested_backups.values():
+            # A backup that is suspect for being empty fails at once, since a service could start on it regardless.
             if backup.warning and not backup.size_bytes:
                 raise BackupFailed(backup.warning)
 
@@ -141,9 +142,9 @@ class StackCopier:
         backups = dict(find_newest_backups(state, test.stack)) if services_to_start else {}
         backups.update(tested_backups)
         request = CopyRequest(test.stack, test.name, backups, services, replicas, starts=bool(services_to_start))
-        copy = self.build_copy(SourceCluster(state, self._vault), request, required=tested_backups)
+        deploy_and_restore = self.build_copy(SourceCluster(state, self._vault), request, required=tested_backups)
         started_service_ids = tuple(service_id(test.name, service.spec.name) for service in services_to_start)
-        return copy.merge(
+        return deploy_and_restore.merge(
             stored.build_update(
                 step=RestoreTestStep.RESTORING, step_since=self._inputs.now, services=started_service_ids
             )
@@ -162,29 +163,30 @@ class StackCopier:
         copied_specs = isolation.isolate({service: specs[service] for service in selected_names})
         check_names_are_free(state, name, copied_specs)
 
-        # Determine the volumes to fill, and their names in the copy.
-        copy_by_original = {volume: CopiedVolume(isolation.names.rename(volume)) for volume in required}
+        # Determine the volumes to fill: for each original volume, its counterpart in the new stack.
+        counterparts = {volume: CopiedVolume(isolation.names.rename(volume)) for volume in required}
         volumes_with_source = {*request.backups, *request.snapshots}
-        for volume, copy in isolation.map_volumes(specs, copied_specs):
+        for volume, counterpart in isolation.map_volumes(specs, copied_specs):
             if volume in volumes_with_source:
-                copy_by_original[volume] = copy
+                counterparts[volume] = counterpart
 
         deploy = self._build_deploy(source, request, copied_specs) if copied_specs else Transaction((), ())
+        # The size limit is the only volume option that a copied service keeps.
         size_limited_volumes = set[str]()
         for spec in copied_specs.values():
             size_limited_volumes.update(spec.volume_options)
-        restores = merge_all(self._build_restores(source, request, copy_by_original, size_limited_volumes, deploy))
+        restores = merge_all(self._build_restores(source, request, counterparts, size_limited_volumes, deploy))
         return replace(deploy.merge(restores), reason=f"restore a copy of stack {request.stack} as {name}")
 
     def build_update(self, source: SourceCluster, request: CopyRequest) -> Transaction:
         """Deploy other services to an existing copy. A failed rollout pauses, so that its cause can be examined."""
         isolation = source.build_isolation(request)
         pausing = {"update": UpdatePolicy(failure_action=FailureAction.PAUSE)}
-        copies = {}
+        copied_specs = {}
         for name, spec in isolation.isolate(source.decrypt_services(request.stack)).items():
-            copies[name] = spec.model_copy(update={"rollout": spec.rollout.model_copy(update=pausing)})
-        check_names_are_free(self._inputs.state, request.name, copies)
-        return self._build_deploy(source, request, copies)
+            copied_specs[name] = spec.model_copy(update={"rollout": spec.rollout.model_copy(update=pausing)})
+        check_names_are_free(self._inputs.state, request.name, copied_specs)
+        return self._build_deploy(source, request, copied_specs)
 
     def _build_deploy(
         self, source: SourceCluster, request: CopyRequest, copied_specs: Mapping[str, ServiceSpec]
@@ -197,7 +199,9 @@ class StackCopier:
 
         def copy_secret(kind: SecretKind, name: str, value: str) -> str:
             """Store the source cluster's value under the copy's secret name, and return the new value's id."""
-            return value and writes.set(Secret(kind=kind, name=name), source.load_envelope(value))
+            if not value:  # the mount has no stored content
+                return ""
+            return writes.set(Secret(kind=kind, name=name), source.load_envelope(value))
 
         for name, spec in copied_specs.items():
             files = []
@@ -219,7 +223,7 @@ class StackCopier:
         self,
         source: SourceCluster,
         request: CopyRequest,
-        copy_by_original: Mapping[str, CopiedVolume],
+        counterparts: Mapping[str, CopiedVolume],
         size_limited_volumes: Collection[str],
         deploy: Transaction,
     ) -> Iterator[Transaction]:
@@ -227,23 +231,27 @@ class StackCopier:
         inputs = self._inputs
         # Define the copy's volumes. Each entry maps the new name to the original's name and the new volume.
         new_volumes = dict[str, tuple[str, Volume]]()
-        for original, copy in copy_by_original.items():
+        for original, counterpart in counterparts.items():
+            new_name = counterpart.name
             is_backup = original in request.backups
             if is_backup:
                 check_readable(inputs, original, request.backups[original])
-            if copy.name in new_volumes:
-                raise BackupFailed(f"volumes {original} and {new_volumes[copy.name][0]} would have one name in a copy")
-            restored_class = VolumeClass.BTRFS if copy.name in size_limited_volumes else VolumeClass.LOCAL
+            if new_name in new_volumes:
+                other_original, _ = new_volumes[new_name]
+                raise BackupFailed(f"volumes {original} and {other_original} would have one name in a copy")
+            # Only btrfs can enforce a size limit.
+            restored_class = VolumeClass.BTRFS if new_name in size_limited_volumes else VolumeClass.LOCAL
+            is_anonymous = bool(counterpart.service)
             fields = {
-                "service": copy.service,
-                "target": copy.target,
-                "slot": int(bool(copy.service)),
+                "service": counterpart.service,
+                "target": counterpart.target,
+                "slot": 1 if is_anonymous else 0,  # an anonymous volume belongs to its service's only replica
                 "is_external": False,
-                # A copy from a snapshot keeps the original's class, since copying a snapshot is instant only within
+                # A volume that is filled from a snapshot keeps the original's class, since that is instant only within
                 # btrfs.
                 "volume_class": restored_class if is_backup else inputs.state.volumes[original].value.volume_class,
             }
-            new_volumes[copy.name] = original, new_volume(inputs, copy.name, request.name).model_copy(update=fields)
+            new_volumes[new_name] = original, new_volume(inputs, new_name, request.name).model_copy(update=fields)
 
         # Placement groups depend on the copy's services, so compute them on the state as it will be after the deploy.
         steps = [deploy]
@@ -255,32 +263,36 @@ class StackCopier:
 
         # Take the volumes out group by group, and start one restore operation for each group.
         while new_volumes:
-            group = usage.group_of(volumes=[next(iter(new_volumes))])
-            copies_in_group = {}
+            any_remaining_name = next(iter(new_volumes))
+            group = usage.group_of(volumes=[any_remaining_name])
+            new_by_original = {}
             for name in group.volumes:
                 if name in new_volumes:
                     original, volume = new_volumes.pop(name)
-                    copies_in_group[original] = volume
+                    new_by_original[original] = volume
 
             if request.snapshots:
-                restore_from = self._build_snapshot_source(request, copies_in_group)
+                restore_from = self._build_snapshot_source(request, new_by_original)
                 node = restore_from.node
             else:
-                restore_from = self._build_backup_source(source, request, copies_in_group)
-                node = self._choose_node(planned_inputs, group, copies_in_group)
-            created = [volume.model_copy(update={"node": node}) for volume in copies_in_group.values()]
-            fields = {"target": node, "restore_from": restore_from}
-            yield start_operation(inputs.state, OperationKind.RESTORE, created, inputs.now, **fields).transaction
+                restore_from = self._build_backup_source(source, request, new_by_original)
+                node = self._choose_node(planned_inputs, group, new_by_original)
+            created = [volume.model_copy(update={"node": node}) for volume in new_by_original.values()]
+            yield start_operation(
+                inputs.state, OperationKind.RESTORE, created, inputs.now, target=node, restore_from=restore_from
+            ).transaction
 
     def _choose_node(
-        self, planned_inputs: ReconcileInput, group: PlacementGroup, copies: Mapping[str, Volume]
+        self, planned_inputs: ReconcileInput, group: PlacementGroup, new_by_original: Mapping[str, Volume]
     ) -> NodeId:
-        """Choose the node for a group of the copy's volumes. `copies` is keyed by the names of the original volumes.
+        """Choose the node for a group of new volumes, which are keyed by the names of their originals.
 
         The node with the fewest volumes is chosen, unless the services may depend on the original's node.
         """
         state = planned_inputs.state
-        original = planned_inputs.state.volumes.get(next(iter(copies)))
+        # The volumes of a group share a node, so any original stands for all.
+        any_original_name = next(iter(new_by_original))
+        original = state.volumes.get(any_original_name)
         # Host paths, and images that are not pinned by digest, may exist only on the original's node.
         may_need_original_node = False
         for service in group.services:
@@ -293,39 +305,38 @@ class StackCopier:
         refusals = find_refusals(planned_inputs, group)
         original_node = original.value.node if original else NO_NODE
         # The original's placement constraints apply to its data, even if the copy omits the services that declare them.
-        original_group = VolumeUsage(state).group_of(volumes=copies)
+        original_group = VolumeUsage(state).group_of(volumes=new_by_original)
         for node in refusals:
             if not may_hold_data(planned_inputs, original_group, node):
                 refusals[node] = "is excluded by the constraints of the original"
 
         is_usable = is_available(planned_inputs, original_node) and not refusals[original_node]
-        return (
-            original_node
-            if may_need_original_node and is_usable
-            else choose_node(planned_inputs, list(copies.values()), refusals, NO_NODE)
-        )
+        if may_need_original_node and is_usable:
+            return original_node
+        return choose_node(planned_inputs, list(new_by_original.values()), refusals, NO_NODE)
 
-    def _build_snapshot_source(self, request: CopyRequest, copies: Mapping[str, Volume]) -> RestoreSource:
+    def _build_snapshot_source(self, request: CopyRequest, new_by_original: Mapping[str, Volume]) -> RestoreSource:
         """Return the source for filling a group of the copy's volumes from snapshots, which must be on one node."""
-        node, *other_nodes = {request.snapshots[original].node for original in copies}
+        node, *other_nodes = {request.snapshots[original].node for original in new_by_original}
         if other_nodes:
-            raise refuse(request.name, f"the data of {', '.join(copies)} is on several nodes: move it together first")
+            originals = ", ".join(new_by_original)
+            raise refuse(request.name, f"the data of {originals} is on several nodes: move it together first")
 
         names = {}
         origins = {}
-        for original, volume in copies.items():
+        for original, volume in new_by_original.items():
             names[volume.name] = request.snapshots[original].name
             origins[volume.name] = self._inputs.state.volumes[original].value.ref
         return RestoreSource(kind=RestoreSourceKind.SNAPSHOT, node=node, names=names, origins=origins)
 
     def _build_backup_source(
-        self, source: SourceCluster, request: CopyRequest, copies: Mapping[str, Volume]
+        self, source: SourceCluster, request: CopyRequest, new_by_original: Mapping[str, Volume]
     ) -> RestoreSource:
         """Return the source for filling a group of the copy's volumes from backups."""
         backup_ids = {}
         records = {}
         policies = {}
-        for original, volume in copies.items():
+        for original, volume in new_by_original.items():
             backup = request.backups[original]
             backup_ids[volume.name] = backup.id
             records[volume.name] = original
@@ -335,6 +346,7 @@ class StackCopier:
         # Loading a dump needs the backup policy. It is encrypted for the original stack, so re-encrypt it for the copy.
         policies = decrypt_texts(policies, request.stack, partial(decrypt_text, source.state, source.vault))
         key = self._key
+        # A dry run has no key, and `str` leaves the texts as they are.
         encrypt = partial(encrypt_text, self._inputs.state, self._vault, key, request.name) if key else str
         return RestoreSource(
             kind=RestoreSourceKind.BACKUP,

@@ -44,6 +44,7 @@ class RepositoryUpkeep:
     async def check_backups(self) -> StepResult:
         """Verify for each stack whose check is due that its repositories still contain the recorded backups."""
         stacks = {stored.value.stack for stored in records_of(self._state).values() if stored.value.backups}
+        # Schedule a first check for each new stack, and forget the stacks that no longer have backups.
         self._next_check_at = {stack: self._next_check_at.get(stack, self._term.now() + RECHECK_S) for stack in stacks}
 
         due_stacks = [stack for stack, due_at in self._next_check_at.items() if due_at <= self._term.now()]
@@ -111,7 +112,9 @@ class RepositoryUpkeep:
                 except SwarmletError as error:
                     # Ignore an unreachable node that stores only older backups. A node that is down is reported
                     # elsewhere.
-                    if not location.node or location == location_of(record, record.backups[-1]):
+                    is_remote = not location.node  # on S3 or SFTP
+                    has_newest_backup = location == location_of(record, record.backups[-1])
+                    if is_remote or has_newest_backup:
                         errors[record.name] = str(error)[:ERROR_CHARACTERS_MAX]
 
         merged = merge_listings(old_records, listings)

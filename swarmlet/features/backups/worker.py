@@ -81,6 +81,7 @@ class BackupWorker:
         self._containers = containers
         self._refresh = refresh
         self._failed_restores = deque[str](maxlen=FAILED_RESTORES_MAX)
+        """The ids of the latest restore operations that have had a failed attempt."""
         self._outbound = outbound
         self.counters = Counter[str]()
 
@@ -101,7 +102,8 @@ class BackupWorker:
                         if id_ not in running and not is_taking_snapshot:
                             running[id_] = group.create_task(self._run_and_report(parts))
                     # Clean up at startup, and whenever a run has ended.
-                    if previous_ids is None or previous_ids - runs.keys():
+                    needs_cleanup = previous_ids is None or not previous_ids.issubset(runs)
+                    if needs_cleanup:
                         group.create_task(self._delete_leftover_snapshots())
                     previous_ids = set(runs)
                     await changed.wait()
@@ -292,7 +294,8 @@ class BackupWorker:
                     name = snapshot.name
                     if not name.startswith(BACKUP_SNAPSHOT_PREFIX):
                         continue
-                    if name.removeprefix(BACKUP_SNAPSHOT_PREFIX) not in self._find_own_runs():
+                    run_id = name.removeprefix(BACKUP_SNAPSHOT_PREFIX)
+                    if run_id not in self._find_own_runs():
                         await self._store.delete_snapshot(volume_copy.id, name)
                         self._refresh(volume_copy.id)
         except SwarmletError as error:
@@ -323,6 +326,7 @@ class BackupWorker:
             options.append("--sparse")
         # Entering the directory clears what an earlier attempt left, so that the free space is measured correctly.
         async with self._store.fill_directory(ref.id, operation):
+            # The backup's size includes the holes of sparse files, so it overstates what a sparse restore needs.
             await self._require_space(ref, 0 if restores_sparsely else backup.size_bytes)
 
         arguments = ("restore", backup.id, *options)

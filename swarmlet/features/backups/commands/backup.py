@@ -283,7 +283,7 @@ def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest
     """Confirm and restore one of a volume's backups, for `volume restore --backup`."""
     view = client.latest.call(GET_VOLUME_BACKUPS, volume)
     backup = _find_backup(view, request.backup)
-    if not request.name:
+    if not request.name:  # a restore under a new name replaces nothing
         confirm_data_loss(_describe_restore(client, view, backup), f"Restore the backup {backup.id}?", yes)
     reply = client.call(RESTORE_BACKUP, volume, body=request.model_copy(update={"backup": backup.id}))
     started = client.latest.call(GET_VOLUME_OPERATION, reply.operation)

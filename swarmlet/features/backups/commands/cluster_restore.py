@@ -84,10 +84,12 @@ def restore_from_repository(
     # The repository is on S3 or SFTP, in a local directory, or was copied here from a node of the old cluster.
     is_remote = access.url.startswith(("s3:", "sftp:"))
     directory = Path(access.url).resolve()
-    if directory.parent.name == REPOSITORIES_DIR and directory.parent.parent != config.volumes.dir.resolve():
+    # A node keeps its repositories at VOLUMES_DIR/REPOSITORIES_DIR/NAME.
+    has_node_layout = directory.parent.name == REPOSITORIES_DIR
+    if has_node_layout and directory.parent.parent != config.volumes.dir.resolve():
         expected = config.volumes.dir.resolve() / REPOSITORIES_DIR
         raise RecoveryRefused(f"a repository from a node must be in this node's {expected}: copy it there")
-    is_copied_from_node = not is_remote and directory.parent.name == REPOSITORIES_DIR
+    is_copied_from_node = not is_remote and has_node_layout
 
     # The repository's location or credentials may have changed since the state was saved, so the restored cluster gets
     # the values that the user has just supplied.
@@ -159,9 +161,9 @@ def restore_from_repository(
                     restore_backup(
                         config, file, other_cluster, amend=partial(build_state_changes, await blobs.list_blobs())
                     )
-            return header, plan_cluster_restore(
-                state, records, repository_name, NodeId("new"), local_volume_paths
-            ).backups
+            # Plan once more to report the chosen backups. The node's id does not affect that choice.
+            plan = plan_cluster_restore(state, records, repository_name, NodeId("new"), local_volume_paths)
+            return header, plan.backups
 
     return asyncio.run(fetch_and_restore())
 

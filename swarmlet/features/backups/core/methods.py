@@ -63,7 +63,8 @@ def find_writers(state: ClusterState, volume: Volume) -> list[Writer]:
     """Return the services and jobs that write to a volume."""
     writers = []
     for service in VolumeUsage(state).services_of(volume):
-        for claim in claims_of(state, service, max(volume.slot, 1), volume.node):
+        slot = max(volume.slot, 1)  # a volume that all replicas share has slot 0, so look at the first replica
+        for claim in claims_of(state, service, slot, volume.node):
             if claim.name == volume.name and not claim.mount.read_only:
                 writers.append(Writer(service, normpath(claim.mount.target)))
     return writers
@@ -104,9 +105,8 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
     # The policy names a dump method. Unlike a custom hook, a built-in dump must cover all of the service's data.
     if policy.method is not BackupMethod.AUTO:
         writer = require_writer(state, volume, policy)
-        if policy.method is not BackupMethod.HOOK and (
-            len(writers) > 1 or _writes_several_volumes(state, writer, members)
-        ):
+        is_built_in = policy.method is not BackupMethod.HOOK
+        if is_built_in and (len(writers) > 1 or _writes_several_volumes(state, writer, members)):
             raise BackupFailed(
                 f"a {policy.method} dump covers only a volume that is all its service's data, and that no other "
                 "service writes: remove 'backup.method'"

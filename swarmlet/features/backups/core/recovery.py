@@ -86,7 +86,7 @@ def _list_reachable_backups(
         (backup.node for backup in reversed(record.backups) if backup.repository == repository), ""
     )
     for backup in record.backups:
-        if not backup.node:
+        if not backup.node:  # it is on S3 or SFTP
             yield backup
         elif is_copied_to_node and backup.repository == repository and backup.node == last_storage_node:
             yield backup.model_copy(update={"node": node})
@@ -166,7 +166,9 @@ def find_stack_volumes(
 def describe_suspect_backup(volume: str, backup: Backup) -> str:
     """Return the warning for the restore of a backup that may be bad, or an empty string."""
     remedy = f"check the data, and see 'swarmlet volume backup ls {volume}' for older backups"
-    return backup.doubt and f"the restored backup {backup.id} of {volume} is suspect ({backup.doubt}): {remedy}"
+    if not backup.doubt:
+        return ""
+    return f"the restored backup {backup.id} of {volume} is suspect ({backup.doubt}): {remedy}"
 
 
 def _find_broken_sets(records: Sequence[VolumeBackups]) -> set[str]:

@@ -99,6 +99,7 @@ def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node
     """
     state = inputs.state
     record, backup = require_backup(state, name, backup_id)
+    # `name` may be that of an archived record (VOLUME@STACK), whose volume name another stack has taken since.
     if name not in state.volumes and record.volume_name in state.volumes:
         raise refuse(name, f"another volume is now named {record.volume_name}: remove it first")
     check_readable(inputs, name, backup)
@@ -109,6 +110,7 @@ def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node
     for member_record, member_backup in records_and_backups:
         volumes.append(_find_or_create_volume(inputs, member_record, member_backup))
         backup_ids[member_record.volume_name] = member_backup.id
+    # In a restore in place, each volume's backup record has the volume's own name.
     record_names = {volume: volume for volume in backup_ids}
     source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=backup_ids, records=record_names)
     restore = build_restore(inputs, volumes, source, node=node)
@@ -192,9 +194,9 @@ def build_restore_as(inputs: ReconcileInput, name: str, backup_id: str, new_name
         is_allowed = is_available(inputs, candidate) and may_hold_data(inputs, group, candidate)
         refusal_by_node[candidate] = "" if is_allowed else "is not available, or excluded by constraints"
 
-    names = {new_name: backup.id}
-    records = {new_name: record.name}
-    source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=names, records=records, policies=policies)
+    backup_ids = {new_name: backup.id}
+    record_names = {new_name: record.name}
+    source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=backup_ids, records=record_names, policies=policies)
     return build_restore(inputs, [volume], source, node=choose_node(inputs, [volume], refusal_by_node, node))
 
 

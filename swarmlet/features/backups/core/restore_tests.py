@@ -55,6 +55,7 @@ def build_test_start(
     """Queue a test restore of a backup set, which holds the backups that were taken together from `volumes`."""
     digest = hashlib.sha256(f"{set_id} {state.revision}".encode()).hexdigest()[:6]
     name = StackName(f"{TEST_COPY_PREFIX}{identify_original(stack)}-{digest}")
+    # A test that a user has requested checks at least the files, even if the policy asks for no tests.
     mode = RestoreTestMode.START if choose_test_mode(volumes) is RestoreTestMode.START else RestoreTestMode.FILES
     test = RestoreTestRun(name=name, stack=stack, set_id=set_id, mode=mode, step_since=now)
     steps = [build_write(test, None)]
@@ -121,7 +122,8 @@ def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun],
 
         # If a dump that swarmlet chose by itself has failed its test, the volume is backed up again as files.
         is_automatic = name in state.volumes and policy_of(state.volumes[name].value).method is BackupMethod.AUTO
-        if error and is_automatic and backup.method.is_dump and test.step is not RestoreTestStep.PENDING:
+        has_test_begun = test.step is not RestoreTestStep.PENDING  # otherwise the dump is not the cause
+        if error and is_automatic and backup.method.is_dump and has_test_begun:
             request = BackupRequest(repository=backup.repository, is_tested=True, avoids_dump=True)
             fields |= {
                 "unusable_dumps_of": record.value.owner_of(backup),
@@ -157,7 +159,7 @@ def _advance_restoring_step(inputs: ReconcileInput, stored: Versioned[RestoreTes
         yield build_test_result(inputs, stored, f"it was not restored within {format_duration(RESTORE_TIMEOUT_S)}")
     elif all(restore.is_finished for restore in restores):
         start = stored.build_update(step=RestoreTestStep.STARTING, step_since=inputs.now)
-        yield start if test.services else build_test_result(inputs, stored, "")
+        yield start if test.services else build_test_result(inputs, stored, error="")
 
 
 def _advance_starting_step(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
@@ -182,7 +184,7 @@ def _advance_starting_step(inputs: ReconcileInput, stored: Versioned[RestoreTest
         if service in unhealthy or _mounts_any(state, service, initializing_volumes):
             pending_services.append(service)
     if not pending_services:
-        yield build_test_result(inputs, stored, "")
+        yield build_test_result(inputs, stored, error="")
 
     are_other_services_starting = not set(unhealthy).issubset(pending_services)
     for service in pending_services:
@@ -246,8 +248,10 @@ def _has_failed(
 def _describe_failure(inputs: ReconcileInput, service: ServiceId, status: TaskStatus | None) -> str:
     """Return the error message of a test whose service did not start."""
     cause = (status.failure_summary or status.message) if status else "it has no task"
-    summary = f"{service.partition('.')[2]} did not start on the restored data ({cause or 'it is still starting'})"
-    if identify_image(inputs.state.services[service].value.spec.template.image):
+    _stack, _, service_name = service.partition(".")
+    summary = f"{service_name} did not start on the restored data ({cause or 'it is still starting'})"
+    is_known_database = bool(identify_image(inputs.state.services[service].value.spec.template.image))
+    if is_known_database:
         return summary
     return f"{summary}: if it needs the internet or its host's files, write 'test: files' in the backup policy"
 

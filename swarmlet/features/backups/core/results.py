@@ -122,7 +122,8 @@ def _build_success(state: ClusterState, parts: RunParts, result: RunResult, now:
         # Retention counts within one repository, so a backup to one place never deletes those in another.
         same_repository_backups = [backup for backup in record.backups if backup.repository == run.repository]
         in_use = find_backups_in_use(state, record)
-        expired = select_expired_backups(record, same_repository_backups, record.backups[-1], retention, suspect_since)
+        newest_backup = record.backups[-1]
+        expired = select_expired_backups(record, same_repository_backups, newest_backup, retention, suspect_since)
         expired = [backup for backup in expired if backup.id not in in_use]
         fields = {
             "backups": tuple(backup for backup in record.backups if backup not in expired)[-BACKUPS_MAX:],
@@ -208,9 +209,10 @@ def _find_suspiciously_empty(state: ClusterState, sizes: Mapping[VolumeId, int])
         if not task.volumes:
             continue
         written_volumes = [volume for volume in sizes if writes_to(task, volume)]
-        volumes_to_check = written_volumes if identify_image(task.template.image) else sizes
+        is_known_database = bool(identify_image(task.template.image))
+        volumes_to_check = written_volumes if is_known_database else sizes.keys()
         is_running_service = task.may_start and not task.run and task.final_exit_code is None
-        if is_running_service and not any(sizes[volume] for volume in volumes_to_check):
+        if is_running_service and all(sizes[volume] == 0 for volume in volumes_to_check):
             writer_by_empty_volume |= dict.fromkeys(written_volumes, task.service)
     return writer_by_empty_volume
 

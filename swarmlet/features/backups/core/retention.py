@@ -46,7 +46,10 @@ def find_suspect_since(record: VolumeBackups) -> float | None:
     for backup in reversed(own_backups):
         if backup.doubt:
             since = backup.created_at
-        elif backup is not own_backups[-1] and (backup.test or since is None):
+            continue
+        is_newest = backup is own_backups[-1]
+        has_found_suspect = since is not None
+        if not is_newest and (backup.test or not has_found_suspect):
             break
     return since
 

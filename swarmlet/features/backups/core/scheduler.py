@@ -226,7 +226,8 @@ class _SchedulingPass:
             uses_other_nodes and newest.repository == policy.repository and newest.node == volume.node
         )
 
-        # For the same reason, a joined volume does not count while it has only the backups of a removed volume.
+        # A volume that has joined does not count while it has only the backups of a removed volume of its name, which
+        # the user may be about to restore.
         has_group_grown = False
         for member in find_left_out(self._state, newest, group_volumes):
             member_record = self._record_of(member)
@@ -299,6 +300,7 @@ class _SchedulingPass:
             repository_node=self._choose_storage_node(repository.value, records[0], volume),
             method=methods[0],
             is_tested=request.is_tested or self._is_test_due(group_volumes, methods, repository.value.name),
+            # A request with `avoids_dump` comes from the leader after a failed dump, and not from a user.
             is_requested=records[0].request is not None and not request.avoids_dump,
         )
 
@@ -332,7 +334,9 @@ class _SchedulingPass:
         """Return the record updates for another volume of the group, if the run also satisfies its own due backup."""
         is_same_repository = self._repository_name(record, member) == run.repository
         lacks_requested_test = record.request is not None and record.request.is_tested and not run.is_tested
-        return (self._plan_due_attempt(record, member) or {}) if is_same_repository and not lacks_requested_test else {}
+        if not is_same_repository or lacks_requested_test:
+            return {}
+        return self._plan_due_attempt(record, member) or {}
 
     def _build_part(self, run: BackupRun, member: Volume, method: BackupMethod) -> BackupRun:
         """Return the run as it is stored in one volume's record, with that volume's id, method and dumping service."""
@@ -373,6 +377,7 @@ class _SchedulingPass:
                 return True  # any change to a schema can make a dump unloadable, which only a load reveals
             if newest is None or (newest.repository, newest.method) != (repository, method):
                 return True
+            # A test that is dated far in the future had a wrong clock, and does not count.
             is_recent = test and not test.error and -CLOCK_SKEW_MAX_S <= self._now - test.finished_at < interval_s
             if not is_recent and not is_being_tested(self._state, record):
                 return True
@@ -380,8 +385,13 @@ class _SchedulingPass:
 
     def _choose_storage_node(self, repository: BackupRepository, record: VolumeBackups, volume: Volume) -> NodeId:
         """Return the node that stores a volume's next backup, or `NO_NODE` if the repository is on S3 or SFTP."""
-        if repository.url != NODES_URL:
-            return volume.node if repository.is_on_nodes else NO_NODE
+        if not repository.is_on_nodes:
+            return NO_NODE
+        is_local_directory = repository.url != NODES_URL
+        if is_local_directory:
+            return volume.node  # the URL is a path on the volume's own node, such as a second disk
+
+        # The URL `nodes` lets the cluster choose any node but the volume's own.
         state = self._state
         candidates = find_storage_nodes(self._inputs, self._usage.group_of(volumes=(volume.name,)), volume.node)
         if not candidates:
@@ -402,6 +412,7 @@ class _SchedulingPass:
         def rank(node: NodeId) -> tuple[bool, bool, float, bool, int]:
             """Return a sort key, lowest best. Reusing the previous node keeps the backup incremental."""
             is_draining = state.nodes[node].value.drain is not None
+            # A node with a replica is avoided, since losing it would lose two copies of the data.
             has_replica = node in volume.replica_nodes
             return (
                 is_draining,
@@ -424,6 +435,7 @@ def _supervise_run(inputs: ReconcileInput, parts: RunParts) -> Transaction | Non
         if volume is None or (volume.value.id, volume.value.epoch) != (part.volume_id, part.epoch):
             return build_run_failure(parts, now, "the volume was moved, restored or removed during the backup")
 
+    # A node that is down is soon lost. If only its agent is away, it may return and repeat the run until the timeout.
     if is_lost(inputs, run.node, RUN_TIMEOUT_S):
         return build_run_failure(parts, now, f"its node {node_name(state, run.node)} was lost during the backup")
     if now >= run.started_at + RUN_TIMEOUT_S:
@@ -458,6 +470,7 @@ def _continue_restore(
     if record.restore_operation:
         operation = state.volume_operations.get(record.restore_operation)
         if operation is None or operation.value.step is OperationStep.FAILED:
+            # An operation that no longer exists has finished and been pruned, so no error is known.
             return end_restore(operation.value.error if operation else "")
         source = operation.value.restore_from
         ref = next(ref for ref in operation.value.volumes if ref.name == record.name)
