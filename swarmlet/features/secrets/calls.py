@@ -118,7 +118,7 @@ class VoterKeyRpc:
         others = self.state.identities.keys() - {self.node_id}
         voters = [node for node in others if self.state.role_of(node) is NodeRole.VOTER]
         random.SystemRandom().shuffle(voters)
-        voters.sort(key=lambda node: observed.liveness(node) is not Liveness.ALIVE)
+        voters.sort(key=lambda node: observed.liveness(node) is not Liveness.ALIVE)  # False sorts first
         try:
             return await self._network.call_any(voters[:VOTERS_TRIED_MAX], rpc, KeyRequest(self.state.revision, target))
         except CallFailed as error:
@@ -178,7 +178,7 @@ class TaskKeyProvider:
 
         Raises `KeysRefused` or `SecretUndecryptable`.
         """
-        if self._vault.is_ready(self._voter_rpc.state):
+        if self._can_decrypt_locally():
             return self._value_keys(self._voter_rpc.node_id, task)
         # Without a leader the voters may be unreachable, so the keys that were cached on disk are used.
         if not self._voter_rpc.has_leader and (cached_keys := self._cache.entries.get(task)) is not None:
@@ -198,11 +198,16 @@ class TaskKeyProvider:
 
     async def decrypt_field(self, task: TaskId, field: SensitiveField) -> FieldValue:
         """Return one decrypted field of a task's template. Raises `KeysRefused` or `SecretUndecryptable`."""
-        if self._vault.is_ready(self._voter_rpc.state):
+        if self._can_decrypt_locally():
             return self._decrypt_field(field, self._voter_rpc.node_id, task).value
         return (await self._voter_rpc.call_any_voter(ENCRYPTED_FIELD_RPCS[field], task)).value
 
+    def _can_decrypt_locally(self) -> bool:
+        """Return whether this node is a voter that has received the cluster's data keys."""
+        return self._vault.is_ready(self._voter_rpc.state)
+
     def _startable_tasks(self) -> set[str]:
+        """Return the ids of this node's tasks that may still start. The cache drops the keys of all other tasks."""
         return {task.id for task in self._voter_rpc.state.tasks_on(self._voter_rpc.node_id) if task.may_start}
 
     def _value_keys(self, node: NodeId, task_id: str) -> dict[str, bytes]:

@@ -50,6 +50,8 @@ def encrypt_stack_secrets(
         contents=CachingLookup(inputs.contents.get),
         encrypted_sizes={id_: len(value) for id_, value in values.items()},
     )
+    # Parse the stack again with new lookups, which record only what it still reads. The variables and files that hold
+    # the secrets' plaintext are thereby left out of the inputs.
     check_stack(stack, plaintext_inputs)
     return plaintext_inputs, {id_: encrypt_secret_value(keys, id_, value) for id_, value in values.items()}
 

@@ -80,7 +80,7 @@ class SecretController:
         state = self._consensus.replica.state
         vault = self._vault
         if not vault.is_ready(state):
-            return []
+            return []  # only a voter that has received the data keys can tell which of them are lost
         values = state.tables[SECRET_VALUES].objects
         problems = []
         for stored in state.tables[SECRETS].objects.values():
@@ -114,6 +114,7 @@ def _plan_deletions(state: ClusterState) -> Iterator[Transaction]:
                 deletions.append(stored_value.build_delete())
 
         if deletions:
+            # Rewriting the unchanged secret makes the deletion conflict with a concurrent change to that secret.
             yield reduce(Transaction.merge, deletions[:VALUES_PER_SECRET_MAX], stored.build_update())
         elif secret_owner_stack(secret.name) and used_ids.isdisjoint(values):
             # The secret comes from a Compose file and nothing uses it any more, so it is deleted with all its values.

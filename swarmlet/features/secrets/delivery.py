@@ -58,7 +58,7 @@ class SecretDelivery:
         """
         if not any(file.value for file in task.template.files):
             return ""
-        current_versions = self._files.versions(task.id)
+        current_versions = self._files.versions(task.id)  # None if the task has no files yet
         try:
             if current_versions is None:
                 await self._write_all(task, await self._fetch_value_keys(task.id))
@@ -149,7 +149,8 @@ class SecretDelivery:
             await send_signal(task.id, signal)
 
         # The versions are recorded last, so that a crash repeats the signal instead of losing it.
-        if self._files.versions(task.id) is not None:
+        has_files = self._files.versions(task.id) is not None  # they are removed if the task has ended meanwhile
+        if has_files:
             current_versions.update({value.id: value.version for value in written})
             self._files.record_versions(task.id, current_versions)
         log.info("secrets_renewed", task=task.id, secrets=[value.secret for value in written])
@@ -157,9 +158,10 @@ class SecretDelivery:
     async def _write_all(self, task: Task, keys: Mapping[str, bytes]) -> None:
         """Write all files of a task that has none yet: its secrets, configs and bundles (mounted project files)."""
         values = {value.id: value for value in authorized_secret_values(self._state(), task.node, task.id)}
+        # A file with a `path` is a bundle. Its stored value is the index from which its contents are fetched.
         indexes = {file.value: _decrypt(values[file.value], keys) for file in task.template.files if file.path}
         sources = await self._bundles.unpack_all(task.template, indexes)
-        written = self._write_newer_values(task, keys, {})
+        written = self._write_newer_values(task, keys, delivered_versions={})
         self._files.link_bundles(task.id, sources)
         self._files.record_versions(task.id, {value.id: value.version for value in written})
 

@@ -24,6 +24,7 @@ class TextDecryptor:
 
     def __init__(self, calls: VoterKeyRpc, vault: Vault, cache: KeyCache) -> None:
         self.ingress_nodes: Sequence[str] = ()
+        """The names of the nodes that serve ingress. Empty means all nodes."""
         self._voter_rpc = calls
         self._vault = vault
         self._cache = cache
@@ -54,10 +55,9 @@ class TextDecryptor:
                 for ciphertext, value in (self._plaintext_by_ciphertext | decrypted).items()
                 if ciphertext in needed
             }
-            await self._cache.update(
-                {ciphertext: value.encode() for ciphertext, value in decrypted.items()},
-                lambda: self._plaintext_by_ciphertext,
-            )
+            new_entries = {ciphertext: value.encode() for ciphertext, value in decrypted.items()}
+            # The callback returns the entries to keep, which are those that are still in memory.
+            await self._cache.update(new_entries, lambda: self._plaintext_by_ciphertext)
 
     def _respond(self, node: NodeId, ciphertexts: list[str]) -> dict[str, str]:
         """Decrypt the requested strings that the calling node may read. Raises `KeysRefused` if there are none."""
