@@ -42,7 +42,7 @@ class CopyNames:
             if name.startswith(prefix):
                 key = name.removeprefix(prefix)
                 break
-        # In a volume's name, `~` introduces the suffix of one replica's volume, as in `shop_data~2`.
+        # Generated volume names contain `~`, as in `shop_data~2` for the volume of a second replica.
         return f"{self.stack}_{key}".replace("~", "-")
 
     def rename_secret(self, name: str) -> str:

@@ -126,7 +126,7 @@ def assess_autoscaling(
         old_history = AutoscalerState(service=service.id, levels=(_build_recommendation(now, current),), seen_at=now)
     recommendations = old_history.levels  # oldest first; each is a range from `low` to `high`
     was_scale_down_pending = recommendations[-1].high < current
-    # `seen_at` is the time of the last heartbeat. One more interval is allowed, in case the next one is merely late.
+    # `seen_at` is when the history was last written. A heartbeat counts as missed once it is a whole interval late.
     has_missed_heartbeat = now > old_history.seen_at + 2 * HEARTBEAT_INTERVAL_S
     if was_scale_down_pending and has_missed_heartbeat:
         # No leader has watched the metrics for a while, so the load may have been high meanwhile. Assume that the
