@@ -39,7 +39,8 @@ class Agent:
         self, config: Config, data: DataDirectory, runtime: Runtime, token: str | None, features: Sequence[AgentParts]
     ) -> None:
         self._supervisor = LoopSupervisor()
-        # Joins need consensus, which needs the network. The listener opens only after all three are built.
+        # The lambda refers to `identity`, which needs `cluster` and is built below. No join can arrive before that,
+        # because the listener opens only once all components exist.
         cluster = ClusterComponent(config, data, on_join=lambda client, host: identity.joins.serve(client, host))  # noqa: PLW0108
         self.cluster = cluster
         self._reachability = ReachabilityComponent(config, cluster)
@@ -65,6 +66,7 @@ class Agent:
             is_worker=lambda: cluster.trust.current.role_of(cluster.node_id) is not NodeRole.VOTER,
         )
 
+        # `provide` registers an object and returns it. Later components look it up by its type, with `context.get`.
         context.provide(runtime, Runtime)
         context.provide(LocalTaskTable())
         context.provide(LatestAlertReadings())

@@ -25,7 +25,8 @@ def raft_settings(config: Config) -> RaftSettings:
     defaults = RaftSettings()
     scale = config.timeouts.election_scale
     return RaftSettings(
-        # A floating IP's lease would expire during a longer election.
+        # The election timeout normally grows with the cluster's size. With floating IPs it must not, because their
+        # short leases would expire during a longer election.
         election_scale_max=1.0 if config.ingress.vip else defaults.election_scale_max,
         heartbeat_interval_s=scale * defaults.heartbeat_interval_s,
         election_timeout_min_s=scale * defaults.election_timeout_min_s,
@@ -105,6 +106,7 @@ class AddressRanges:
     """The ranges that this host can use for services and for tasks. An unusable one is empty; `problem` says why."""
 
     virtual: str = ""
+    """The range of service IPs."""
     tasks: str = ""
     problem: str = ""
 

@@ -20,7 +20,7 @@ TRUST_BY_ROLE = {None: TrustLevel.CERTIFIED, NodeRole.NODE: TrustLevel.MEMBER, N
 
 
 class AppliedTrust:
-    """The trusted nodes as the connections know them. They follow the trust store only when `refresh` is called."""
+    """The snapshot of the trust store by which connections and RPCs are authorized. Only `refresh` updates it."""
 
     def __init__(self, trust: TrustStore, network: PeerNetwork) -> None:
         self._trust = trust
@@ -38,7 +38,8 @@ class AppliedTrust:
 
     def may_call(self, peer: NodeId, rpc: Declaration) -> bool:
         """Return True if the peer may call the RPC."""
-        if peer == self._network.node_id or TRUST_BY_ROLE[self.current.role_of(peer)] >= rpc.trust:
+        is_this_node = peer == self._network.node_id
+        if is_this_node or TRUST_BY_ROLE[self.current.role_of(peer)] >= rpc.trust:
             return True
         for listener in self.denial_listeners:
             listener(peer, rpc)
@@ -53,7 +54,8 @@ class AppliedTrust:
         if role is not None:
             return role is NodeRole.VOTER or membership.is_voter(peer)
         # An unknown peer may have joined and won an election while this node was offline, so its certificate decides.
-        return peer not in self.current.identities and self._network.peer_certificate_roles(peer) == {NodeRole.VOTER}
+        is_unknown = peer not in self.current.identities
+        return is_unknown and self._network.peer_certificate_roles(peer) == {NodeRole.VOTER}
 
 
 class PeerAuthorizer:

@@ -52,7 +52,7 @@ def start() -> None:
     if is_agent_running(config):
         raise ActionFailed("AgentRuns", "this host's agent is already running: see 'swarmlet status'")
     check_host(config)
-    finish_installation(load_applied_config(config), True, f"{config.name} has started")
+    finish_installation(load_applied_config(config), start=True, success_message=f"{config.name} has started")
 
 
 @app.command()
@@ -65,6 +65,7 @@ def check_config(
 
     loaded = Config.load(file, settings or [])
     running = is_agent_running(loaded)
+    # A running agent occupies the configured ports, so the full host check would fail. Check only the secret files.
     if running:
         load_secrets(loaded)
     else:
@@ -74,8 +75,8 @@ def check_config(
         node = {"name": loaded.name, "cluster": loaded.cluster}
         print_record({"file": str(file), **node, "running": running, "runtime": engine})
         return
-    rest = "; its agent is running, so its addresses were not checked" if running else ""
-    print(f"{file}: valid: node '{loaded.name}' of cluster '{loaded.cluster}', with {engine}{rest}")
+    caveat = "; its agent is running, so its addresses were not checked" if running else ""
+    print(f"{file}: valid: node '{loaded.name}' of cluster '{loaded.cluster}', with {engine}{caveat}")
 
 
 @app.command()

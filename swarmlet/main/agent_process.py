@@ -47,6 +47,7 @@ def run_agent(config: Config) -> int:
 
     os.umask(0o077)
     interpreter.forbid_core_dumps()
+    # Some libraries are shipped as packed wheels. This finder unpacks each one when it is first imported.
     sys.meta_path.append(PackedWheelFinder(config.data_dir.absolute() / "libraries"))
     features = load_features()
     build_models()
@@ -59,7 +60,7 @@ def run_agent(config: Config) -> int:
             runner.run(_run(config, features))
     except* SwarmletError as group:
         status = 1
-        for error in _leaves(group):
+        for error in _flatten_errors(group):
             sys.stderr.write(f"swarmlet: {error}\n")
     return status
 
@@ -75,11 +76,11 @@ def build_models(base: type[BaseModel] = BaseModel) -> None:
         build_models(model)
 
 
-def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
+def _flatten_errors(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
     leaves = []
     for error in group.exceptions:
         if isinstance(error, BaseExceptionGroup):
-            leaves += _leaves(error)
+            leaves += _flatten_errors(error)
         else:
             leaves.append(error)
     return leaves
@@ -96,9 +97,10 @@ async def _run(config: Config, features: Sequence[AgentParts]) -> None:
         superseded = await _run_until_superseded(config, features, stop)
         if superseded is None:
             return
-        # Restart normally with an empty log. No task is stopped before this node has caught up.
+        # A disaster recovery has given the cluster a new Raft log, which supersedes this node's. Archive the old log
+        # and restart with an empty one. No task is stopped before this node has caught up.
         log.warning("log_superseded", error=str(superseded))
-        await asyncio.to_thread(_set_log_aside, config, superseded)
+        await asyncio.to_thread(_archive_superseded_log, config, superseded)
         interpreter.unfreeze_gc()
 
 
@@ -113,11 +115,11 @@ async def _run_until_superseded(
         try:
             await agent.run(stop)
         except* LogSuperseded as group:
-            superseded = next(error for error in _leaves(group) if isinstance(error, LogSuperseded))
+            superseded = next(error for error in _flatten_errors(group) if isinstance(error, LogSuperseded))
     return superseded
 
 
-def _set_log_aside(config: Config, superseded: LogSuperseded) -> None:
+def _archive_superseded_log(config: Config, superseded: LogSuperseded) -> None:
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as data:
         archive_raft_log(data.raft_log, "superseded", LogProgress(lineage=superseded.newer))
 
@@ -131,7 +133,7 @@ def bootstrap_if_needed(config: Config) -> None:
         bootstrap_cluster(
             config.data_dir, config.cluster, config.name, [FIRST_TOKEN], token_file, extract_values(config)
         )
-    except AlreadyMember:
+    except AlreadyMember:  # normal on every start but the first
         if not load_trust_bundle(config.data_dir).certificate:
             remedy = "replace it with join and join_token, or empty the data directory to create a new cluster"
             raise config.error("bootstrap", f"is set on a member that has lost its certificate: {remedy}") from None

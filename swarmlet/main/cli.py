@@ -46,6 +46,7 @@ for _feature in FEATURES:
     REMEDIES.update(_feature.remedies)
 
 COMMANDS = [name for name in PANELS | MODULES if name in MODULES]
+"""All command names: first those in `HELP_GROUPS`, in that order, and then the others."""
 
 
 @cache
@@ -119,7 +120,7 @@ def main() -> None:
         try:
             app()
         finally:
-            print(end="", flush=True)
+            print(end="", flush=True)  # flush now, so that a write error is handled below and not at exit
     except SwarmletError as error:
         print_error(error)
         sys.exit(USAGE_STATUS if error.is_usage_error else FAILURE_STATUS)
@@ -130,5 +131,6 @@ def main() -> None:
         if not isinstance(error, BrokenPipeError):
             message = f"{error.filename}: {error.strerror}" if error.filename else error
             print(f"swarmlet: {message}", file=sys.stderr)
+        # Point standard output at /dev/null, or Python's final flush would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         sys.exit(FAILURE_STATUS)

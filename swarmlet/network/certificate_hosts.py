@@ -45,7 +45,8 @@ def explain_not_certifiable(host: str, by_dns: bool) -> str:
     name = host.removeprefix(WILDCARD)
     if "." not in name or name.rpartition(".")[2] in PRIVATE_TLDS:
         return "it is not a public domain name"
-    if host != name and not by_dns:
+    is_wildcard = host != name
+    if is_wildcard and not by_dns:
         return NEEDS_DNS_COMMAND
     return ""
 

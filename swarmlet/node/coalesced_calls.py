@@ -216,7 +216,8 @@ class SharedImagePuller:
         self._recently_ensured.pop(key, None)
         self._recently_ensured[key] = self._clock(), digest
         while len(self._recently_ensured) > CACHE_ENTRIES_MAX:
-            del self._recently_ensured[next(iter(self._recently_ensured))]
+            oldest_key = next(iter(self._recently_ensured))
+            del self._recently_ensured[oldest_key]
         return digest
 
     async def _is_present(self, image: str) -> bool:

@@ -74,7 +74,8 @@ class DeviceAllocator:
         """
         requested = spec.template.reservations.devices
         # A task that needs none of this node's named devices does not have to wait for the allocation lock.
-        if not assigned_ids and not self._catalog.keys() & requested.keys():
+        requested_named_kinds = self._catalog.keys() & requested.keys()
+        if not assigned_ids and not requested_named_kinds:
             return await self._runtime.create(spec)
         async with self._allocation_lock:
             listing = await self._lister.list_containers()

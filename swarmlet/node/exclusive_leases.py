@@ -76,7 +76,8 @@ class ExclusiveLeases:
 
                 # A task that has stopped or was removed since the last round may leave a stale lease file behind.
                 task_ids = frozenset(task.id for task in tasks)
-                if previous_task_ids - task_ids:
+                ended_task_ids = previous_task_ids - task_ids
+                if ended_task_ids:
                     are_stale_files_removed = False
                 if has_renewed and not are_stale_files_removed:
                     are_stale_files_removed = await self._remove_stale_leases()
@@ -107,7 +108,8 @@ class ExclusiveLeases:
     ) -> None:
         """Wait until renewal is due or a new exclusive task appears."""
         while (remaining_s := renew_at - time.monotonic()) > 0:
-            if {task.id for task in self._local_leased_tasks()} - known_task_ids:
+            new_task_ids = {task.id for task in self._local_leased_tasks()} - known_task_ids
+            if new_task_ids:
                 return
             await wait_for_event(state_changed, remaining_s)
             state_changed.clear()

@@ -38,7 +38,8 @@ class LocalTaskTable:
             status = self.statuses.get(task_id)
             task = runner.task
             has_ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
-            if not has_ended and (task is None or any(ref.id == volume for ref in task.volumes.values())):
+            may_use_volume = task is None or any(ref.id == volume for ref in task.volumes.values())
+            if may_use_volume and not has_ended:
                 return True
         # Before the engine's first listing, containers may exist that have no runner yet.
         return not self.is_listed

@@ -225,7 +225,9 @@ class NodeReconciler:
     def problems(self) -> tuple[str, ...]:
         """Return human-readable problems that keep this node from running tasks."""
         # A failing listing is reported only if the engine monitor has found no problem.
-        engine_problems = self._engine_monitor.problems() or filter(None, [self._listing_problem])
+        engine_problems = self._engine_monitor.problems()
+        if not engine_problems and self._listing_problem:
+            engine_problems = (self._listing_problem,)
         return (*engine_problems, *self._loop_supervisor.problems())
 
     @property
@@ -286,7 +288,8 @@ class NodeReconciler:
     async def _run_assignment_loop(self) -> None:
         """Update the runners whenever the desired tasks change, until cancelled."""
         # This loop is restarted after an exception, which may have interrupted an assignment. Trigger another one.
-        self.recheck_volumes()
+        if self._desired_tasks is not None:
+            self._desired_changed.set()
         while True:
             await self._desired_changed.wait()
             self._assign_tasks_to_runners()
@@ -375,7 +378,7 @@ class NodeReconciler:
             if self._desired_tasks is None:
                 continue
 
-            failures += 1
+            failures += 1  # counted in advance, and reset if the listing succeeds
             try:
                 listing = await self._context.inventory.list_containers()
             except (ContainerRuntimeError, TimeoutError) as error:

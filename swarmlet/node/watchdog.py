@@ -126,6 +126,7 @@ class EventLoopWatchdog:
     def _loop_is_idle(self) -> bool:
         """Return whether the loop's thread is inside uvloop, running no Python callback. False for other loops."""
         frame = find_frame(self._loop_thread)
+        # uvloop is C code, so while it runs no callback, the innermost Python frame is the one that started it.
         return frame is not None and frame.f_code is asyncio.Runner.run.__code__
 
     def _wait_for_callback(self, ping: LoopPing) -> str:

@@ -71,7 +71,7 @@ class ClusterComponent(AgentComponent):
             is_authorized=lambda peer, rpc: self.applied_trust.may_call(peer, rpc),  # noqa: PLW0108
             list_gateways=lambda: self.routes.list_gateways(),  # noqa: PLW0108
             is_alive=lambda node: self.routes.is_alive(node),  # noqa: PLW0108
-            list_warm_peers=list,  # only the data plane opens relays
+            list_warm_peers=list,  # always empty: only the data plane keeps idle connections to peers
             on_join=on_join,
         )
         self.network = PeerNetwork(
@@ -92,7 +92,7 @@ class ClusterComponent(AgentComponent):
         finish_log_archiving(data.raft_log)
         self.storage = RaftStorage.open(data.raft_log)
         self.applied_trust: AppliedTrust = AppliedTrust(self.trust, self.network)
-        hooks = ConsensusHooks(
+        consensus_hooks = ConsensusHooks(
             on_follower_silent=self.membership.probe_now,
             round_trip_to=self.membership.response_time_s,
             may_lead=self.applied_trust.may_lead,
@@ -105,7 +105,7 @@ class ClusterComponent(AgentComponent):
             self.storage,
             self.network,
             SystemRandom(),
-            hooks,
+            consensus_hooks,
         )
 
         self.settings = LiveConfig(config, self.consensus.replica, lambda: self.storage.lineage)
@@ -173,7 +173,7 @@ class ClusterComponent(AgentComponent):
         if self.consensus.is_leader:
             with subscribe_to_signals(self.consensus.role_changed) as changed:
                 self.consensus.transfer_leadership()
-                if self.consensus.is_leader:
+                if self.consensus.is_leader:  # the transfer has not completed yet
                     await wait_for_event(changed, HANDOVER_S)
         self.membership.leave()
 

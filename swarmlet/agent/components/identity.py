@@ -47,7 +47,7 @@ class IdentityComponent(AgentComponent):
         # Host clock: TLS on this node checks the certificates with it.
         now = time.time()
         # If this node's own certificate or clock is bad, its warnings about other nodes' certificates would mislead.
-        problems = self._renewal.problems() or peer_certificate_warnings(
-            cluster.state, cluster.trust.current, cluster.node_id, now
-        )
+        problems = self._renewal.problems()
+        if not problems:
+            problems = peer_certificate_warnings(cluster.state, cluster.trust.current, cluster.node_id, now)
         return problems + cluster.trust.problems() + self._catch_up.problems()

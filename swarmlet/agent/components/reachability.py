@@ -53,10 +53,13 @@ class ReachabilityComponent(AgentComponent):
         self.prober = ClusterProber(cluster.network, cluster.membership)
         self.data_plane_needed = asyncio.Event()
         """Set once this node runs a data plane, whose processes accept relays."""
-        self._home = self._local = cluster.local_member.address
-        """The configured or detected address: `_home` as of the agent's start, and `_local` as of now."""
+        self._address_at_start = cluster.local_member.address
+        self._local = self._address_at_start
+        """This host's current address, as configured or detected."""
         self._public = cluster.data.load_public_address()
-        """The address at which voters reach this node if not `_local`, or `NO_ADDRESS` if some voter cannot reach it.
+        """The address at which the voters reach this node, such as that of a NAT.
+
+        It is None if they reach the node at `_local`, and `NO_ADDRESS` if some voter cannot connect to it at all.
         """
         self._leader_heard_at = time.monotonic()
         self._must_retest = False
@@ -89,7 +92,7 @@ class ReachabilityComponent(AgentComponent):
         with subscribe_to_signals(self._cluster.consensus.role_changed) as woken:
             while True:
                 woken.clear()
-                current = current_advertised_address(self._config, self._home, self._local)
+                current = current_advertised_address(self._config, self._address_at_start, self._local)
                 if current != self._local:
                     log.warning("address_changed", old=str(self._local), new=str(current))
                     self._local = current
@@ -108,7 +111,8 @@ class ReachabilityComponent(AgentComponent):
             addresses = self._public, self._local, *interface_addresses
         else:  # a configured public address that is no longer this host's must not be offered for DNS
             addresses = self._public, *interface_addresses
-        return list(dict.fromkeys(addresses))[: 1 + OTHER_ADDRESSES_MAX]
+        distinct_addresses = list(dict.fromkeys(addresses))
+        return distinct_addresses[: 1 + OTHER_ADDRESSES_MAX]  # the advertised address, and a limited number of others
 
     def _list_own_addresses(self) -> list[Address]:
         """Return the addresses of this host's interfaces on which the agent listens, except floating IPs."""
@@ -148,7 +152,8 @@ class ReachabilityComponent(AgentComponent):
         alive_count = sum(observed.liveness(voter) is Liveness.ALIVE for voter in voters)
         has_quorum = alive_count >= majority(len(voters))
         is_overdue = now - self._leader_heard_at >= NO_LOG_AFTER_S
-        return not voters or (has_quorum and is_overdue)
+        has_never_received_log = not voters  # the list of voters comes from the log
+        return has_never_received_log or (has_quorum and is_overdue)
 
     # Reachability from the voters
 
@@ -167,23 +172,24 @@ class ReachabilityComponent(AgentComponent):
             leaderless_s = 0.0 if self._cluster.consensus.has_recent_leader_contact else now - self._leader_heard_at
             # Without a leader, the delay between tests grows with the outage. Its minimum outlasts an ordinary
             # election.
-            leaderless_delay_s = (
-                min(max(leaderless_s / 2, LEADERLESS_BACKOFF.initial_s), LEADERLESS_BACKOFF.max_s) * cluster_size_factor
-            )
-            is_leaderless_test_due = min(leaderless_s, now - tested_at) >= leaderless_delay_s
-            if self._must_retest or is_leaderless_test_due or now - tested_at >= retest_s:
+            backoff_s = min(max(leaderless_s / 2, LEADERLESS_BACKOFF.initial_s), LEADERLESS_BACKOFF.max_s)
+            leaderless_delay_s = backoff_s * cluster_size_factor
+            since_last_test_s = now - tested_at
+            is_leaderless_test_due = leaderless_s >= leaderless_delay_s and since_last_test_s >= leaderless_delay_s
+            if self._must_retest or is_leaderless_test_due or since_last_test_s >= retest_s:
                 self._must_retest = False
                 has_changed = await self._test()
                 same_result_count = 1 if has_changed else same_result_count + 1
                 tested_at = time.monotonic()
                 retest_s = self._compute_retest_delay_s(same_result_count, cluster_size_factor)
 
-    def _compute_retest_delay_s(self, repeats: int, scale: float) -> float:
+    def _compute_retest_delay_s(self, same_result_count: int, cluster_size_factor: float) -> float:
         """Return the delay until the next regular test: growing while unreachable, short behind NAT, otherwise long."""
         if self._public == NO_ADDRESS:
-            return RETEST_BACKOFF.delay_s(repeats)
-        is_behind_nat = self._list_addresses()[0] not in self._list_own_addresses()
-        return NAT_RETEST_S * scale if is_behind_nat else RETEST_BACKOFF.max_s
+            return RETEST_BACKOFF.delay_s(same_result_count)
+        advertised = self._list_addresses()[0]
+        is_behind_nat = advertised not in self._list_own_addresses()
+        return NAT_RETEST_S * cluster_size_factor if is_behind_nat else RETEST_BACKOFF.max_s
 
     async def _test(self) -> bool:
         """Have the voters connect to this node, and return whether that changed how it is reached."""

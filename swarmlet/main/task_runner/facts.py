@@ -20,11 +20,13 @@ class NodeFactsPublisher:
 
     def __init__(self, config: Config, membership: Memberlist) -> None:
         self._config = config
-        self._offered = allocatable_resources(config)
+        self._allocatable = allocatable_resources(config)
         self._membership = membership
         self._cache: CacheKeys = ()
         self._prepulls: dict[str, str] | None = {} if config.runtime.kind == "podman" else None
+        """The result of pulling each upcoming image in advance. None for a runtime that pulls no images."""
         self._is_new = True
+        """Whether the agent has just started, and may not have reported all of its running tasks yet."""
         self._vips: dict[str, FloatingIpStatus] = {}
 
     def update_config(self, config: Config) -> None:
@@ -63,12 +65,12 @@ class NodeFactsPublisher:
                 release=running_release_id() or "",
                 runtime=config.runtime.kind,
                 architecture=platform.machine(),
-                cpus=self._offered.cpus,
-                memory_bytes=self._offered.memory_bytes,
+                cpus=self._allocatable.cpus,
+                memory_bytes=self._allocatable.memory_bytes,
                 labels=config.labels,
                 zone=config.zone,
                 devices=config.resources.device_counts,
-                device_ids={kind: tuple(has) for kind, has in config.resources.named_devices.items()},
+                device_ids={kind: tuple(name_by_id) for kind, name_by_id in config.resources.named_devices.items()},
                 images=self._cache,
                 prepulls=self._prepulls,
                 is_new=self._is_new,

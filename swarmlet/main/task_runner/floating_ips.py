@@ -56,6 +56,7 @@ class FloatingIpsComponent(AgentComponent):
         return problems
 
     def _floating_ip_blocker(self, address: str) -> str:
+        """Return why this node must not hold the floating IP now, or "" if it may."""
         if not self._config.serves_ingress:
             return NO_INGRESS
         cluster = self._cluster

@@ -41,13 +41,16 @@ class LeaderComponent(AgentComponent):
 
     @override
     def configure(self, config: Config) -> None:
-        self._services.settings = self._volumes.settings = ControllerSettings(
+        has_service_ips = bool(self._ranges.virtual)
+        settings = ControllerSettings(
             agent_grace_s=config.scheduling.agent_grace,
             replace_after_s=config.scheduling.replace_after,
             rebalance=config.scheduling.rebalance == "gentle",
             service_addresses=self._ranges.virtual,
-            task_addresses=config.proxy.task_addresses if self._ranges.virtual else "",
+            task_addresses=config.proxy.task_addresses if has_service_ips else "",
         )
+        self._services.settings = settings
+        self._volumes.settings = settings
         self._hosts.presence.agent_grace_s = config.scheduling.agent_grace
 
     @override

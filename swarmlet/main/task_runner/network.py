@@ -106,7 +106,7 @@ class NetworkComponent(AgentComponent):
             self._version,
             self._cluster.node_id,
             config.proxy.listen_host,
-            Address(config.address.host, config.address.port + 1),
+            Address(config.address.host, config.address.port + 1),  # the data plane listens one port above the agent
             config.scheduling.agent_grace,
             self._cluster.descriptor_limit,
             config.proxy.cores,
@@ -130,6 +130,7 @@ class NetworkComponent(AgentComponent):
         with subscribe_to_signals(self._cluster.trust.changed) as changed:
             while True:
                 changed.clear()
+                # `renew` loads the node's current certificate, and returns whether it has changed.
                 if self._cluster.credentials.renew(self._cluster.trust.bundle):
                     self.data_plane.renew_certificates()
                 await changed.wait()

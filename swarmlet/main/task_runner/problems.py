@@ -39,7 +39,7 @@ class NodeProblemsComponent(AgentComponent):
         published = NodeProblems()
         disk_failed_at = -inf
         while True:
-            if not agent.consensus.is_participating:
+            if not agent.consensus.is_participating:  # a node suspends Raft while its disk rejects writes
                 disk_failed_at = time.monotonic()
             firewall = self._reports.firewall_problems
             disk = agent.consensus.disk_problems()
@@ -53,6 +53,7 @@ class NodeProblemsComponent(AgentComponent):
                 readings=self._readings.current,
             )
             if current != published:
-                agent.membership.publish(NODE_PROBLEMS_KEY, current if current != NodeProblems() else None)
+                is_empty = current == NodeProblems()
+                agent.membership.publish(NODE_PROBLEMS_KEY, None if is_empty else current)  # None withdraws the record
                 published = current
             await sleep_until_next_interval(PROBLEMS_INTERVAL_S)

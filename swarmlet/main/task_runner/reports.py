@@ -13,6 +13,7 @@ from swarmlet.features.secrets.component import SecretsComponent
 from swarmlet.main.task_runner.tasks import TasksComponent
 from swarmlet.model.observed import HOST_PATHS_KEY, HOST_PORTS_KEY, USAGE_KEY
 from swarmlet.node.config import Config
+from swarmlet.node.config.rules import PEER_PORTS
 from swarmlet.node.host_reports import HostPortsLoop, ImageCacheLoop, allocated_tcp_ports
 from swarmlet.node.runtime.interface import Runtime
 from swarmlet.node.usage.loop import UsageLoop
@@ -39,7 +40,7 @@ class HostReportsComponent(AgentComponent):
             agent.get(SecretsComponent).texts,
         )
         self._host_ports = HostPortsLoop(
-            (*range(config.address.port, config.address.port + 4), config.api.listen.port),
+            (*range(config.address.port, config.address.port + PEER_PORTS), config.api.listen.port),
             lambda: allocated_tcp_ports(cluster.state, cluster.node_id, self._config.ingress.ports),
             partial(membership.publish, HOST_PORTS_KEY),
             config.proxy.listen_address,

@@ -77,9 +77,11 @@ class TasksComponent(AgentComponent):
         self._lacks_network_policy = has_containers and not self.ranges.virtual
 
         self._is_current = asyncio.Event()
+        """Set once a leader has confirmed that this node's copy of the cluster state is up to date."""
         self._has_resumed = False
         """Whether the last known tasks were resumed because no leader responded."""
         self._may_assign = ChangeSignal()
+        """Signalled when tasks may begin to run: after catching up, or after resuming without a leader."""
         self._inherited: frozenset[TaskId] = frozenset()
         """The tasks that were assigned before this agent started."""
 
@@ -149,8 +151,9 @@ class TasksComponent(AgentComponent):
 
     @override
     def critical_loops(self) -> list[Loop]:
-        # It restarts its own loops and runners, so it fails only if that containment does. Its runners fence exclusive
-        # tasks and cannot be adopted by a second run, whereas a new agent adopts the containers.
+        # The reconciler recovers from errors in its own loops and task runners. If it fails nevertheless, its runners,
+        # which stop tasks before their leases expire, cannot be restarted in this process. So the agent ends, and the
+        # next agent adopts the containers.
         return [self.loop.run]
 
     @override
@@ -236,6 +239,7 @@ class TasksComponent(AgentComponent):
 
     def _on_crash(self, evidence: TaskEvidence) -> None:
         has_failed = any(crash.is_failure for crash in evidence.crashes)
+        # Publish the unchanged status again, because `_publish` attaches the new crash record to it.
         if has_failed and (status := self.loop.statuses().get(evidence.task)) is not None:
             self._publish(evidence.task, status)
 
@@ -250,9 +254,9 @@ class TasksComponent(AgentComponent):
             await self._prepuller.run(cluster.node_id, lambda: cluster.state, cluster.consensus.replica.changed)
 
     async def _remove_unused_bundles(self) -> None:
-        """Remove the unpacked relative paths that neither a service nor a container here has any more."""
+        """Remove the bundles (files that Compose mounts by a relative path) that no service or local task uses."""
         await self._is_current.wait()
-        kept: set[str] | None = None
+        used_at_last_sweep: set[str] | None = None
         with subscribe_to_signals(self._cluster.consensus.replica.changed, self._table.tasks_released) as changed:
             while True:
                 changed.clear()
@@ -260,16 +264,18 @@ class TasksComponent(AgentComponent):
                 templates += [stored.value.spec.template for stored in self._cluster.state.services.values()]
                 used: set[str] = set()
                 for template in templates:
-                    used.update(file.value for file in template.files if file.path)
+                    used.update(file.value for file in template.files if file.path)  # only bundles have a `path`
                 containers = self._table.active_containers()
-                if used != kept and containers is not None and all(container.task for container in containers):
-                    kept = used
+                # A container whose task is unknown might use any bundle.
+                are_all_tasks_known = containers is not None and all(container.task for container in containers)
+                if used != used_at_last_sweep and are_all_tasks_known:
+                    used_at_last_sweep = used
                     await self._bundles.remove_all_except(used)
                 await asyncio.sleep(BUNDLE_SWEEP_S)
                 await changed.wait()
 
     async def _follow_copies(self) -> None:
-        """Let waiting tasks check their volumes again whenever a copy has changed on disk."""
+        """Let waiting tasks check their volumes again whenever a volume's local copy has changed on disk."""
         await _call_on_signal(self._volumes.changed, self.loop.recheck_volumes)
 
     async def _follow_firewall_repairs(self) -> None:
@@ -341,11 +347,12 @@ class TasksComponent(AgentComponent):
         stored = state.services.get(service)
         if self._lacks_network_policy and stored is not None:
             reject_isolated_service(stored.value)
-        if not self.ranges.virtual:
+        if not self.ranges.virtual:  # without a service IP range, this node has no DNS server or task subnet
             return ENGINE_DEFAULT_NETWORK
-        links = ISOLATED_MAC_PREFIX if stored is not None and stored.value.spec.isolated else ""
+        # The firewall recognizes the containers of internal networks by the prefix of their MAC address.
+        mac_prefix = ISOLATED_MAC_PREFIX if stored is not None and stored.value.spec.isolated else ""
         subnet = get_node_subnet(state, self._cluster.node_id, self.ranges.tasks)
-        return ContainerNetwork(dns_server_ip(self.ranges.virtual), subnet, links)
+        return ContainerNetwork(dns_server_ip(self.ranges.virtual), subnet, mac_prefix)
 
 
 async def _call_on_signal(signal: ChangeSignal, action: Callable[[], None]) -> None:

@@ -127,11 +127,13 @@ class FloatingIpController:
             self._needs_unbind = True
             await self._in_thread(lambda: self._binding.start_timer(LEASE_S))
         wait_s = await self._lease_rpc.request_lease(request)
-        if wait_s is not None and self._lease.handle_response(request, wait_s, boot_clock_s()):
+        is_granted = wait_s is not None and self._lease.handle_response(request, wait_s, boot_clock_s())
+        if is_granted:
             await self._in_thread(self._bind)
 
         is_held = self._lease.holds_lease(boot_clock_s())
-        problem = "no leader is reachable" if wait_s is None and not is_held else ""
+        has_leader_responded = wait_s is not None
+        problem = "" if has_leader_responded or is_held else "no leader is reachable"
         self._publish_status(FloatingIpStatus(is_held=is_held, problem=problem))
 
     def _bind(self) -> None:

@@ -85,7 +85,9 @@ def has_layer2_link(interface: int) -> bool:
     """Return whether the interface is up, has a carrier and uses ARP."""
     with _netlink() as kernel:
         (link,) = kernel.link("get", index=interface)
-    return bool(link["flags"] & (IFF_RUNNING | IFF_NOARP) == IFF_RUNNING)
+    is_running = bool(link["flags"] & IFF_RUNNING)
+    uses_arp = not link["flags"] & IFF_NOARP
+    return is_running and uses_arp
 
 
 def announce_address(interface: int, address: Ip) -> None:

@@ -82,7 +82,7 @@ class LeaseGrantor:
                 self._grants.pop(request.address, None)
             return 0.0
         if grant is no_grant and len(self._grants) >= GRANTS_MAX:
-            return inf
+            return inf  # the table is full, so a further IP is refused
 
         # The current holder need not wait. Any other node waits until the holder's grant ends.
         free_at = -inf if is_own else grant.ends_at
@@ -141,12 +141,13 @@ class LeaseClient:
             is_in_time = self.holds_lease(now)
         else:
             is_in_time = now < self._requested_at + LEASE_S
-        if request.wants_grant and not wait_s and is_in_time:
+        is_accepted = wait_s == 0
+        if request.wants_grant and is_accepted and is_in_time:
             self._ends_at = self._requested_at + LEASE_S
             return True
 
         # No lease was gained. Ask again as soon as the IP becomes free, or at the regular interval if that is sooner.
-        self._is_ip_free = not wait_s
+        self._is_ip_free = is_accepted
         self.next_request_at = min(self.next_request_at, now + wait_s)
         return False
 

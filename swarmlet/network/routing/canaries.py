@@ -45,7 +45,7 @@ class CanaryReporter:
                 woken.clear()
                 self.poll_and_publish(poll, state(), time.monotonic())
                 await asyncio.sleep(POLL_EVERY_S)
-                if not self._counts:
+                if not self._counts:  # no analysis is running, and only a state change can start one
                     await woken.wait()
 
     def add_counts(self, counts_by_task: CountsByTask) -> None:

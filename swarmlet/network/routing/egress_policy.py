@@ -60,6 +60,7 @@ class EgressPolicyBuilder:
             # Nodes report their own addresses and ports, which the policy then blocks. A compromised worker could cut
             # all tasks off from any address or port, so only voters and this node are fully trusted.
             is_trusted = node_id == self._local or state.role_of(node_id) is NodeRole.VOTER
+            # A worker is believed about only its first additional IPv6 address.
             ipv6_addresses = node.ports.ipv6_addresses if is_trusted else node.ports.ipv6_addresses[:1]
             if is_trusted:
                 node_hosts.update(node.facts.configured_vips if node.facts else ())
@@ -80,8 +81,9 @@ class EgressPolicyBuilder:
         routable_hosts = set(filter(_is_routable, node_hosts))
         self._cached_inputs = inputs
 
-        # Additional IPv6 addresses are blocked, but are not in `routable_hosts`, which `extra_hosts` can unblock.
-        # Admission does not know these addresses, so it could not check such an entry.
+        # A service can unblock an address in `routable_hosts` by naming it in `extra_hosts`, which is checked when the
+        # service is deployed. That check does not know the nodes' additional IPv6 addresses, so these are added only to
+        # `blocked_hosts`, and no service can unblock them.
         blocked_hosts = set(routable_hosts)
         for addresses in other_program_ports:
             blocked_hosts.update(host for host in addresses if ":" in host and _is_routable(host))
@@ -192,6 +194,7 @@ def _host_network_ports(table: RouteTable, node_addresses: Collection[str]) -> M
     ports: dict[str, list[AllowedNodePort]] = {}
     for service in table.service_records:
         for endpoint in table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE).endpoints:
+            # Only a host-network task has its node's address as its own.
             if endpoint.target_port != ANY_PORT and endpoint.own_address in node_addresses:
                 for network in service.networks:
                     ports.setdefault(network, []).append(AllowedNodePort(endpoint.own_address, endpoint.target_port))

@@ -76,6 +76,7 @@ class HeaderDecryptor:
         problems = [f"this node cannot decrypt some ingress headers: {self._last_fetch_error}"] if is_stuck else []
         for original, decrypted in zip(self._encrypted_rules or (), self._decrypted_rules, strict=False):
             # Admission could not compare the encrypted password hashes, so this conflict shows only after decryption.
+            # A rule that had no users even before decryption is reported elsewhere.
             if decrypted.denial == NO_COMMON_USER and original.users:
                 service = ServiceId(decrypted.service or decrypted.owner)
                 problems.append(str(MiddlewareConflict(service, decrypted.host + decrypted.path, decrypted.denial)))
@@ -103,11 +104,12 @@ class HeaderDecryptor:
             plaintexts[text] = plaintext
 
         users = _drop_conflicting_users(tuple((name, plaintexts[text]) for name, text in rule.users))
+        has_lost_all_users = bool(rule.users) and not users
         return rule._replace(
             users=users,
             auth_services=tuple(auth._replace(target=plaintexts[auth.target]) for auth in rule.auth_services),
             rewrites=tuple((pattern, plaintexts[text]) for pattern, text in rule.rewrites),
-            denial=NO_COMMON_USER if rule.users and not users else rule.denial,
+            denial=NO_COMMON_USER if has_lost_all_users else rule.denial,
         )
 
     def _decrypt_headers(self, headers: Headers) -> Headers | None:

@@ -101,6 +101,7 @@ class RoutingTableSender:
             was_dead = old is not None and old.liveness is Liveness.DEAD
             if new and new.liveness is Liveness.DEAD and not was_dead:
                 self.send(ControlKind.NODE_UNREACHABLE, new.id)
+            # A node was added or removed, or the way to reach it has changed.
             if not old or not new or (old.route, old.connectivity) != (new.route, new.connectivity):
                 has_peer_changes = True
 

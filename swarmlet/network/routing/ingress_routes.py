@@ -53,10 +53,10 @@ def apply_shared_middlewares(rule: Rule, shared: Mapping[str, SharedMiddleware])
     if undefined := [name for name in rule.middlewares if name not in shared]:
         return rule._replace(denial=f"the middleware {undefined[0]} is not defined")
 
-    # Default middlewares run before the named ones. Each is prepended to the rule, hence the reverse order.
+    # Default middlewares run before the named ones.
     default_names = sorted(name for name in shared if shared[name].is_default and name not in rule.middlewares)
     names = tuple(dict.fromkeys((*default_names, *rule.middlewares)))
-    for name in reversed(names):
+    for name in reversed(names):  # each is put in front of the rule, so the first to run must be added last
         middleware = shared[name]
         # A default middleware must not put an auth service behind itself, or its login page would be unreachable.
         if name in default_names:
@@ -106,7 +106,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
             covers_port = not caller.ports or route.port in caller.ports
             if caller.addresses and covers_port:
                 address_ranges.append(caller.addresses)
-        allowed = intersect_ranges(address_ranges, ())
+        allowed = intersect_ranges(address_ranges, ())  # an empty second list restricts nothing
         # If no address is allowed, the rule stays and denies. Without it, a rule with a shorter prefix would get its
         # paths.
         rule = rule._replace(allow_from=allowed, denial="" if allowed else NO_CLIENT_ALLOWED)
@@ -133,7 +133,8 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
     """Return the rule with a middleware that runs before its current settings. The rule's own headers win."""
     denial = "this route denies all requests" if middleware.is_denied else rule.denial
 
-    # A client must satisfy both the rule and the middleware.
+    # A client must satisfy both the rule and the middleware. An empty list means "no restriction", so if only one of
+    # them has a list, that list applies. If both have one, the intersection applies, and an empty one denies.
     allowed_ranges = rule.allow_from or middleware.allow_from
     users = rule.users or tuple(middleware.users.items())
     if rule.allow_from and middleware.allow_from:

@@ -53,7 +53,8 @@ class RecentRequests:
             # A new data plane process counts from zero, so all of its requests are new.
             have_counters_restarted = min(increases) < 0
             new_requests = totals if have_counters_restarted else increases
-            new_by_service[route.service].update(dict(enumerate(new_requests, start=1)))
+            new_by_status_class = dict(enumerate(new_requests, start=1))  # the counts are in the order 1xx to 5xx
+            new_by_service[route.service].update(new_by_status_class)
             new_server_errors = increases[-1]  # the last status class is 5xx
             if new_server_errors and route.certificate_problem:
                 certificate_problems[route.service] = route.certificate_problem

@@ -215,12 +215,14 @@ class RouteTableBuilder:
                 if published in routes:
                     conflicts.append(PortConflict(published, winner=routes[published].service, refused=service))
                 elif published.port != ANY_PORT and _is_cluster_ip(published.host_address, state):
+                    # Only a service IP's own route (`ANY_PORT`) may use such an address, and no published port.
                     conflicts.append(PortConflict(published, winner="the cluster's own network", refused=service))
                 else:
                     routes[published] = route
             for name, middleware in routing.middlewares.items():
                 shared_middlewares.setdefault(name, middleware)
             for rule in routing.rules:
+                # The first service to claim a host and path becomes its owner.
                 owner, _ = rules.setdefault((rule.host, rule.path, rule.is_exact), (service, rule))
                 if owner != service:
                     conflicts.append(RuleConflict(rule.host + rule.path, winner=owner, refused=service))
@@ -267,7 +269,8 @@ def _build_service_routes(
     service_ips = state.tables[ADDRESSES].by["service"].get(service, {})
     backend_ports = ingress_ports(spec)
     tasks = [stored.value for stored in state.tasks_of(service)]
-    if not (service_ips or backend_ports or spec.template.ports or any(task.template.ports for task in tasks)):
+    has_ports = bool(spec.template.ports) or any(task.template.ports for task in tasks)
+    if not (service_ips or backend_ports or has_ports):
         return {}
 
     # Select the tasks that may receive connections.
@@ -338,7 +341,8 @@ def _mark_far_endpoints(
 ) -> Route:
     """Record each endpoint's distance, and whether it is outside the preferred locality."""
     distances_ms = {endpoint.node: observed.distance_ms(local, endpoint.node) for endpoint in route.endpoints}
-    if locality in (Locality.NEAR, Locality.ANY) and not any(distances_ms.values()):
+    are_all_distances_zero = not any(distances_ms.values())
+    if locality in (Locality.NEAR, Locality.ANY) and are_all_distances_zero:
         return route
     healthy_endpoints = (
         endpoint for endpoint in route.endpoints if not (endpoint.is_unconfirmed or endpoint.is_unready)
@@ -352,6 +356,7 @@ def _mark_far_endpoints(
             case Locality.ZONE:
                 return _get_zone(node, state, observed) != _get_zone(local, state, observed)
             case Locality.NEAR:
+                # The fixed margin keeps small differences within one region from counting.
                 return distances_ms[node] >= NEAR_DISTANCE_RATIO_MAX * nearest_ms + DISTANT_MS
             case Locality.ANY:
                 return False
@@ -390,7 +395,8 @@ def _apply_limits(route: Route, limits: ConnectionLimits) -> Route:
 
 def _parse_weight(label: str) -> float:
     """Parse a weight label. Anything but a positive number counts as 1, since labels are arbitrary text."""
-    return (float(label) or 1.0) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", label) else 1.0
+    is_number = re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", label)
+    return float(label) if is_number and float(label) > 0 else 1.0
 
 
 def _get_zone(node: NodeId, state: ClusterState, observed: ObservedState) -> str:
@@ -517,7 +523,8 @@ def _own_host_name(task: Task, node_name: str) -> str:
     # A replica's default host name depends on whether its image has volumes, which only the task's node knows. Every
     # replica therefore gets a DNS record for that name.
     if not hostname:
-        return replica_host_name(task.service.partition(".")[2], task.slot, node_name)
+        _stack, _, service_name = task.service.partition(".")
+        return replica_host_name(service_name, task.slot, node_name)
     # A configured host name is unique to the task only if it has a placeholder, such as {{.Task.Slot}}.
     variables = build_task_variables(task.id, task.service, task.slot, task.node, node_name)
     return expand_placeholders(hostname, variables).lower() if "{{" in hostname else ""
@@ -530,7 +537,8 @@ def _is_reachable_while_starting(task: Task, status: TaskStatus) -> bool:
     task that has already failed a check.
     """
     is_starting = status.phase is Phase.RUNNING and status.health is Health.UNKNOWN
-    return is_starting and status.address != "" and not status.unready and not task.template.needs_lease
+    has_own_address = status.address != ""
+    return is_starting and has_own_address and not status.unready and not task.template.needs_lease
 
 
 def _task_ip(task: Task, status: TaskStatus, state: ClusterState, observed: ObservedState) -> str:
@@ -582,7 +590,8 @@ def map_local_task_ips(
     """
     observed_statuses = {id_: status for id_, status in statuses.items() if not status.is_unobserved}
     service_by_ip = {status.address: status.service for status in observed_statuses.values() if status.address}
-    return service_by_ip, all(task.id in observed_statuses for task in state.tasks_on(local))
+    is_complete = all(task.id in observed_statuses for task in state.tasks_on(local))
+    return service_by_ip, is_complete
 
 
 def _has_reported(status: TaskStatus | None) -> bool:
@@ -594,7 +603,9 @@ def _has_reported(status: TaskStatus | None) -> bool:
         return False
     if status.exit_code is not None and status.phase is not Phase.RUNNING and not status.is_unobserved:
         return True  # the task has exited, and has no address until it is restarted
-    return status.health is not Health.UNKNOWN or status.phase not in (Phase.PENDING, Phase.STARTING, Phase.RUNNING)
+    is_health_known = status.health is not Health.UNKNOWN
+    is_starting_or_running = status.phase in (Phase.PENDING, Phase.STARTING, Phase.RUNNING)
+    return is_health_known or not is_starting_or_running
 
 
 def build_local_route(state: ClusterState, observed: ObservedState, local: NodeId) -> Route:
@@ -616,4 +627,4 @@ def build_local_route(state: ClusterState, observed: ObservedState, local: NodeI
             endpoints.append(RoutedEndpoint(local, id_, ANY_PORT, address, is_unready=not status.ready))
 
     unreported = (id_ for id_ in tasks if not _has_reported(statuses.get(id_)))
-    return Route(ServiceId(""), tuple(endpoints), tuple(unreported))
+    return Route(ServiceId(""), tuple(endpoints), tuple(unreported))  # this route belongs to no single service

@@ -91,7 +91,7 @@ class ServiceWaker:
         consensus = self._consensus
         request = _WakeRequest(service)
         try:
-            if consensus.may_lead(consensus.node_id):
+            if consensus.may_lead(consensus.node_id):  # a voter can submit the change itself
                 await self.handle_wake_request(consensus.node_id, request)
             else:
                 await consensus.leader_calls.call(WAKE_RPC, request)

@@ -40,7 +40,8 @@ def check_host(config: Config, *, is_joining: bool = False) -> None:
     if not is_joining:
         _check_membership(config)
     load_secrets(config)
-    if read_identity(config.data_dir) is None:
+    is_new_node = read_identity(config.data_dir) is None
+    if is_new_node:
         # Only a new node needs a working engine. A node that has run before may start without it, because its peers
         # need the node and the engine may recover.
         check_engine(config)

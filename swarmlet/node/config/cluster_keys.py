@@ -35,7 +35,7 @@ class BadSetting(SwarmletError):
 
 def is_cluster_key(key: str) -> bool:
     """Return whether a dotted key or section lies in the cluster's part of the configuration."""
-    return any(f"{key}.".startswith(f"{scope}.") for scope in CLUSTER_SCOPES)
+    return any(key == scope or key.startswith(f"{scope}.") for scope in CLUSTER_SCOPES)
 
 
 def _walk_keys(section: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, type[BaseModel]]]:
@@ -85,7 +85,8 @@ def extract_values(config: Config) -> dict[str, str]:
     values = {}
     for key in CLUSTER_KEYS:
         section, _, name = key.rpartition(".")
-        if name in attrgetter(section)(config).model_fields_set:
+        explicitly_set_names = attrgetter(section)(config).model_fields_set
+        if name in explicitly_set_names:
             values[key] = format_toml_value(attrgetter(key)(config))
     return values
 
@@ -125,6 +126,5 @@ def _unquote(text: str) -> str:
 def _replace_dotted_key(section: ModelT, key: str, value: Any) -> ModelT:
     """Return a copy of a frozen section in which a dotted key has a new value."""
     name, _, remaining_key = key.partition(".")
-    return section.model_copy(
-        update={name: _replace_dotted_key(getattr(section, name), remaining_key, value) if remaining_key else value}
-    )
+    new_value = _replace_dotted_key(getattr(section, name), remaining_key, value) if remaining_key else value
+    return section.model_copy(update={name: new_value})

@@ -62,7 +62,8 @@ def _render_keys(model: type[BaseModel], prefix: str) -> Iterator[str]:
 def _example_value(field: FieldInfo) -> Any:
     """Return a field's default, or its example if the default is empty or derived."""
     default = field.get_default(call_default_factory=True)
-    return field.examples[0] if default in (None, DERIVED, (), {}) and field.examples else default
+    is_empty_or_derived = default in (None, DERIVED, (), {})
+    return field.examples[0] if is_empty_or_derived and field.examples else default
 
 
 def describe_allowed_values(field: FieldInfo) -> str:

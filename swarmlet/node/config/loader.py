@@ -157,7 +157,7 @@ def apply_overrides(document: dict[str, Any], settings: Sequence[str]) -> None:
     for setting in settings:
         key, equals, text = setting.partition("=")
         parts = key_parts(key)
-        if not equals or not all(parts):
+        if not equals or "" in parts:
             raise ConfigError(ON_COMMAND_LINE, setting, "", "must be KEY=VALUE, as in api.listen=127.0.0.1:9000")
 
         *sections, name = parts
@@ -180,7 +180,8 @@ def _parse_override_value(text: str) -> Any:
         document = tomllib.loads(f"value = {text}")
     except tomllib.TOMLDecodeError:
         return text
-    return document["value"] if len(document) == 1 else text
+    is_single_value = len(document) == 1  # text with a line break could define further keys
+    return document["value"] if is_single_value else text
 
 
 def _syntax_error(source: ConfigFile, problem: str) -> ConfigError:
@@ -196,7 +197,8 @@ def _config_error(model: type[BaseModel], source: ConfigFile, details: "ErrorDet
     """Convert one of pydantic's validation errors to a `ConfigError` with the key and its place in the file."""
     location = details["loc"]
     key = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location).removeprefix(".")
-    if details["type"] == "missing" and len(location) > 1:
+    is_in_section = len(location) > 1
+    if details["type"] == "missing" and is_in_section:
         return source.error(key, "", "is missing")
     if details["type"] == "missing":
         # For a missing top-level key, explain its purpose with the first sentence of its docstring.

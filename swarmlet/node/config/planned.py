@@ -79,7 +79,8 @@ def _render_keys(keys: dict[str, Any]) -> str:
 
 def _host_name() -> str:
     """Return the host's short name, reduced to the characters and length that a node name may have."""
-    return re.sub(r"[^a-z0-9_-]", "-", socket.gethostname().partition(".")[0].lower())[:NAME_LENGTH_MAX].strip("-_")
+    short_name = socket.gethostname().partition(".")[0].lower()
+    return re.sub(r"[^a-z0-9_-]", "-", short_name)[:NAME_LENGTH_MAX].strip("-_")
 
 
 def _wildcard_address() -> str:
@@ -93,5 +94,6 @@ def _advertise_non_local_address(settings: Sequence[str]) -> Sequence[str]:
     with suppress(ValueError):  # a malformed address is reported with the other keys
         address = parse_address(overrides.get("address"), PEER_PORT)
         if not is_local_ip(address.host):
+            # Later settings win: the user's own `advertise` overrides this one, and the wildcard overrides `address`.
             return [f'advertise="{address}"', *settings, f'address="{Address(_wildcard_address(), address.port)}"']
     return settings

@@ -59,7 +59,8 @@ def _check_bootstrap(config: ConfigValues) -> Iterator[RuleViolation]:
             "join on the first node and bootstrap on all others"
         )
         yield "bootstrap", message
-    if config.join and {config.address, config.advertise}.issuperset(config.join):
+    own_addresses = {config.address, config.advertise}
+    if config.join and own_addresses.issuperset(config.join):
         yield "join", "lists only this node: add at least one other node, or remove it on the first node"
 
 
@@ -74,7 +75,7 @@ def _check_addresses(config: ConfigValues) -> Iterator[RuleViolation]:
         yield given_key, "is not enough: give both api.cert_file and api.key_file, or neither"
 
     # The API must not listen on one of the consecutive ports that begin at the peer address.
-    is_peer_port = api_address.port - peer_address.port in range(PEER_PORTS)
+    is_peer_port = peer_address.port <= api_address.port < peer_address.port + PEER_PORTS
     is_same_host = (
         peer_address.host == api_address.host or is_wildcard(peer_address.host) or is_wildcard(api_address.host)
     )
@@ -123,5 +124,6 @@ def _check_vips(config: ConfigValues) -> Iterator[RuleViolation]:
                     f"contains an address in the task or service IP range ({cidr}): choose one in the nodes' subnet",
                 )
         wildcard = "::" if ":" in vip else "0.0.0.0"
-        if config.serves_ingress and proxy.listen_address not in (wildcard, "::"):
+        listens_on_vip = proxy.listen_address in (wildcard, "::")  # "::" covers IPv4 too
+        if config.serves_ingress and not listens_on_vip:
             yield "ingress.vip", f'needs the proxy to listen on {vip}: set proxy.listen_address = "{wildcard}"'

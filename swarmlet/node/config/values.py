@@ -58,7 +58,7 @@ def _split_host_port(text: str, default_port: str) -> tuple[str, str]:
     """Split `HOST`, `HOST:PORT` or `[HOST]:PORT`. Text with several colons and no brackets is an IPv6 address."""
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
-        return host, rest.removeprefix(":") if rest.startswith(":") else (rest or default_port)
+        return host, rest.removeprefix(":") if rest else default_port
     if text.count(":") == 1:
         host, _, port = text.partition(":")
         return host, port
@@ -253,7 +253,7 @@ SizeBytes = Annotated[int, BeforeValidator(parse_size)]
 FilePath = Annotated[Path, PlainValidator(parse_path)]
 SocketPath = Annotated[Path | None, PlainValidator(parse_socket)]
 Name = Annotated[str, AfterValidator(_check_name)]
-Zone = Annotated[str, AfterValidator(lambda value: value and _check_name(value))]
+Zone = Annotated[str, AfterValidator(lambda value: _check_name(value) if value else "")]
 RuntimeKind = Literal["podman", "process"]
 Url = Annotated[str, AfterValidator(_check_url)]
 PublicUrl = Annotated[str, AfterValidator(_check_public_url)]

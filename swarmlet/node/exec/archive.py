@@ -73,9 +73,11 @@ class TarEntry(NamedTuple):
         """
         parts = [part for part in self.link.split("/") if part not in ("", ".")]
         up_count = parts.count("..")
-        is_relative = bool(self.link) and "//" not in f"/{self.link}"
+        is_relative = self.link != "" and not self.link.startswith("/")
+        has_double_slash = "//" in self.link
         goes_up_only_at_start = ".." not in parts[up_count:]
-        return is_relative and goes_up_only_at_start and up_count < len(self.path)
+        stays_below_root = up_count < len(self.path)  # the path's last component is the link itself
+        return is_relative and not has_double_slash and goes_up_only_at_start and stays_below_root
 
 
 class TarStreamReader:
@@ -113,9 +115,8 @@ class TarStreamReader:
                 raise BadArchive("the archive has trailing data")
             else:
                 # Collect the next header or extended header, which may arrive in pieces.
-                step_bytes = (self._extended_header.size if self._extended_header else BLOCK_BYTES) - len(
-                    self._header_buffer
-                )
+                header_bytes = self._extended_header.size if self._extended_header else BLOCK_BYTES
+                step_bytes = header_bytes - len(self._header_buffer)
                 self._header_buffer += remaining[:step_bytes]
                 is_header_complete = step_bytes <= len(remaining)
                 if is_header_complete and (entry := self._parse_buffered_header()) is not None:
@@ -145,7 +146,8 @@ class TarStreamReader:
             return None
 
         self._header_count += 1
-        if self.entries >= ENTRIES_MAX or self._header_count > HEADERS_PER_ENTRY_MAX * (self.entries + 1):
+        headers_max = HEADERS_PER_ENTRY_MAX * (self.entries + 1)  # for the earlier entries and the current one
+        if self.entries >= ENTRIES_MAX or self._header_count > headers_max:
             raise BadArchive(f"the archive has too many headers; {ENTRIES_MAX} files can be copied at once")
         try:
             info = tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
@@ -153,8 +155,9 @@ class TarStreamReader:
         except (tarfile.HeaderError, ValueError):
             raise BadArchive("a header of the archive is damaged") from None
 
-        # An extended header describes the entry that follows it.
-        if info.type != tarfile.XHDTYPE and info.type not in _GNU_LONG_NAME_FIELDS:
+        # An extended header is not an entry itself. It describes the entry that follows it.
+        is_extended_header = info.type == tarfile.XHDTYPE or info.type in _GNU_LONG_NAME_FIELDS
+        if not is_extended_header:
             return self._validate_entry(info)
         if not 0 < info.size <= EXTENSION_BYTES_MAX:
             raise BadArchive("an extended header of the archive is too large")
@@ -173,7 +176,8 @@ class TarStreamReader:
         is_root = not path
         if is_first:
             self._root_is_directory = info.isdir()
-        if is_root != is_first or (not is_root and not self._root_is_directory):
+        is_expected = is_root if is_first else (not is_root and self._root_is_directory)
+        if not is_expected:
             raise BadArchive(f"{quote_for_message(name)} was not requested")
         has_bad_size = info.size < 0 or (info.size > 0 and kind != tarfile.REGTYPE)
         has_bad_link = "\0" in link or len(link) > PATH_CHARS_MAX

@@ -105,7 +105,8 @@ class HostSettings:
         """Build a TLS context with the CA and client certificates that certs.d has for a registry."""
         context = ssl.create_default_context()
         # Like Go: accept a CA without `keyUsage`, and trust a listed certificate even if it is not a root.
-        context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         for ca_file in list_readable(self.environment.get("SSL_CERT_FILE", "")):
             context.load_verify_locations(ca_file)
         for folder in list_readable(*(directory / registry for directory in _list_certificate_folders())):
@@ -124,6 +125,7 @@ def load_environment(engine_environment: Mapping[str, str] = {}) -> dict[str, st
     for layer in layers:
         # Normalize each layer first, so that `HTTPS_PROXY` in a later layer overrides `https_proxy` in an earlier one.
         environment |= normalize_proxy_variables(layer)
+    # The search paths are joined instead of overridden, with those of later layers first.
     environment["PATH"] = os.pathsep.join(layer["PATH"] for layer in reversed(layers) if "PATH" in layer)
     return environment
 
@@ -178,6 +180,7 @@ def _parse_toml(text: str) -> dict[str, Any]:
 def _list_registry_tables(registries_conf: list[dict[str, Any]]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the `[[registry]]` tables with their prefixes, and their equivalents in version 1 of the format."""
     for conf in registries_conf:
+        # Version 1 lists the names in the tables `[registries.insecure]` and `[registries.block]`.
         for table, option in (("insecure", "insecure"), ("block", "blocked")):
             for name in conf.get("registries", {}).get(table, {}).get("registries", ()):
                 yield name, {option: True}

@@ -102,7 +102,8 @@ def listening_ports(pid: int) -> tuple[str, ...]:
     for table in ("tcp", "tcp6"):
         with suppress(OSError), (PROC / f"{pid}/net/{table}").open() as rows:
             # Skip the header line. The kernel lists listening sockets first, so any other state ends the search.
-            for row in islice(rows, 1, ITEMS_MAX // 2):
+            rows_max = ITEMS_MAX // 2  # each of the two tables gets half of the limit
+            for row in islice(rows, 1, rows_max):
                 _, local, _, state, *_ = row.split()
                 if int(state, 16) != TCP_LISTEN:
                     break

@@ -295,8 +295,9 @@ class ImageUnavailable(ContainerRuntimeError):
     """The image is not present and cannot be pulled. `message` comes from the engine."""
 
     def __init__(self, image: str, message: str) -> None:
-        name, at, digest = image.partition("@")  # a whole digest would crowd the cause out of a task's status
-        super().__init__(f"image {name}{at}{digest[:19]} can't be pulled: {message}")
+        name, at, digest = image.partition("@")
+        short_digest = digest[: len("sha256:") + 12]  # a whole digest would crowd the cause out of a task's status
+        super().__init__(f"image {name}{at}{short_digest} can't be pulled: {message}")
         self.image = image
         self.message = message
 

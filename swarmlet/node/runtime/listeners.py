@@ -88,8 +88,9 @@ def is_listening(port: int, is_container_pid: Callable[[int], bool]) -> bool:
                 has_seen_open_files = True
                 if link_target in socket_links:
                     return True
-    # The answer is "no" only if both the listeners and the processes' open files were visible.
-    return not (has_seen_open_files and socket_links)
+    # No match was found. That proves nothing unless both the listeners and the processes' open files were visible.
+    is_certainly_not_listening = has_seen_open_files and bool(socket_links)
+    return not is_certainly_not_listening
 
 
 def free_ports(targets: Iterable[int]) -> dict[int, int]:

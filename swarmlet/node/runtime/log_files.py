@@ -114,14 +114,16 @@ def _read_batches(path: Path, tail: int | None, follow: bool, parser: _LineParse
                 continue
 
             # The tail limit applies only to the first files opened. A gap can precede only the start of a file.
-            is_at_file_start = tail is None or not _seek_tail(files, tail)
+            has_skipped_to_tail = tail is not None and _seek_tail(files, tail)
+            is_at_file_start = not has_skipped_to_tail
             tail = None
             for file in files:
                 end = inf if follow else os.fstat(file.fileno()).st_size
                 for lines in _read_until_rotated(path, file, end, parser):
                     if lines and is_at_file_start and _follows_gap(file, lines[0], previous_file, len(files)):
                         yield [LogLine(lines[0].at, "gap", ROTATED)]
-                    is_at_file_start = is_at_file_start and not lines
+                    if lines:
+                        is_at_file_start = False
                     yield lines
                 previous_file = os.fstat(file.fileno())
         if not follow:
@@ -133,12 +135,17 @@ def _open_unread_files(
 ) -> list[BinaryIO]:
     """Open the unread log files, oldest first. `previous_file` is the status of the last file that was read."""
     files: dict[int, BinaryIO] = {}
-    for path in reversed(paths):  # in this order a concurrent rotation can show a file twice but never hides one
+    # Open the newest file first. A concurrent rotation may then present the same file under both paths, which the inode
+    # key detects, but it cannot make a file be missed.
+    for path in reversed(paths):
         with suppress(FileNotFoundError):
             file = stack.enter_context(path.open("rb"))
             file_stat = os.fstat(file.fileno())
             # Skip the file that was just read. If that file was deleted, a new file may have reused its inode number.
-            if previous_file is None or not previous_file.st_nlink or file_stat.st_ino != previous_file.st_ino:
+            was_just_read = (
+                previous_file is not None and previous_file.st_nlink > 0 and file_stat.st_ino == previous_file.st_ino
+            )
+            if not was_just_read:
                 files[file_stat.st_ino] = file
     return list(reversed(files.values()))
 
@@ -157,14 +164,14 @@ def _seek_tail(files: list[BinaryIO], lines_wanted: int) -> bool:
                 lines_wanted -= 1
             is_last_record = False
         file.seek(start)
-    return not lines_wanted
+    return lines_wanted == 0
 
 
 def _records_in_reverse(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
     """Yield each complete record with its end offset, last record first."""
     size = os.fstat(file.fileno()).st_size
     block_start = size
-    record_end = size + 1
+    record_end = size + 1  # an end offset includes the line break, which the file's final piece lacks
     partial_record = b""
     while block_start:
         block_end = block_start
@@ -220,20 +227,24 @@ def _follows_gap(
     if previous_file is not None:
         # A file that directly follows the previous file is created before it replaces that file. A later creation time
         # means that another file came and went in between.
-        return not previous_file.st_nlink and created_ns > previous_file.st_ctime_ns
+        was_previous_deleted = previous_file.st_nlink == 0
+        return was_previous_deleted and created_ns > previous_file.st_ctime_ns
 
     # This is the first file read, so find out whether a rotation created it. Rotation creates a file for a line that is
     # already waiting, so that line is older than the file. conmon creates its first file long before any output.
     # Only conmon's records begin with an ISO 8601 timestamp.
     is_conmon_file = b"T" in os.pread(file.fileno(), len("YYYY-MM-DDT"), 0)
-    return (is_conmon_file or unread_file_count > 1) and first_line.at <= created_ns / 1e9 + FILE_TICK_S
+    # The process supervisor keeps the previous file, so it can have lost lines only if there are two files.
+    may_have_lost_lines = is_conmon_file or unread_file_count > 1
+    is_line_older_than_file = first_line.at <= created_ns / 1e9 + FILE_TICK_S
+    return may_have_lost_lines and is_line_older_than_file
 
 
 def _creation_time_ns(file: BinaryIO) -> int | None:
     """Return a file's creation time, or None if the file system or C library does not provide it."""
     buffer = ctypes.create_string_buffer(_STATX.size)
     statx = getattr(_LIBC, "statx", None)
-    if statx is None or statx(file.fileno(), b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer):
+    if statx is None or statx(file.fileno(), b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer) != 0:
         return None
     mask, seconds, nanoseconds = _STATX.unpack(buffer.raw)
     return int(seconds * 10**9 + nanoseconds) if mask & _STATX_BTIME else None

@@ -63,7 +63,8 @@ def is_on_tmpfs(path: Path) -> bool:
 
 def secret_file_path(folder: Path, file: FileMount) -> Path:
     """Return the host path of a mounted file within `folder`, or of the link to it if it is a bundle (`file.path`)."""
-    return folder.parent / file.value if file.path else _path_of_target(folder, file.target)
+    task_directory = folder.parent  # `folder` is the task's `files` directory
+    return task_directory / file.value if file.path else _path_of_target(folder, file.target)
 
 
 def _path_of_target(folder: Path, target: str) -> Path:
@@ -84,16 +85,15 @@ class SecretFiles(TaskDirectories):
 
     def tasks(self) -> set[TaskId]:
         """Return the tasks that have files."""
+        # With no task excluded, `find_other_tasks` returns all of them.
         return self.find_other_tasks(()) if self._is_folder_private() else set()
 
     def versions(self, task: TaskId) -> dict[str, int] | None:
         """Return a task's file versions by value id, or None unless all its files were written."""
         try:
-            return (
-                dict(json.loads((self.directory_for(task) / "versions").read_bytes()))
-                if self._is_folder_private()
-                else None
-            )
+            if not self._is_folder_private():
+                return None
+            return dict(json.loads((self.directory_for(task) / "versions").read_bytes()))
         except FileNotFoundError:
             return None
 
@@ -139,14 +139,14 @@ class SecretFiles(TaskDirectories):
 
     def remove(self, task: TaskId) -> None:
         """Delete a task's files, if it has any."""
-        if task and self._is_folder_private():
+        if task and self._is_folder_private():  # an empty id would name the folder of all tasks
             remove_tree(self.directory_for(task))
 
     def _owner_and_mode(self, user: str, file: FileMount) -> tuple[tuple[int, int] | None, int]:
         """Return the (uid, gid) and permissions for a file. An owner of None means the agent's own user."""
         if self._for_processes:
             # A plain process opens the file on the host, so only the task's user may read or execute it.
-            return resolve_uid_gid(user), stat.S_IRUSR | file.mode & stat.S_IXUSR
+            return resolve_uid_gid(user), stat.S_IRUSR | (file.mode & stat.S_IXUSR)
         if os.geteuid() != 0 and (file.uid, file.gid) != (0, 0):
             raise ContainerFailed(
                 f"only an agent running as root can set the owner of {file.target}: remove uid and gid"
@@ -157,6 +157,7 @@ class SecretFiles(TaskDirectories):
     def _ensure_directory(self, folder: Path) -> None:
         """Create a directory and its missing parents. Raises `OSError` unless the base folder is on a tmpfs."""
         if not self._is_folder_private():
+            # The base folder is normally just missing. If someone else has created it, `_new_folder` raises.
             if not is_on_tmpfs(self._folder):
                 raise OSError(f"{self._folder.parent} is not a tmpfs: mount one there")
             if not strict_paths.exists(self._folder.parent):

@@ -59,6 +59,7 @@ def _docker_first_probe_delay_s(check: HealthCheck) -> float:
     """Return how long after the start Docker would first run a check."""
     if check.start_interval_s != START_INTERVAL_S:  # set explicitly by the user
         return min(check.start_interval_s, check.interval_s)
+    # Docker uses its default start interval only during a start period. Without one, it waits a whole interval.
     return min(START_INTERVAL_S_MAX, check.interval_s) if check.start_period_s else check.interval_s
 
 
@@ -201,4 +202,5 @@ class HealthTracker:
             return self._provisional_until if now < self._provisional_until else now + check.interval_s
         # The longer a task has been starting, the less often it is probed.
         slowed_interval_s = min((now - self._began_at) / _START_INTERVAL_DIVISOR, START_INTERVAL_S_MAX)
-        return now + min(max(check.start_interval_s, slowed_interval_s), check.interval_s)
+        start_interval_s = max(check.start_interval_s, slowed_interval_s)
+        return now + min(start_interval_s, check.interval_s)

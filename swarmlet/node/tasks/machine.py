@@ -85,7 +85,7 @@ class TaskStateMachine:
         if isinstance(state.pending_operation, events.EnsureImage) and not state.wants_to_run:
             self._effects.append(events.CancelOperation())
             state.pending_operation = None
-        if state.pending_operation is None and not self._wait_if_before(state.retries.due_at, now):
+        if state.pending_operation is None and not self._must_wait_until(state.retries.due_at, now):
             state.retries.due_at = None
             self._choose_operation(now)
 
@@ -98,9 +98,10 @@ class TaskStateMachine:
         is_running = state.container_state is ContainerState.RUNNING
         # Uncertain state is normally inspected first. A running container that must stop can be stopped right away.
         stops_without_inspection = is_running and not state.wants_to_run and not state.has_stop_call_returned
+        is_removal_unconfirmed = state.restriction is not None and state.desired is DesiredLocalTask.GONE
         if state.needs_inspection and not stops_without_inspection:
             self._begin_operation(events.InspectContainer())
-        elif state.awaits_quorum or (state.restriction is not None and state.desired is DesiredLocalTask.GONE):
+        elif state.awaits_quorum or is_removal_unconfirmed:
             # No leader has confirmed this node's state, which may be too old to start or delete the task on.
             return
         elif is_running and (not state.wants_to_run or self._must_stop_temporarily() or self._must_be_restarted()):
@@ -117,11 +118,12 @@ class TaskStateMachine:
         state = self.task_state
         task = self.task_state.task
         assert task is not None
-        if state.is_host_stopping or state.has_ended or self._wait_if_before(state.restarts.due_at, now):
+        if state.is_host_stopping or state.has_ended or self._must_wait_until(state.restarts.due_at, now):
             return
         # An existing container must wait for its lease and its host ports. Pulling and creating do not run the task, so
         # those steps go ahead.
-        if state.container_state is not None and (self._is_lease_expiring or state.blocked_by is not None):
+        has_container = state.container_state is not None
+        if has_container and (self._is_lease_expiring or state.blocked_by is not None):
             return
 
         if state.container is not None and state.needs_recreation:
@@ -129,12 +131,12 @@ class TaskStateMachine:
             return
 
         state.restarts.record_start()
-        if state.container_state is None and not state.image.is_present:
+        if not has_container and not state.image.is_present:
             template = task.template
             self._begin_operation(
                 events.EnsureImage(template.image, template.pull_policy, task.image_digest, template.signed_by)
             )
-        elif state.container_state is None:
+        elif not has_container:
             self._begin_operation(events.CreateContainer(task))
         else:
             assert state.container is not None
@@ -147,7 +149,9 @@ class TaskStateMachine:
         state = self.task_state
         if not state.wants_to_run or state.task is None or not state.task.template.needs_lease:
             return False
-        return not self._wait_if_before(state.lease.until - STOP_AHEAD_S, now)
+        must_stop_at = state.lease.until - STOP_AHEAD_S
+        has_time_left = self._must_wait_until(must_stop_at, now)
+        return not has_time_left
 
     def _must_stop_temporarily(self) -> bool:
         """Return whether a desired task must stop for now, because its lease is expiring or its host shuts down."""
@@ -170,7 +174,7 @@ class TaskStateMachine:
         is_planned = state.desired is DesiredLocalTask.STOP or (state.is_host_stopping and not self._is_lease_expiring)
         service_drain_s = state.task.template.drain_s if state.task and is_planned else 0.0
         drain_s = service_drain_s or self.settings.drain_s
-        if withdrawn_at is not None and self._wait_if_before(withdrawn_at + drain_s, now):
+        if withdrawn_at is not None and self._must_wait_until(withdrawn_at + drain_s, now):
             return
 
         assert state.container is not None
@@ -194,13 +198,13 @@ class TaskStateMachine:
             return
 
         # A task without probes becomes healthy once it has run for a short time.
-        if health.steady_at is not None and not self._wait_if_before(health.steady_at, now):
+        if health.steady_at is not None and not self._must_wait_until(health.steady_at, now):
             health.mark_healthy_without_probe(now)
 
         # A crash loop is over once the task is still healthy at `crash_loop_until`.
         crash_loop_until = state.restarts.crash_loop_until
         is_healthy_in_crash_loop = crash_loop_until is not None and health.health is Health.HEALTHY
-        if is_healthy_in_crash_loop and not self._wait_if_before(crash_loop_until, now):
+        if is_healthy_in_crash_loop and not self._must_wait_until(crash_loop_until, now):
             state.restarts.leave_crash_loop()
 
         self._advance_probe(health, now)
@@ -214,7 +218,7 @@ class TaskStateMachine:
         observation_window.record_readiness(
             state.wants_to_run and state.run.is_ready and not self._must_stop_temporarily(), now
         )
-        if observation_window.ends_at is None or self._wait_if_before(observation_window.ends_at, now):
+        if observation_window.ends_at is None or self._must_wait_until(observation_window.ends_at, now):
             return
         # The time is up. Inspect the container to confirm that it has not exited unnoticed.
         if state.pending_operation is None and state.retries.due_at is None:
@@ -235,11 +239,10 @@ class TaskStateMachine:
             port = check.probe.port
             sends_proxy_header = state.task is not None and port in state.task.template.proxy_protocol
             endpoint = next((candidate for candidate in state.endpoints if candidate.target_port == port), None)
-            if endpoint is None and (
-                state.needs_inspection or isinstance(state.pending_operation, events.InspectContainer)
-            ):
-                return  # wait for the pending address lookup
-        if state.run.is_stopping_unhealthy or self._wait_if_before(tracker.probe_at, now):
+            awaits_inspection = state.needs_inspection or isinstance(state.pending_operation, events.InspectContainer)
+            if endpoint is None and awaits_inspection:
+                return  # the inspection will provide the address
+        if state.run.is_stopping_unhealthy or self._must_wait_until(tracker.probe_at, now):
             return
 
         assert state.container is not None
@@ -264,7 +267,7 @@ class TaskStateMachine:
         state.pending_operation = operation
         self._effects.append(operation)
 
-    def _wait_if_before(self, at: float | None, now: float) -> bool:
+    def _must_wait_until(self, at: float | None, now: float) -> bool:
         """Return whether `now` is before the time `at`. If so, also set the timer to fire no later than `at`."""
         if at is None or at <= now:
             return False
@@ -304,7 +307,10 @@ class TaskStateMachine:
         if is_serving:
             self._never_served = False
         # A task is blocked while it waits for another task to release a volume or a host port.
-        is_blocked = state.retries.has_failed_with(VolumeInUse) if state.retries.reason else bool(state.blocked_by)
+        has_failed_operation = state.retries.reason != ""
+        is_blocked = state.retries.has_failed_with(VolumeInUse) if has_failed_operation else bool(state.blocked_by)
+        # A restarted agent that has not inspected the container yet cannot tell whether the task is running.
+        is_unobserved = phase is Phase.PENDING and state.needs_inspection and not self._never_served
 
         return TaskStatus(
             task=self.task_id,
@@ -329,7 +335,7 @@ class TaskStateMachine:
             never_ready=self._never_served,
             in_observation=state.observation.is_open and state.wants_to_run and phase is not Phase.EXITED,
             early_crashes=state.observation.crashes,
-            is_unobserved=phase is Phase.PENDING and state.needs_inspection and not self._never_served,
+            is_unobserved=is_unobserved,
         )
 
     def _derive_phase(self) -> Phase:
@@ -339,8 +345,8 @@ class TaskStateMachine:
         if not state.wants_to_run:
             # STOPPED allows the leader to start a replacement, so the phase is STOPPING while the container may still
             # run.
-            may_change_container = not isinstance(state.pending_operation, events.RemoveContainer | None)
-            may_be_running = is_running or state.needs_inspection or may_change_container
+            is_idle_or_removing = isinstance(state.pending_operation, events.RemoveContainer | None)
+            may_be_running = is_running or state.needs_inspection or not is_idle_or_removing
             return Phase.STOPPING if may_be_running else Phase.STOPPED
 
         if is_running:

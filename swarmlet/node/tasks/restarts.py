@@ -65,7 +65,8 @@ class RestartTracker:
         """Return whether a failure now would be followed by a restart."""
         if policy.condition is RestartCondition.NEVER:
             return False
-        return policy.attempts_max == 0 or self._attempts_in_a_row < policy.attempts_max
+        is_unlimited = policy.attempts_max == 0
+        return is_unlimited or self._attempts_in_a_row < policy.attempts_max
 
     def record_exit(
         self,

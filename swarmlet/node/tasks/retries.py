@@ -78,7 +78,7 @@ class OperationRetries:
 
     def engine_responded(self) -> None:
         """End a backoff that was caused only by the engine being unreachable."""
-        if self._call_failures and not self._image_failures:
+        if self._call_failures > 0 and self._image_failures == 0:
             self.due_at = None
             self.reason = ""
 

@@ -164,7 +164,8 @@ class TaskRunner:
     def assign(self, task: Task | None, restriction: events.Restriction | None) -> None:
         """Set the task's desired state, or None if the task was deleted."""
         # The identity test skips the costly comparison when the record is the same object.
-        if (task is not self.task and task != self.task) or restriction is not self._restriction:
+        has_task_changed = task is not self.task and task != self.task
+        if has_task_changed or restriction is not self._restriction:
             self.task = task
             self._restriction = restriction
             self._send_assignment()
@@ -190,8 +191,9 @@ class TaskRunner:
         """Step the state machine with an event and execute the resulting effects."""
         if isinstance(event, events.LeaseExtended):
             self._last_lease_event = event
-        if self._machine.finished or self._resumes_at is not None:
-            return  # the task is gone, or the next machine will rediscover the state
+        is_paused_after_error = self._resumes_at is not None
+        if self._machine.finished or is_paused_after_error:
+            return  # the task is gone, or the machine that replaces the failed one will rediscover the state
 
         assert not self._is_stepping, "fed from inside an effect"
         self._is_stepping = True
@@ -372,7 +374,7 @@ class TaskRunner:
                 return await self._create(operation.task)
             case events.StartContainer():
                 if self.task is not None:
-                    await self._context.hooks.provide_files(self.task)
+                    await self._context.hooks.provide_files(self.task)  # again, since a reboot deletes the files
                     if self._context.hooks.volumes is not None:
                         await self._context.hooks.volumes.check(self.task)
                 async with self._stage_host_paths(self.task) as staged_paths:

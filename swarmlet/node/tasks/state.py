@@ -243,7 +243,8 @@ class LocalTaskState:
             self.retries.volume_failures = 0
             # The backoff and its reason belonged to the previous desired state.
             self.retries.due_at = None
-            self.retries.reason = self.retries.reason if self.needs_inspection else ""
+            if not self.needs_inspection:  # otherwise the reason still explains why the container's state is unknown
+                self.retries.reason = ""
 
     def _on_probe_finished(self, event: events.ProbeFinished, now: float) -> None:
         """Record a probe's result in the current run's health or readiness."""
@@ -336,7 +337,9 @@ class LocalTaskState:
         else:
             self.retries.record_engine_call_failure(now)
             # The call may have taken effect despite the error. Only a pull cannot have changed the container.
-            self.needs_inspection = self.needs_inspection or saw_exit or not isinstance(operation, events.EnsureImage)
+            may_have_changed_container = not isinstance(operation, events.EnsureImage)
+            if saw_exit or may_have_changed_container:
+                self.needs_inspection = True
 
     def _on_start_refused(
         self, operation: events.CreateContainer | events.StartContainer, message: str, now: float
@@ -390,7 +393,7 @@ class LocalTaskState:
         """Record that a listing shows the container running, and take its addresses."""
         if self.container_state is not ContainerState.RUNNING:
             self._begin_run(now)
-            self.needs_inspection = False
+            self.needs_inspection = False  # `_begin_run` asks for the addresses, but this listing has them
         elif self.has_stop_call_returned:
             # The engine is inconsistent. Stop the container again, with backoff.
             self.has_stop_call_returned = False
@@ -450,8 +453,9 @@ class LocalTaskState:
 
         template = self.task.template if self.task is not None else None
         self.run.begin(template, self.image.check, now, is_adopted)
+        # The container's address changes with each start. It is needed for DNS (`has_names`) and for any port.
         if template is not None and (self._settings.has_names or target_ports(template) or template.exposed_ports):
-            self.needs_inspection = True  # addresses change with each start
+            self.needs_inspection = True
 
     def _on_exited(self, exit_code: int | None, reason: str, now: float) -> None:
         """Record the container's exit with its cause, and apply the restart policy."""
@@ -519,4 +523,6 @@ class LocalTaskState:
         if is_unplanned and self.task is not None:
             policy = self.task.template.restart
             self.restarts.record_exit(policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused)
-        self.observation.record_run_end(is_crash=is_unplanned and (failed or not self.restarts.has_given_up))
+        # Even an exit with code 0 counts as a crash if the task is meant to keep running and will be restarted.
+        has_completed = not failed and self.restarts.has_given_up
+        self.observation.record_run_end(is_crash=is_unplanned and not has_completed)

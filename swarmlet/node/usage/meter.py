@@ -48,7 +48,10 @@ class CounterRate:
     def add(self, at: float, total: float) -> None:
         """Add a sample and drop those that have left the window."""
         self._samples.append((at, total))
-        while len(self._samples) > 2 and self._samples[0][0] < at - self._window_s:
+        while len(self._samples) > 2:  # a rate needs two samples, however old they are
+            oldest_at, _ = self._samples[0]
+            if oldest_at >= at - self._window_s:
+                break
             self._samples.popleft()
 
     def per_s(self) -> float | None:

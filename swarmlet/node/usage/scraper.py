@@ -185,7 +185,8 @@ def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
         series = {}
         for family in families:
             for sample in family.samples:
-                if metric.labels.items() <= sample.labels.items() and not math.isnan(sample.value):
+                has_wanted_labels = metric.labels.items() <= sample.labels.items()
+                if has_wanted_labels and not math.isnan(sample.value):
                     series[tuple(sorted(sample.labels.items()))] = float(sample.value)
     except (ValueError, IndexError, KeyError, OverflowError):
         raise MetricUnreadable(f"{name} can't be read: a line is not in Prometheus' text format") from None
@@ -208,8 +209,9 @@ def _select_metric_lines(name: str, page: str) -> str:
     family = name.rpartition("_")[0] if name.endswith(CUMULATIVE_SUFFIXES) else name
     line_prefixes = (f"{name}{{", f"{name} ", f"{name}\t", f"# TYPE {name} ", f"# TYPE {family} ")
     lines = [line for line in page.split("\n") if line.startswith(line_prefixes)]
-    # A TYPE line does not count as a series.
-    if len(lines) > SERIES_MAX + any(line.startswith("#") for line in lines):
+    has_type_line = any(line.startswith("#") for line in lines)
+    series_count = len(lines) - 1 if has_type_line else len(lines)
+    if series_count > SERIES_MAX:
         raise MetricUnreadable(f"{name} has more than {SERIES_MAX} series")
     if any(len(line) > LINE_CHARS_MAX for line in lines):
         raise MetricUnreadable(f"{name} has a line of more than {LINE_CHARS_MAX} characters")

@@ -78,16 +78,13 @@ class UsagePublishThrottle:
 
         # The autoscaler depends on the usage of autoscaled tasks, so even a small change in one is published at once.
         tasks = usage.tasks.keys() | published.tasks.keys()
-        if any(
-            _has_task_changed(published, usage, task, AUTOSCALED_CHANGE_MIN)
-            for task in tasks
-            if task in autoscaled_tasks
-        ):
+        measured_autoscaled_tasks = [task for task in tasks if task in autoscaled_tasks]
+        if any(_has_task_changed(published, usage, task, AUTOSCALED_CHANGE_MIN) for task in measured_autoscaled_tasks):
             return True
 
         # Changes of other tasks wait for the minimum interval, unless a new task has appeared.
         was_published_recently = self._published is not None and now < self._published_at + COARSE_S
-        has_new_tasks = not usage.tasks.keys() <= published.tasks.keys()
+        has_new_tasks = any(task not in published.tasks for task in usage.tasks)
         if was_published_recently and not has_new_tasks:
             return False
         return any(_has_task_changed(published, usage, task, DEFAULT_CHANGE_MIN) for task in tasks)
@@ -98,7 +95,7 @@ def _has_task_changed(published: NodeUsage, usage: NodeUsage, task: TaskId, rela
     before = published.tasks.get(task)
     after = usage.tasks.get(task)
     if before is None or after is None:
-        return before is not after
+        return (before is None) != (after is None)  # the task has appeared or disappeared
     # Compare CPU and memory, each with its own absolute minimum.
     resources = zip(before, after, ABSOLUTE_CHANGES_MIN, strict=True)
     if any(_has_changed_enough(old, new, minimum, relative_change_min) for old, new, minimum in resources):

@@ -32,7 +32,7 @@ class BuildInputs:
 
     async def ensure_base(self, image: str, *, checks_for_newer: bool) -> str:
         """Pull an image through the agent if needed, and return its id."""
-        # A base image in the cluster's own registry is always pulled again. Other images are only on request.
+        # A base image in the cluster's own registry is always pulled again. Other images are pulled again on request.
         must_pull = is_pushed(image) or (checks_for_newer and not image.startswith(LOCAL))
         name, _ = await self._puller.ensure_present(image, PullPolicy.ALWAYS if must_pull else PullPolicy.MISSING)
         return (await self._engine.inspect_image(name)).id

@@ -71,7 +71,8 @@ class DefaultLimits(Struct, frozen=True):
 def apply_container_defaults(template: TaskTemplate, defaults: DefaultLimits) -> TaskTemplate:
     """Return the template with default limits and capabilities filled in."""
     # A default memory limit is never below the task's reservation.
-    default_memory_bytes = defaults.memory_bytes and max(defaults.memory_bytes, template.reservations.memory_bytes)
+    can_limit_memory = defaults.memory_bytes != 0
+    default_memory_bytes = max(defaults.memory_bytes, template.reservations.memory_bytes) if can_limit_memory else 0
     memory_bytes = template.limits.memory_bytes or default_memory_bytes
     pids = template.limits.pids or defaults.pids
     limits = template.limits.model_copy(update={"memory_bytes": memory_bytes, "pids": pids})

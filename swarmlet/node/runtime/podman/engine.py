@@ -98,9 +98,10 @@ class PodmanEngine:
 
     async def ping(self) -> None:
         """Check that Podman responds, without queueing behind other operations."""
-        if not await self._pool.run(
+        is_ok = await self._pool.run(
             RequestConcurrencyClass.PING, "a ping", lambda client: client.ping(), PING_TIMEOUT_S
-        ):
+        )
+        if not is_ok:
             raise RuntimeUnavailable(RUNTIME_NAME, "it responds to a ping with an error")
 
     async def info(self) -> EngineInfo:
@@ -374,7 +375,8 @@ class PodmanEngine:
         def request(client: PodmanClient) -> EngineVolume | None:
             # Check existence first, because an inspection would also match a volume whose name only begins like this.
             path = f"/volumes/{quote(volume, safe='')}"
-            response = _get_if_found(client, f"{path}/exists") and _get_if_found(client, f"{path}/json")
+            exists = _get_if_found(client, f"{path}/exists")
+            response = exists and _get_if_found(client, f"{path}/json")
             return None if response is None else parse_response(EngineVolume, response.content)
 
         return await self._read("inspect a volume", request)

@@ -121,6 +121,7 @@ class ExecRunner:
         output = UNIXPACKET_NOISE.sub("", output)
         if exit_code < 0:
             raise RuntimeUnavailable(RUNTIME_NAME, f"it lost track of {argv[0]}, so the exit status is unknown")
+        # With the codes from 125 up, the output may be the engine's explanation of why the command did not run.
         reason = _parse_engine_error(output) if exit_code >= ENGINE_FAILED else ""
         raise_if_resources_exhausted(reason)
         if reason and exit_code == ENGINE_FAILED:
@@ -175,7 +176,8 @@ class _ConmonReaper:
     async def _sweep(self) -> None:
         """Clean up all waiting sessions in one process scan, backing off for those not found."""
         while self._attempts_by_session:
-            await asyncio.sleep(CLEANUP_DELAYS_S[min(self._attempts_by_session.values())])
+            fewest_attempts = min(self._attempts_by_session.values())  # the newest session sets the pace
+            await asyncio.sleep(CLEANUP_DELAYS_S[fewest_attempts])
             sessions = frozenset(self._attempts_by_session)
             woken_sessions = await asyncio.to_thread(_wake_conmon_processes, sessions)
             for session in sessions:

@@ -178,7 +178,10 @@ class ExitReasonTracker:
 
         # A run that ends at once with runc's own exit code may never have reached its program.
         run_duration_s = (observation.finished_at or 0.0) - (observation.started_at or 0.0)
-        if observation.exit_code != RUNC_FAILURE_EXIT_CODE or run_duration_s > EXEC_FAILURE_WINDOW_S:
+        may_be_exec_failure = (
+            observation.exit_code == RUNC_FAILURE_EXIT_CODE and run_duration_s <= EXEC_FAILURE_WINDOW_S
+        )
+        if not may_be_exec_failure:
             return observation
         failure = parse_exec_failure(await self._last_log_line(observation.id))
         if not failure:

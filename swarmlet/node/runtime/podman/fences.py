@@ -82,7 +82,9 @@ class NetworkFences:
         containers_by_run = {(container.id, container.pid): container for container in (*self._read_record(), *running)}
         members_by_namespace = defaultdict[str, list[ContainerObservation]](list)
         for container in containers_by_run.values():
-            if (container.pod or container.task in leases) and is_container_process(container.id, container.pid):
+            # A pod's member matters even without a lease, because its pod may have a fence that must be removed.
+            may_be_fenced = container.pod or container.task in leases
+            if may_be_fenced and is_container_process(container.id, container.pid):
                 members_by_namespace[container.pod or container.id].append(container)
 
         leased_containers = []
@@ -97,7 +99,8 @@ class NetworkFences:
         for namespace, members in members_by_namespace.items():
             expiries = [leases[member.task] for member in members if member.task in leases]
             try:
-                if expiries or namespace not in previously_unfenced:
+                may_have_old_fence = namespace not in previously_unfenced
+                if expiries or may_have_old_fence:
                     with container_network_namespace(members[0]):
                         Nftables().run(_render_rules(min(expiries)) if expiries else NO_RULES)
                 if not expiries:

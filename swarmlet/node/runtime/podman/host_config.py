@@ -91,7 +91,7 @@ def deny_user_namespaces(profile: Mapping[str, Any]) -> dict[str, Any]:
         is_always_allowed = rule["action"] == "SCMP_ACT_ALLOW" and not any(
             rule.get(condition) for condition in ("args", "includes", "excludes")
         )
-        removed_calls = {*rule["names"]} & {*NAMESPACE_CALLS} if is_always_allowed else set()
+        removed_calls = set(rule["names"]).intersection(NAMESPACE_CALLS) if is_always_allowed else set()
         restricted_calls |= removed_calls
         if names := [name for name in rule["names"] if name not in removed_calls]:
             rules.append({**rule, "names": names})

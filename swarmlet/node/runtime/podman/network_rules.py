@@ -74,18 +74,18 @@ class FirewallRuleRepairer:
 
         used_networks = {}
         for name, subnets in self._subnets_by_network.items():
-            if any(_contains_address(address)(subnets) for address in container_addresses):
+            if any(_contains_address(subnets, address) for address in container_addresses):
                 used_networks[name] = subnets
         return used_networks
 
     def _is_in_known_network(self, address: str) -> bool:
-        return any(map(_contains_address(address), self._subnets_by_network.values()))
+        return any(_contains_address(subnets, address) for subnets in self._subnets_by_network.values())
 
 
-def _contains_address(address: str) -> Callable[[Subnets], bool]:
-    """Return a function that tests whether a network's subnets contain `address`."""
+def _contains_address(subnets: Subnets, address: str) -> bool:
+    """Return whether one of a network's subnets contains `address`."""
     ip = ip_address(address)
-    return lambda subnets: any(ip in ip_network(subnet) for subnet in subnets)
+    return any(ip in ip_network(subnet) for subnet in subnets)
 
 
 async def _networks_without_rules(networks: Mapping[str, Subnets]) -> dict[str, Subnets]:

@@ -138,7 +138,8 @@ class ContainerObserver:
 
         self._broadcast(events)
         # Record on disk that the program exited by itself, so that its exit code is still trusted after a reboot.
-        is_new_exit = observation.exit_code is not None and (previous is None or bool(events))
+        has_changed = previous is None or bool(events)
+        is_new_exit = observation.exit_code is not None and has_changed
         if is_new_exit and not self._exit_reasons.was_stop_requested(container_id):
             run = observation.started_at, observation.finished_at
             await asyncio.to_thread(self._witnessed_exits.add, container_id, run)
@@ -249,6 +250,7 @@ class ContainerObserver:
                     observation = await self.refresh(container_id)
                     if not observation.running or observation.started_at != ended_run.started_at:
                         return
+                    # `refresh` may have begun to watch the exited process again, which would start a second poll.
                     self._exit_watcher.drop(container_id)
                     await asyncio.sleep(delay_s)
                     delay_s = min(delay_s * 2, EXIT_POLL_MAX_S)

@@ -82,7 +82,8 @@ class PulledImages:
             elif image.containers or not needed_keys.isdisjoint(record.keys):
                 record.used_at = time.time()
             elif time.time() - record.used_at > unused_s_max:
-                await self._remove(image_id, [name for name in image.names if name in record.names], image.names)
+                pulled_names = [name for name in image.names if name in record.names]
+                await self._remove(image_id, pulled_names, all_names=image.names)
         await self._save()
 
     async def _remove(self, image_id: str, pulled_names: list[str], all_names: Iterable[str]) -> None:

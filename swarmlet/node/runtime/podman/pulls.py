@@ -91,11 +91,13 @@ class ImagePuller:
             try:
                 return await self._pull_from_agent(image, reference)
             except ImageNotFound as error:
+                # `ImageNotInRegistry` lets the caller fall back from a digest to its tag. That is allowed only for
+                # upstream registries, and not for the cluster's own.
                 error_type = ImageUnavailable if is_pushed(reference.repository) else ImageNotInRegistry
                 failure = failure or error_type(image, str(error))
             except UpstreamDenied as error:
                 failure = ImageUnavailable(image, str(error))
-            except ContainerRuntimeError:
+            except ContainerRuntimeError:  # already the right type, so the next clause must not wrap it
                 raise
             # Do not try the next candidate after an outage, since that registry may have another image by this name.
             except (SwarmletError, OSError) as error:
@@ -115,8 +117,9 @@ class ImagePuller:
                 endpoint.progress_listeners.append(partial(_extend_deadline, deadline))
                 image_id = await self._pull_from_endpoint(image, endpoint)
         except (SwarmletError, TimeoutError, asyncio.CancelledError):
-            # Podman finished the pull, but the agent has not accepted it. Remove the image: its manifest may name a
-            # layer of a private image, which Podman would have reused without downloading it.
+            # With an `image_id`, Podman finished the pull, but the endpoint then rejected it or was interrupted. Remove
+            # the image. Podman skips the download of layers that it has, so a forged manifest could otherwise obtain
+            # the layers of someone else's private image.
             if image_id:
                 async with self._naming_lock:
                     await self._engine.remove_image(endpoint.name)

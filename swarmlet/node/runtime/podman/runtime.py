@@ -18,6 +18,7 @@ import structlog
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import MountKind, TaskTemplate
 from swarmlet.node.runtime.cgroups import UNIFIED, CgroupReader
@@ -236,7 +237,8 @@ class PodmanRuntime:
             payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard_settings}
             payload |= {"image": image, "unsetenv": list_unwanted_variables(spec.template, image_details.environment)}
             payload = rootless.add_port_forwards(payload, spec) if host.is_rootless else payload
-            if "Networks" in payload and not spec.pod:
+            is_bridged = "Networks" in payload
+            if is_bridged and not spec.pod:
                 payload["sysctl"] = {
                     **self._networks.sysctls(network, spec.template.options),
                     **payload.get("sysctl", {}),
@@ -323,17 +325,18 @@ class PodmanRuntime:
 
     async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
         """Start a container, checking its image before the first run."""
-        observation = self._observer.state_cache.last_observation(container_id) or await self._observer.refresh(
-            container_id
-        )
+        observation = self._observer.state_cache.last_observation(container_id)
+        if observation is None:
+            observation = await self._observer.refresh(container_id)
         if observation.abandoned:
             # The container's process and monitor are gone, but the engine believes that it is running and will never
             # start it again. `NoSuchContainer` makes the caller create a new container.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
         if not observation.running and await self._read_staged_targets(container_id) != set(staged_targets):
-            # The set of host paths that must be mounted through a staged path has changed with a policy since the
-            # container was created. A container's mounts cannot be changed, so it must be created again.
+            # Policies decide which host paths are staged, that is, mounted through a place that no task can replace
+            # with a link. That set has changed since the container was created. A container's mounts cannot be changed,
+            # so it must be created again.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
 
@@ -404,9 +407,8 @@ class PodmanRuntime:
             except ContainerFailed:
                 # Stopping fails for a half-removed container, which the engine cannot inspect but can still delete. So
                 # continue, unless the container was last seen running.
-                if (
-                    last_observation := self._observer.state_cache.last_observation(container_id)
-                ) is not None and last_observation.running:
+                last_observation = self._observer.state_cache.last_observation(container_id)
+                if last_observation is not None and last_observation.running:
                     raise
             observation = self._observer.state_cache.last_observation(container_id) or observation
             await self._delete(container_id)
@@ -437,9 +439,8 @@ class PodmanRuntime:
 
         self._hanging_containers = set()
         own_summaries = [summary for summary in summaries if self._is_ours(summary.labels)]
-        vanished_ids = self._observer.state_cache.container_ids() - {
-            ContainerId(summary.id) for summary in own_summaries
-        }
+        listed_ids = {ContainerId(summary.id) for summary in own_summaries}
+        vanished_ids = self._observer.state_cache.container_ids() - listed_ids
         containers = await asyncio.gather(
             *(self._container_from_summary(summary) for summary in own_summaries),
             *(self._refresh_unlisted(container_id) for container_id in vanished_ids),
@@ -589,9 +590,8 @@ class PodmanRuntime:
         task = TaskId(summary.labels[TASK_LABEL])
         observation = self._observer.state_cache.last_observation(container_id)
         state = parse_container_state(summary.state)
-        if observation is None or not self._observer.state_cache.matches_listing(
-            container_id, state, summary.started_at
-        ):
+        is_up_to_date = self._observer.state_cache.matches_listing(container_id, state, summary.started_at)
+        if observation is None or not is_up_to_date:
             try:
                 observation = await self._observer.refresh(container_id)
             except NoSuchContainer:
@@ -613,9 +613,9 @@ class PodmanRuntime:
         forwarded = rootless.forwarded_endpoints(summary.labels) if observation.running else None
         self._port_forwards |= {endpoint.port: (container_id, endpoint.target_port) for endpoint in forwarded or ()}
 
-        endpoints = (
-            (forwarded or endpoints_from_labels(observation.address, summary.labels)) if observation.running else ()
-        )
+        endpoints: tuple[Endpoint, ...] = ()
+        if observation.running:
+            endpoints = forwarded or endpoints_from_labels(observation.address, summary.labels)
         has_own_address = observation.running and observation.address != LOOPBACK and forwarded is None
         return Container(
             id=container_id,

@@ -45,9 +45,10 @@ async def find_local_image(engine: PodmanEngine, image: str) -> str | None:
             pulled_name = digest_tag_name(reference.repository, reference.digest)
             if await engine.has_image(pulled_name):
                 return pulled_name
-        if await engine.has_image(name) and (
-            _is_exact(name) or _is_intended_image(name, await engine.inspect_image(name))
-        ):
+        if not await engine.has_image(name):
+            continue
+        # For a digest or an id, Podman may have found an image of another repository.
+        if _is_exact(name) or _is_intended_image(name, await engine.inspect_image(name)):
             return name
     return None
 
@@ -55,27 +56,37 @@ async def find_local_image(engine: PodmanEngine, image: str) -> str | None:
 def _is_exact(name: str) -> bool:
     """Return whether Podman matches a name only with an image that has this very name."""
     parsed = ImageReference.parse(name)
-    return parsed is not None and bool(parsed.registry) and not parsed.digest and parsed.path != LOOPBACK_REPOSITORY
+    if parsed is None:
+        return False
+    # Images of every repository pass through the loopback repository while they are pulled from the agent.
+    is_temporary_name = parsed.path == LOOPBACK_REPOSITORY
+    return bool(parsed.registry) and not parsed.digest and not is_temporary_name
 
 
 def _is_intended_image(name: str, image: ImageDetails) -> bool:
     """Return whether the image that Podman found for a digest or an id may be used under that name."""
-    names = filter(None, map(ImageReference.parse, (*image.repo_tags, *image.repo_digests)))
-    repositories = {reference.repository for reference in names if reference.path != LOOPBACK_REPOSITORY}
+    references = filter(None, map(ImageReference.parse, (*image.repo_tags, *image.repo_digests)))
+    # A temporary name from a pull does not show which repository the image came from.
+    repositories = {reference.repository for reference in references if reference.path != LOOPBACK_REPOSITORY}
     requested = ImageReference.parse(name)
     if requested is not None and requested.registry:
         return requested.repository in repositories
-    # The name is an image id. It must not give access to an image that exists only in stacks' own repositories.
-    return not all(map(is_pushed, repositories))
+    # The name is an image id. An image that was pushed to the cluster's registry belongs to its stack, so an id gives
+    # access only to an image that also has a name outside that registry.
+    outside_repositories = [repository for repository in repositories if not is_pushed(repository)]
+    return len(outside_repositories) > 0
 
 
 async def resolve_image_name(engine: PodmanEngine, image: str) -> str:
     """Return a name that matches the intended image or nothing. Raises the same errors as `find_local_image`."""
     name = image if _is_exact(image) else await find_local_image(engine, image)
+    if name is not None:
+        return name
     # A short name that matches no image is passed on as `localhost/NAME`, which cannot match a wrong image.
-    if name is None and not (is_short_name(image) and _is_exact(LOCAL + image)):
-        raise ImageUnavailable(image, "it is not on this node")
-    return name or LOCAL + image
+    localhost_name = LOCAL + image
+    if is_short_name(image) and _is_exact(localhost_name):
+        return localhost_name
+    raise ImageUnavailable(image, "it is not on this node")
 
 
 class ImageNameCache:

@@ -41,5 +41,6 @@ def _write_marker(marker: Path) -> None:
     """Create a marker file, and delete the oldest markers beyond `MARKERS_MAX`."""
     marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     marker.touch(mode=0o600)
-    for old in sorted(marker.parent.iterdir(), key=lambda path: path.stat().st_mtime)[:-MARKERS_MAX]:
+    oldest_first = sorted(marker.parent.iterdir(), key=lambda path: path.stat().st_mtime)
+    for old in oldest_first[:-MARKERS_MAX]:
         old.unlink(missing_ok=True)

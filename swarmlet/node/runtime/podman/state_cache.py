@@ -135,7 +135,9 @@ def _read_exit(
     was_seen_running = previous is not None and previous.running
     # An exit from before this boot that no agent saw was probably caused by the shutdown, so its code says nothing
     # about whether the program finished its work.
-    if (run.finished_at or 0.0) < booted_at and not (is_witnessed or was_seen_running or run.oom_killed):
+    ended_before_boot = (run.finished_at or 0.0) < booted_at
+    is_own_exit = is_witnessed or was_seen_running or run.oom_killed
+    if ended_before_boot and not is_own_exit:
         return None, STOPPED_WITH_HOST
     return run.exit_code, ""
 
@@ -153,9 +155,11 @@ def _exit_belongs_to_run(run: ContainerRunState, previous: ContainerObservation 
         return False  # the engine has reset the code for the next run
 
     is_new_exit = False
+    # If an earlier run was active at the last observation, a new exit time could be that run's, and proves nothing.
     if previous is not None and (not previous.running or previous.started_at == run.started_at):
         is_new_exit = previous.finished_at != run.finished_at
-    return is_witnessed or is_new_exit or run.finished_at > run.started_at - FILE_TICK_S
+    ended_after_start = run.finished_at > run.started_at - FILE_TICK_S
+    return is_witnessed or is_new_exit or ended_after_start
 
 
 class ContainerStateCache:
@@ -224,7 +228,7 @@ class ContainerStateCache:
         if previous is None or previous.started_at is None:
             return True
         if action == "died":
-            return previous.running and at >= previous.started_at
+            return previous.running and at >= previous.started_at  # an older event concerns an earlier run
         # The remaining action is "start".
         return not previous.running or at - previous.started_at > START_EVENT_DELAY_S_MAX
 

@@ -112,7 +112,8 @@ async def wait_for_cleanup(container: ContainerInspection) -> None:
         except (OSError, ValueError):
             return False
 
-    if container.state.started_at is None or container.state.pid > 0:
+    has_exited = container.state.started_at is not None and container.state.pid <= 0
+    if not has_exited:
         return
     with suppress(TimeoutError):  # `reconcile` repairs what a later cleanup removes
         async with asyncio.timeout(CLEANUP_TIMEOUT_S):

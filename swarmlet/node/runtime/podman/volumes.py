@@ -122,7 +122,8 @@ class DirectorySetup:
         async with self._locks.setdefault(directory, asyncio.Lock()):
             await self._remove_leftovers()
             initial_stat = await asyncio.to_thread(_stat_if_empty, directory)
-            if initial_stat is None or (key in self._recently_populated and not is_new):
+            was_just_populated = key in self._recently_populated and not is_new
+            if initial_stat is None or was_just_populated:  # without a status, the directory is not empty
                 return
 
             # Decide whether this container may set the directory's owner and mode.
@@ -130,23 +131,24 @@ class DirectorySetup:
             is_untouched = is_owned_by_agent and initial_stat.st_mode == NEW_DIRECTORY_MODE
             has_guessed_owner = self._ctime_with_guessed_owner.get(directory) == initial_stat.st_ctime_ns
             image_has_directory = await self._image_has_directory(mount.target, template, limits)
-            decides_owner = image_has_directory and not mount.read_only
-            sets_owner = is_untouched or (has_guessed_owner and decides_owner)
+            can_give_final_owner = image_has_directory and not mount.read_only
+            may_change_owner = is_untouched or (has_guessed_owner and can_give_final_owner)
 
             # Podman copies the files and also sets the owner and mode, so undo the latter if they must be kept.
             if image_has_directory or (is_untouched and not mount.read_only):
                 try:
                     await self._mount_as_volume(directory, mount.target, template, limits)
                 finally:
-                    if not sets_owner:
+                    if not may_change_owner:
                         await asyncio.to_thread(_restore_owner_and_mode, directory, initial_stat)
 
             # Remember that the owner is only a guess. Any later change of the owner or mode updates the ctime.
-            if (is_untouched or has_guessed_owner) and not decides_owner:
+            if (is_untouched or has_guessed_owner) and not can_give_final_owner:
                 self._ctime_with_guessed_owner[directory] = (await asyncio.to_thread(os.stat, directory)).st_ctime_ns
             self._recently_populated[key] = None
             if len(self._recently_populated) > RECENTLY_POPULATED_MAX:
-                del self._recently_populated[next(iter(self._recently_populated))]
+                oldest_key = next(iter(self._recently_populated))
+                del self._recently_populated[oldest_key]
 
     async def chown(self, directory: str, template: TaskTemplate, limits: DefaultLimits) -> None:
         """Give a directory and all its files to the container's user, whose name only the image can resolve."""
@@ -218,12 +220,13 @@ class DirectorySetup:
 
     async def _remove_leftovers(self) -> None:
         """Remove the containers of interrupted calls. This also waits until Podman has finished copying for them."""
-        async with self._locks.setdefault("", asyncio.Lock()):
+        async with self._locks.setdefault("", asyncio.Lock()):  # the key "" cannot clash with a directory's lock
             if self._may_have_leftovers:
                 for container in await self._engine.list_containers([f"{SETUP_LABEL}={self._owner}"]):
-                    if not container.labels.get(NODE_LABEL) and self._active_container_names.isdisjoint(
-                        container.names
-                    ):
+                    # A task's container can have the setup label too, from its image or its service.
+                    is_task = bool(container.labels.get(NODE_LABEL))
+                    is_in_use = not self._active_container_names.isdisjoint(container.names)
+                    if not is_task and not is_in_use:
                         with suppress(NoSuchContainer):
                             await self._engine.remove_container(container.id)
                 self._may_have_leftovers = False
@@ -260,8 +263,9 @@ def _to_engine_options(options: Mapping[str, str]) -> Mapping[str, str]:
 
     def count_pages(match: re.Match[str]) -> str:
         # The suffixes k, m and g stand for the first, second and third power of 1024.
-        power = " kmg".index(match[2].lower() or " ")
-        size_bytes = int(match[1]) * 1024**power
+        number, suffix = match.groups()
+        power = ("", "k", "m", "g").index(suffix.lower())
+        size_bytes = int(number) * 1024**power
         page_count = (size_bytes + mmap.PAGESIZE - 1) // mmap.PAGESIZE
         return f"nr_blocks={page_count}"
 

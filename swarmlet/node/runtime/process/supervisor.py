@@ -155,6 +155,7 @@ def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog"
     while is_alive:
         if timeout_ms is not None and not has_valid_lease(lease_file):
             break
+        # The pidfd becomes readable when the task exits. A readable pipe that yields no data has been closed.
         for fd, _ in poll.poll(timeout_ms):
             if fd == exit_fd:
                 is_alive = False

@@ -81,9 +81,8 @@ class SessionCleaner:
         finally:
             self._start_cleanup(record)
             if record.current_step is not None:
-                await asyncio.wait(
-                    [record.current_step]
-                )  # the step may use a connection that the caller is about to close
+                # The step may use a connection that the caller is about to close.
+                await asyncio.wait([record.current_step])
 
     async def close(self) -> None:
         """Wait briefly for pending cleanups, then cancel them."""
@@ -136,15 +135,18 @@ class SessionCleaner:
         """Remove a debug container. It shares the task's PID namespace, so its processes are killed explicitly."""
         with suppress(NoSuchContainer):
             container = (await self._engine.inspect_container(record.container)).id
-            await asyncio.to_thread(
-                _kill_session_processes, record.tag, container, (process.pid for process in iter_processes())
-            )
+            # Every process in the container belongs to the session. The callee selects them from all pids.
+            all_pids = (process.pid for process in iter_processes())
+            await asyncio.to_thread(_kill_session_processes, record.tag, container, all_pids)
             await self._engine.remove_container(container)
 
 
 def _kill_session_processes(tag: str, container: str, known_pids: Iterable[int]) -> None:
     """Kill a session's processes. A rootless container may have no cgroup, so only the tag identifies them."""
     is_in_container = partial(is_container_process, container)
+    is_rootless = os.geteuid() != 0
     kill_tagged_processes(
-        tag, lambda pid: os.geteuid() != 0 or is_in_container(pid), filter(is_in_container, known_pids)
+        tag,
+        is_candidate=lambda pid: is_rootless or is_in_container(pid),
+        initial_pids=filter(is_in_container, known_pids),
     )

@@ -86,9 +86,8 @@ class EngineConnection:
                     if len(self._buffer) > HEAD_BYTES_MAX or not await self._fill_buffer(len(self._buffer) + 1):
                         raise RuntimeUnavailable(RUNTIME_NAME, f"no response to {self._path}")
 
-                status_line, *header_lines = (
-                    self._take_from_buffer(head_end + len(HEAD_END)).decode("latin-1").split("\r\n")
-                )
+                head = self._take_from_buffer(head_end + len(HEAD_END))
+                status_line, *header_lines = head.decode("latin-1").split("\r\n")
                 headers = {}
                 for line in header_lines:
                     name, _, value = line.partition(": ")

@@ -31,7 +31,8 @@ async def download_from_container(
 ) -> None:
     """Stream a container's file or directory to the client as a tar archive."""
     path = posixpath.normpath(request.path)
-    if path.lstrip("/").partition("/")[0] in ("", "dev", "proc", "sys"):
+    top_directory = path.lstrip("/").partition("/")[0]
+    if top_directory in ("", "dev", "proc", "sys"):
         raise SessionFailed("Podman can't copy / or files in /dev, /proc and /sys: use 'swarmlet exec' with cat")
     try:
         async with engine.streams.archive(container, path) as reader:
@@ -102,8 +103,8 @@ async def _forward_validated_archive(
                 if part.type not in UPLOADED_TYPES or (is_existing_directory and part.type != tarfile.DIRTYPE):
                     path = "/".join((reader.root, *part.path))
                     raise BadArchive(f"{quote_for_message(path)} has an unsupported file type")
-                # That directory's header is not sent, so that it keeps its owner and mode. Every other header follows
-                # the padding of the previous entry's content.
+                # The existing directory's header is not sent, so that it keeps its owner and mode. The reader has
+                # dropped the padding after each entry's content, so it is put back in front of the next header.
                 if not is_existing_directory:
                     parts += padding, part.header(root_name or reader.root)
                     padding = part.padding

@@ -110,8 +110,9 @@ class InteractiveSessions:
                 started = await self._engine.inspect_exec(exec_id)  # returns only once the program has started
                 # The engine could not start the command. If the container is frozen, let the caller try again.
                 if started and not started.running and started.exit_code == ENGINE_FAILED:
-                    session.has_exited = bool(FROZEN.search(await connection.peek_output()))
-                    if session.has_exited:
+                    is_frozen = FROZEN.search(await connection.peek_output())
+                    if is_frozen:
+                        session.has_exited = True  # nothing was started, so the cleanup has nothing to kill
                         return None
                 await self._relay_streams(connection, partial(self._engine.resize_exec, exec_id), request, channel)
                 ended = await self._engine.inspect_exec(exec_id)
@@ -199,7 +200,8 @@ class InteractiveSessions:
                 # output was lost, so the error is dropped instead.
                 if START_FAILURE_PATTERN.match(data):
                     warning = b""
-                output = warning if not is_stdout and BROKEN_STREAM_PATTERN.fullmatch(data) else data
+                is_broken_stream_error = not is_stdout and BROKEN_STREAM_PATTERN.fullmatch(data)
+                output = warning if is_broken_stream_error else data
                 frame_type = FrameType.OUTPUT if is_stdout else FrameType.ERROR_OUTPUT
                 async with asyncio.timeout(stall_timeout_s):
                     await channel.send(frame_type.frame(output))
@@ -241,6 +243,7 @@ async def _wait_for_exit_code(container: ContainerId, events: AsyncIterator[Cont
 
 def _debug_payload(name: str, template: TaskTemplate, target: ContainerInspection) -> dict[str, Any]:
     """Return the request for a debug container that joins the network and PID namespaces of `target`."""
+    # The container belongs to no task, cluster or node and has no network of its own, so those names are empty.
     payload = container_payload(ContainerSpec(TaskId(""), ServiceId(""), name, template), "", NodeId(""), "")
     target_namespace = {"nsmode": "container", "value": target.id}
     payload = {key: value for key, value in payload.items() if key not in ("Networks", "idmappings")}

@@ -40,6 +40,7 @@ async def run_temporary_container(
 
     # Blank the identity labels, or labels in the image could make this container look like a task's.
     labels = {CLUSTER_LABEL: "", NODE_LABEL: "", **declared_annotations_label(template)}
+    # The container belongs to no cluster or node and joins no network, so those names are empty.
     payload = container_payload(spec, "", NodeId(""), "", file_mounts(spec)) | {"labels": labels}
     async with cleaner.track_session(session):
         container = await session.run_shielded(engine.create_container(payload))
