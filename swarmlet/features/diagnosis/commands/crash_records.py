@@ -45,6 +45,7 @@ def fetch_crash_records(
     else:
         page = client.call(LIST_CRASHES, query=CrashesQuery(service=target, all=include_normal_exits, limit=limit))
         # The API cannot filter by replica, so fetch the service's records and filter them here.
+        # A target that matched no service is tried as a replica's name.
         if not page.items and (replica := REPLICA_NAME.fullmatch(target)):
             page = client.call(
                 LIST_CRASHES,
@@ -106,6 +107,7 @@ def _usage_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
     """Yield (title, text) pairs about the task's memory, processes, open files and CPU."""
     usage = record.gauges
     sizes = {"used": usage.memory_bytes, "peak": usage.memory_peak_bytes, "limit": usage.memory_limit_bytes}
+    # Counters of zero become None, which `_format_metrics` leaves out.
     events = {f"{name} events": count or None for name, count in usage.memory_events.items()}
     yield "memory", _format_metrics(**{name: format_size(size) for name, size in sizes.items() if size}, **events)
     refused = usage.forks_refused or None
@@ -135,6 +137,7 @@ def _environment_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
             state = f"{dependency.ready} of {dependency.desired} ready"
         yield "depends on", f"{dependency.service}: {state}"
     for lookup in record.lookups:
+        # The outcome is shown only without answers, and NOERROR then means that the name has no record of that type.
         outcome = "no record" if lookup.outcome == "NOERROR" else lookup.outcome
         yield "DNS lookup", f"{lookup.name} ({lookup.type}): {', '.join(lookup.answers) or outcome}"
     for call in record.refused:

@@ -23,6 +23,7 @@ def diagnose_on_failure(client: ApiClient, stack: str) -> Iterator[None]:
             raise failed from error
         if not findings or findings[0].cause == "unknown":
             raise
-        # It may quote a log, so it is no part of the cause, which a deploy from Git shows to every reader.
+        # The diagnosis may quote a log, so it goes into the error's remedy. A deploy from Git publishes the error's
+        # cause, also to users who may not read logs.
         diagnosis = f"diagnosis: {findings[0].verdict}; see 'swarmlet diagnose {stack}'"
         raise NotConverged(failed.cause, f"{failed.remedy}; {diagnosis}" if failed.remedy else diagnosis) from None

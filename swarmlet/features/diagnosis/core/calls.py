@@ -118,6 +118,7 @@ def find_refused_connection(case: TaskUnderDiagnosis, *reasons: RefusalReason) -
         if _is_ongoing_refusal(case, refused):
             candidates.append(refused)
             continue
+        # For a ready task, an older or single refusal also counts while the called service still cannot be reached.
         if not case.is_failing and (_is_down(case, refused.to) or _is_refused_port_still_closed(case, refused)):
             candidates.append(refused)
     return max(candidates, key=lambda refused: refused.at, default=None)

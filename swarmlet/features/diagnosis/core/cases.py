@@ -52,6 +52,8 @@ LOOP_RUN_S_MAX = 60.0
 """An exit with status 0 after a longer run is probably intentional."""
 FINAL_OUTPUT_WINDOW_S = 5.0
 """Lines printed this shortly before a failing task's last line belong to its final output."""
+FINAL_OUTPUT_LINES = 3
+"""This many last lines of a failing task belong to its final output, whenever they were printed."""
 REPEATS_MIN = 3
 """How often an error must occur to count as repeated."""
 RECENT_ERROR_WINDOW_S = 60.0
@@ -169,10 +171,11 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
     def healthy_output(self) -> frozenset[str] | None:
         """The normalized output of the last healthy revision's tasks, or None if there is no record of it."""
         healthy_number = self.revision.healthy_before if self.revision else None
+        # A task names its revision by the hash of the spec, so translate the revision's number into that hash.
         healthy_revisions = {
             revision.revision for revision in self.service.revisions if revision.number == healthy_number
         }
-        healthy_revisions.discard(self.task.revision)
+        healthy_revisions.discard(self.task.revision)  # the same spec may be deployed again, and is no baseline then
 
         healthy_lines = list(self.service.healthy_lines)
         for task in self.service.tasks:
@@ -208,17 +211,19 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             return None
         lines = self.recent_lines
         cause_by_text = {line.text: cause for line, cause in self._lines_since_last_success}
-        message_count = sum(not line.text[:1].isspace() for line in lines)
+        message_count = sum(not line.text[:1].isspace() for line in lines)  # indented lines continue a message
         # A snapshot holds at most `LINES_MAX` lines. If most of them are indented stack frames, only one or two long
         # traces fit into it, so a trace cannot be seen to repeat.
         is_full_of_traces = len(lines) == LINES_MAX and 2 * message_count < LINES_MAX
 
         for error in self.errors:
             # Ignore an error that was followed by a successful connection, or that the program calls harmless.
-            if error.text not in cause_by_text or _HARMLESS.search(error.text):
+            was_followed_by_success = error.text not in cause_by_text
+            if was_followed_by_success or _HARMLESS.search(error.text):
                 continue
             if error.has_trace and (len(error.times) >= REPEATS_MIN or is_full_of_traces):
                 return error
+            # An error without a trace must make up a third of all messages. If it has a known cause, it is a clue.
             fills_output = len(error.times) >= max(REPEATS_MIN, message_count / 3)
             if fills_output and cause_by_text[error.text] is None:
                 return error
@@ -293,7 +298,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
                 continue
 
             # Skip a line that is well before the end of the output, and a warning after which the program printed more.
-            is_stale = distance_from_end >= REPEATS_MIN and lines[-1].at - line.at > FINAL_OUTPUT_WINDOW_S
+            is_stale = distance_from_end >= FINAL_OUTPUT_LINES and lines[-1].at - line.at > FINAL_OUTPUT_WINDOW_S
             is_minor = _MINOR_LOG_LEVEL.search(line.text[:LEVEL_PREFIX_CHARS]) is not None
             is_nonfatal_warning = is_minor and distance_from_end > 0 and not self.failed_probe
             if is_stale or is_nonfatal_warning:
@@ -466,12 +471,12 @@ def _has_recovered(task: TaskFacts, current_run: TaskSnapshot, failures: Sequenc
     if task.is_ready and not any(run.was_ready for run in last_two_failures):
         return True
 
-    # Otherwise the current run must last more than twice as long as the failed runs did.
+    # Otherwise the current run must last more than twice as long as the failed runs did, plus a margin of 2 seconds.
     required_uptime_s = 2 * max(map(_run_duration_s, last_two_failures)) + 2
     crashes_rarely = len(failures) == 1 or required_uptime_s > DAY_S
-    return _run_duration_s(current_run) > (
-        min(required_uptime_s, SINGLE_CRASH_RELEVANCE_S) if crashes_rarely else required_uptime_s
-    )
+    if crashes_rarely:  # otherwise one crash after weeks of uptime would be reported for weeks
+        required_uptime_s = min(required_uptime_s, SINGLE_CRASH_RELEVANCE_S)
+    return _run_duration_s(current_run) > required_uptime_s
 
 
 def _examine_stopped_task(task: TaskFacts) -> tuple[TaskSymptom, TaskSnapshot] | None:

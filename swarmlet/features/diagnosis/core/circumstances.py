@@ -63,6 +63,7 @@ def describe_changes(revision: RevisionFacts, now: float) -> Iterator[str]:
         yield f"revision {revision.number} {'was ready at first' if revision.was_healthy else 'has never been healthy'}"
     else:
         subject = f"revision {revision.number} ({format_duration(now - revision.started_at)} old)"
+        # Values that this node cannot decrypt cannot be compared, so an empty list does not prove that nothing changed.
         changes = "; ".join(revision.changes) or "at most the value of a variable"
         yield f"{subject} differs from healthy revision {revision.healthy_before}: {changes}"
 
@@ -78,7 +79,8 @@ def first_failure_time(cases: Iterable[TaskUnderDiagnosis]) -> float | None:
     times = []
     for case in cases:
         if case.symptom >= TaskSymptom.CRASHES and (runs := failed_runs(case.task)):
-            times.append(runs[-1].at - case.host.clock_ahead_s)
+            oldest_failure = runs[-1]
+            times.append(oldest_failure.at - case.host.clock_ahead_s)
         elif case.is_failing and case.task.status and case.task.status.changed_at:
             times.append(case.task.status.changed_at - case.host.clock_ahead_s)
     return min(times, default=None)
@@ -143,7 +145,7 @@ def _describe_preceding_events(case: TaskUnderDiagnosis, began_at: float) -> Ite
     # New revisions of other services that share a network with the failing service.
     for service in case.facts.services.values():
         if service.id != case.service.id and not service.networks.keys().isdisjoint(case.service.networks):
-            for revision in service.revisions[:1]:
+            for revision in service.revisions[:1]:  # only the newest
                 were_first_deployed_together = (
                     revision.number == 1 and own_revision is not None and own_revision.number == 1
                 )
@@ -152,9 +154,9 @@ def _describe_preceding_events(case: TaskUnderDiagnosis, began_at: float) -> Ite
 
     # Nodes that came up or went down after the failing revision was deployed.
     for host in case.facts.hosts.values():
-        if 0 <= began_at - host.changed_at <= COINCIDENCE_WINDOW_S and (
-            own_revision is None or host.changed_at > own_revision.started_at
-        ):
+        changed_shortly_before_failure = 0 <= began_at - host.changed_at <= COINCIDENCE_WINDOW_S
+        changed_after_deploy = own_revision is None or host.changed_at > own_revision.started_at
+        if changed_shortly_before_failure and changed_after_deploy:
             yield f"{host.name} {'came up' if host.is_alive else 'went down'}"
 
 

@@ -76,6 +76,7 @@ class _Problem(Struct, frozen=True, eq=False):
     @property
     def rank(self) -> tuple[bool, bool, bool, int]:
         """A sort key that is higher for a problem that better explains what is failing now."""
+        # A problem without examined tasks concerns a whole service or node, and always counts as failing now.
         is_failing_now = not self.cases or self.cases[0].is_failing or bool(self.cases[0].failed_requests)
         return not self.hypothesis.is_latent, not self.is_past, is_failing_now, self.hypothesis.score
 
@@ -176,9 +177,9 @@ def _find_service_problems(
     by_cause: dict[RootCause, list[_Problem]] = {}
     for task in service.tasks:
         host_fault = host_faults.get(task.node)
-        if host_fault and (
-            host_fault.cause is RootCause.NODE_DOWN or (host_fault.cause is RootCause.ENGINE_DOWN and not task.is_ready)
-        ):
+        host_cause = host_fault.cause if host_fault else None
+        is_stuck_without_engine = host_cause is RootCause.ENGINE_DOWN and not task.is_ready
+        if host_fault and (host_cause is RootCause.NODE_DOWN or is_stuck_without_engine):
             if task.is_desired:
                 problems.append(_Problem(service.id, replace(host_fault, origin=task.node), tasks=(task.id,)))
             continue
@@ -243,7 +244,8 @@ def _causal_chain(effect: _Problem, problems: dict[str, list[_Problem]]) -> list
         # Services may blame each other in a cycle. Take the cycle's best-ranked problem as the root, so that every
         # member of the cycle leads to the same finding.
         if cause in chain:
-            root = max(chain[: chain.index(cause) + 1], key=lambda problem: (problem.rank, problem.owner))
+            cycle = chain[: chain.index(cause) + 1]
+            root = max(cycle, key=lambda problem: (problem.rank, problem.owner))
             return chain[chain.index(root) :]
         chain.insert(0, cause)
     return chain
@@ -253,21 +255,24 @@ def _find_explaining_problems(problem: _Problem, problems: dict[str, list[_Probl
     """Yield the problems of called services that could be the cause of a caller's `problem`."""
     caller_hypothesis = problem.hypothesis
     is_bare_symptom = caller_hypothesis.score < EvidenceStrength.CIRCUMSTANTIAL
+    # A hypothesis about a failed call names the callees. For any other, consider every service that the task calls.
+    is_failed_call = bool(caller_hypothesis.callees)
     callees = caller_hypothesis.callees
-    if not callees and problem.cases:
+    if not is_failed_call and problem.cases:
         callees = calls.find_called_services(problem.cases[0])
 
     for callee in callees:
         for callee_problem in problems.get(callee, ()):
             callee_hypothesis = callee_problem.hypothesis
             # A callee's past rollback, or a conflict on its published port, does not affect calls to its tasks.
+            # (A rollback is reported as a problem of the whole service, without tasks and with the cause UNKNOWN.)
             is_rollback_or_port_conflict = callee_hypothesis.cause in (RootCause.UNKNOWN, RootCause.PORT_CONFLICT)
             if callee_problem.is_past or (is_rollback_or_port_conflict and not callee_problem.cases):
                 continue
             # A finished init service also has no tasks, so a callee without tasks counts only if it was really called.
             if (
                 callee_hypothesis.cause is RootCause.NO_TASKS
-                and not caller_hypothesis.callees
+                and not is_failed_call
                 and not _has_looked_up(problem, callee)
             ):
                 continue
@@ -280,7 +285,7 @@ def _find_explaining_problems(problem: _Problem, problems: dict[str, list[_Probl
                 and caller_hypothesis.quote
                 and caller_hypothesis.score <= EvidenceStrength.LOGGED
             )
-            if caller_hypothesis.callees or is_bare_symptom or repeats_message:
+            if is_failed_call or is_bare_symptom or repeats_message:
                 yield callee_problem
 
 
@@ -394,12 +399,15 @@ def _describe_case(case: TaskUnderDiagnosis, hypothesis: Hypothesis) -> Iterator
 def _quote_headline(problem: _Problem) -> str:
     """Quote the log line that best shows a failure. Return "" if the diagnosis is confident without a quote."""
     hypothesis = problem.hypothesis
-    if not problem.cases or (hypothesis.confidence in ("high", "medium") and hypothesis.cause is not RootCause.SIGNAL):
+    # The name of a signal does not say why it was raised, so that diagnosis gets a quote even if it is confident.
+    is_self_explanatory = hypothesis.confidence in ("high", "medium") and hypothesis.cause is not RootCause.SIGNAL
+    if not problem.cases or is_self_explanatory:
         return ""
     case = problem.cases[0]
     notable_groups = []
     for line in timeline.rank_own_lines(case):
-        if line.group.severity and (line.is_near_failure or case.is_failing):
+        is_warning_or_error = line.group.severity >= SEVERITY_WARNING
+        if is_warning_or_error and (line.is_near_failure or case.is_failing):
             notable_groups.append(line.group)
     latest_groups = group_lines(case.run.lines) if case.is_failing else []
 
@@ -438,8 +446,10 @@ def _describe_effect(problem: _Problem) -> str:
     hypothesis = problem.hypothesis
     case = problem.cases[0] if problem.cases else None
     if case is None:
+        # Without an examined task, `origin` is a faulty node, which the previous step of the chain has named.
         return f"{problem.owner} {'has a task there' if hypothesis.origin else hypothesis.summary}"
-    effects = [hypothesis.summary] if hypothesis.callees and not hypothesis.origin else []
+    describes_own_failed_call = hypothesis.callees and not hypothesis.origin
+    effects = [hypothesis.summary] if describes_own_failed_call else []
     if case.is_failing:
         failure = "exits" if case.symptom is TaskSymptom.CRASHES else "is not ready"
         effects.append("fails its probe" if case.failed_probe else failure)

@@ -124,6 +124,7 @@ def group_lines(lines: Sequence[OutputLine], healthy_output: Collection[str] | N
         is_warning = bool(access_log_match or (level and level["warning"]))
         is_error = ends_trace or (not is_minor and _ERROR_WORD.search(text) is not None)
         reports_failure = bool(is_error or suggested_cause or _FAILURE_PHRASE.search(text) or _ERROR_WORD.search(text))
+        # A line such as "exiting" only follows the real error, so it must not outrank that error.
         is_major = reports_failure and (is_error or not is_minor) and not EXIT_ANNOUNCEMENT.search(text)
         if is_major:
             severity = SEVERITY_ERROR

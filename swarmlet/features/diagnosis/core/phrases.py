@@ -145,9 +145,10 @@ def _classify_line(line: str, candidates: list[tuple[RootCause, list[str]]]) -> 
     matched = next((cause for cause, parts in candidates if _matches_phrase(text, parts)), None)
     # A message about an unset variable is more specific than a general configuration error, so it takes precedence.
     lacks_specific_match = matched in (None, RootCause.BAD_CONFIGURATION)
-    return (
-        RootCause.MISSING_VARIABLE if lacks_specific_match and "_" in line and _UNSET_VARIABLE.search(line) else matched
-    )
+    may_name_variable = "_" in line  # a cheap test that saves most lines the regular expression
+    if lacks_specific_match and may_name_variable and _UNSET_VARIABLE.search(line):
+        return RootCause.MISSING_VARIABLE
+    return matched
 
 
 def _matches_phrase(text: str, parts: list[str]) -> bool:

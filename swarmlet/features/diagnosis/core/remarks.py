@@ -94,7 +94,8 @@ def _describe_past_errors(facts: DiagnosisFacts, service: ServiceFacts) -> Itera
     if service.requests.server_errors and not requests.describe_traffic_failures(facts, service):
         yield f"{service.id}: {requests.describe_outcomes(service.requests, 'through the ingress')}"
     for port in service.ports:
-        if port.unserved + port.reset and not requests.describe_traffic_failures(facts, service):
+        has_failed_connections = port.unserved + port.reset > 0
+        if has_failed_connections and not requests.describe_traffic_failures(facts, service):
             yield f"{service.id}: {requests.describe_port_failures(port)}"
     yield from _describe_ignored_stop_signal(service)
 

@@ -21,6 +21,7 @@ _PORT_COUNTS = ("proxied", "unserved", "reset", "connections", "connections_sinc
 
 def sum_outcomes(nodes: Sequence[RequestOutcomes]) -> RequestOutcomes:
     """Add up the request outcomes of several nodes."""
+    # The fields about the last error are taken from the nodes that saw a server error, or from all if none did.
     nodes_with_errors = [node for node in nodes if node.server_errors] or nodes
     # Skip validation, so that a node that reports absurd counts cannot make the sum fail its range checks.
     return RequestOutcomes.model_construct(
@@ -48,7 +49,8 @@ def is_failing(outcomes: RequestOutcomes) -> bool:
     """Return whether no request succeeds, or server errors are frequent and have not stopped."""
     errors = outcomes.server_errors
     requests_since_error = outcomes.requests_since
-    if errors + outcomes.client_errors >= outcomes.requests:
+    no_request_succeeded = errors + outcomes.client_errors >= outcomes.requests
+    if no_request_succeeded:
         return errors > 0 or outcomes.client_errors >= CLIENT_ERRORS_MIN
 
     # The errors have stopped if the requests since the last error would have produced `MISSED_ERRORS_MIN` errors at the
@@ -83,7 +85,8 @@ def describe_traffic_failures(facts: DiagnosisFacts, service: ServiceFacts) -> s
             ready_times.append(task.status.changed_at - clock_ahead_s)
 
     last_error_at = facts.at - service.requests.last_error_age_s
-    if is_failing(service.requests) and min(ready_times, default=0) <= last_error_at:
+    first_ready_at = min(ready_times, default=0)
+    if is_failing(service.requests) and first_ready_at <= last_error_at:
         return describe_outcomes(service.requests, "through the ingress")
 
     # Restarting any task resets its connections, so only failures after the last task became ready count.
@@ -99,7 +102,7 @@ def _is_port_failing(port: PortOutcomes) -> bool:
     failures = port.unserved + port.reset
     connections_since_failure = port.connections_since
     # The failures have stopped if the later connections would have produced `MISSED_FAILURES_MIN` at the earlier rate.
-    has_recovered = connections_since_failure * failures >= MISSED_FAILURES_MIN * (
-        port.connections - connections_since_failure
-    )
+    # That rate is `failures / earlier_connections`, and the comparison is multiplied out to avoid a division.
+    earlier_connections = port.connections - connections_since_failure
+    has_recovered = connections_since_failure * failures >= MISSED_FAILURES_MIN * earlier_connections
     return failures >= max(FAILED_CONNECTIONS_MIN, FAILED_CONNECTION_SHARE_MIN * port.connections) and not has_recovered

@@ -53,7 +53,8 @@ def list_failure_times(case: TaskUnderDiagnosis) -> list[float]:
 
     # The proxy and the ingress report ages, which need no correction.
     for port in case.service.ports:
-        if port.unserved + port.reset:
+        has_failed_connections = port.unserved + port.reset > 0
+        if has_failed_connections:
             times.add(case.facts.at - port.last_failure_age_s)
     requests = case.service.requests
     if requests.server_errors or (requests.client_errors and case.failed_requests):
@@ -194,6 +195,7 @@ def _rank_lines(
         times = [at - case.host.clock_ahead_s for at in group.times]
         matched_failure_count, matched_line_count = _count_coincidences(times, failure_times)
         is_near_failure = matched_failure_count > 0
+        # To count as recurring, it must coincide with two failures, or with the only one.
         is_repeated = len(times) > 1 and is_near_failure and matched_failure_count >= min(2, len(failure_times))
         if not (group.severity or group.is_new or is_repeated):
             continue
@@ -201,11 +203,13 @@ def _rank_lines(
         # A message that is printed mostly around failures ranks above a periodic message that merely coincides with
         # them.
         is_specific = len(times) > 1 and 2 * matched_line_count > len(times)
+        # Severity, novelty and timing count double. A stack trace and specificity add one point each.
         relevance = 2 * (group.severity + group.is_new + is_near_failure) + group.has_trace + is_specific
 
         # Build the evidence line, which says how often and when the message was printed.
         count_text = f" {len(times)} times" if len(times) > 1 else ""
-        if lines is case.run.lines and case.run.end:
+        is_output_of_ended_run = lines is case.run.lines and case.run.end is not None
+        if is_output_of_ended_run:
             time_text = ""
         elif is_near_failure and set(times).isdisjoint(failure_times):
             # The condition excludes messages that define the failure times, which would match trivially.

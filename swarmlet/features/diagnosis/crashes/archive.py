@@ -139,7 +139,8 @@ class CrashArchive:
             return unwritten, True
         except (OSError, ValueError, msgspec.DecodeError) as error:
             log.warning("crash_record_unreadable", task=entry.task, error=type(error).__name__)
-            return unwritten, not isinstance(error, OSError)
+            is_corrupt = not isinstance(error, OSError)  # then no record can be recovered, so none is missing
+            return unwritten, is_corrupt
 
     def _write(self, entry: CrashIndexEntry, body: bytes) -> None:
         """Replace a task's file atomically. If that fails, its records stay in `_unwritten`."""
@@ -156,7 +157,8 @@ class CrashArchive:
     def _evict(self, newest: TaskId) -> None:
         """Drop the records of tasks until the archive is within its limits. `newest` is the task just recorded."""
         if len(self._unwritten) > UNWRITTEN_MAX:
-            self._drop(next(iter(self._unwritten)))
+            oldest_unwritten_task = next(iter(self._unwritten))
+            self._drop(oldest_unwritten_task)
         while len(self.index) > TASKS_MAX or sum(entry.size_bytes for entry in self.index.values()) > BYTES_MAX:
             others = [entry for entry in self.index.values() if entry.task != newest]
             # Evict from the service with the most tasks, its normal exits first and then its oldest. A rollout or a

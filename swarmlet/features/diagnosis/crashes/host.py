@@ -56,9 +56,11 @@ class DiskMeter:
         for name, path in islice(paths.items(), DISKS_MAX):
             now = time.monotonic()
             # Skip a path on which an earlier call is still hanging, or this thread would hang on it too.
-            if now - self._pending_since.setdefault(path, now) < HANG_TIMEOUT_S:
+            pending_since = self._pending_since.setdefault(path, now)
+            if now - pending_since < HANG_TIMEOUT_S:
                 with suppress(OSError, ValueError):
-                    if (disk := os.statvfs(path)).f_blocks:
+                    disk = os.statvfs(path)
+                    if disk.f_blocks:  # a virtual file system, such as /proc, has no size
                         disks.append(_to_disk_space(name, disk))
                 self._pending_since.pop(path, None)
         done.set_result(None)

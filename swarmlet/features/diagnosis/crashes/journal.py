@@ -135,9 +135,8 @@ class TaskRunHistory:
         """Return what ended a run: the agent, the OOM killer, a signal from outside, or the program itself."""
         if outcome.by is not None:
             return outcome.by
-        if OUT_OF_MEMORY in outcome.why or (
-            signal_number == signal.SIGKILL and self.gauges.memory_events.get("oom_kill")
-        ):
+        cgroup_shows_oom_kill = signal_number == signal.SIGKILL and self.gauges.memory_events.get("oom_kill")
+        if OUT_OF_MEMORY in outcome.why or cgroup_shows_oom_kill:
             return TerminationCause.OUT_OF_MEMORY
         if outcome.exit_code is None:
             return TerminationCause.UNKNOWN

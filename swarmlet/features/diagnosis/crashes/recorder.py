@@ -132,7 +132,8 @@ class CrashRecorder:
         if local_state.container_state is not ContainerState.RUNNING:
             return
         history.address = local_state.address or history.address
-        if history.next_sample_at is None:
+        is_first_seen_running = history.next_sample_at is None
+        if is_first_seen_running:
             history.schedule_sample(time.monotonic())
             self._run_began.set()
         if isinstance(event, events.ProbeFinished) and event.run == local_state.run.number:
@@ -193,7 +194,8 @@ class CrashRecorder:
             history = watched.history
             history.schedule_sample(time.monotonic())
             if local_state.task is not None and local_state.container is not None:
-                if with_ports := not watched.is_ready and time.monotonic() >= next_port_scan_at:
+                with_ports = not watched.is_ready and time.monotonic() >= next_port_scan_at
+                if with_ports:
                     next_port_scan_at = time.monotonic() + PORT_SCAN_PAUSE_S
                 with log_and_suppress_errors("task_not_sampled"):
                     await sample_container(
@@ -209,7 +211,7 @@ class CrashRecorder:
         chosen = self._select_tasks(query)
         results, disks = await asyncio.gather(
             asyncio.gather(*(self._collect_task_evidence(task, query) for task in chosen[:ITEMS_MAX])),
-            self._sources.disks.measure({"": self._sources.data_dir}),
+            self._sources.disks.measure({"": self._sources.data_dir}),  # the name "" stands for the agent's data disk
         )
         available = [evidence for evidence in results if evidence is not None]
         tasks = await run_in_diagnostic_thread(_truncate_to_size_limit, available)

@@ -68,6 +68,7 @@ async def sample_container(
     if diagnostics.pid:
         # A container's tmpfs mounts exist only in its mount namespace, which the host reaches through /proc/PID/root.
         tmpfs_targets = (mount.target for mount in task.template.mounts if mount.kind is MountKind.TMPFS)
+        # /dev/shm is measured only in the thorough samples, which are those that also list the ports.
         shared_memory = ["/dev/shm"] if with_ports else []  # nosec B108  # the container's, and only measured
         host_path_by_target = {
             target: f"/proc/{diagnostics.pid}/root{target}" for target in (*tmpfs_targets, *shared_memory)
@@ -92,12 +93,11 @@ class TaskSnapshotCollector:
         self._end = end
         self._taken_at = time.time()
         self._secrets = sources.secrets(local_state.task)
-        has_run = end.has_run if end is not None else history.next_sample_at is not None
+        was_seen_running = history.next_sample_at is not None  # sampling starts when the container runs
+        has_run = end.has_run if end is not None else was_seen_running
         self._container = local_state.container if has_run else None
         # This agent neither started the container nor saw it running.
-        self._exited_while_agent_was_down = (
-            has_run and history.start_requested_at is None and history.next_sample_at is None
-        )
+        self._exited_while_agent_was_down = has_run and history.start_requested_at is None and not was_seen_running
         self._diagnostics = RunDiagnostics(started_at=history.start_requested_at if has_run else None)
         self._lines: list[LogLine] = []
         self._call_records: CallRecords = (), ()
@@ -136,6 +136,7 @@ class TaskSnapshotCollector:
         deadline = final_deadline
         if not self._exited_while_agent_was_down:
             await asyncio.gather(
+                # The disks' own timeout is shorter than this round, so the disks that did respond are still reported.
                 read_source("disks", lambda: self._read_host(within_s / 5)),
                 read_source("DNS lookups and connections", self._read_calls),
             )
@@ -158,7 +159,10 @@ class TaskSnapshotCollector:
     @property
     def _run_started_at(self) -> float:
         """The Unix time from which log lines and network activity belong to this run."""
-        return self._history.start_requested_at or (self._diagnostics.started_at or 0.0) - START_TIME_SLACK_S
+        if self._history.start_requested_at:
+            return self._history.start_requested_at
+        # This agent did not start the container, so rely on the engine's start time, which is recorded slightly late.
+        return (self._diagnostics.started_at or 0.0) - START_TIME_SLACK_S
 
     async def _read_diagnostics(self) -> None:
         """Read the container's resource usage, ports, command and environment from the runtime."""
@@ -179,6 +183,7 @@ class TaskSnapshotCollector:
         """Read the node's resource pressure, and the free space of the agent's disk and the task's mounts."""
         template = self._task.template
         self._fields["pressure"] = read_node_pressure()
+        # The name "" stands for the agent's data disk.
         disks = await self._sources.disks.measure({"": self._sources.data_dir, **self._diagnostics.paths}, timeout_s)
         read_only = {"/": template.read_only} | {mount.target: mount.read_only for mount in template.mounts}
         self._fields["disks"] = [

@@ -156,7 +156,9 @@ def _collect_tasks(
 
     relevant = []
     for task in tasks:
-        has_failed = failed_attempt == (task.run or task.revision) or scope.tasks == (task.id,)
+        # A task that the user asked about by id is examined like a failed one, however long ago it was stopped.
+        is_only_task_in_scope = scope.tasks == (task.id,)
+        has_failed = failed_attempt == (task.run or task.revision) or is_only_task_in_scope
         if has_failed or _is_relevant(snapshot, task):
             node_name = snapshot.node_name(task.node)
             status = snapshot.task_status(task)
@@ -295,7 +297,8 @@ def _revision_facts(
 def _describe_changes(old: Revision, new: Revision, decrypt: SpecDecryptor) -> Iterator[str]:
     """Yield the differences between two revisions. Values are shown only for the keys that viewers may see."""
     for architecture, digest in new.image_digests.items():
-        if (before := old.image_digests.get(architecture, digest)) != digest:
+        before = old.image_digests.get(architecture)
+        if before is not None and before != digest:
             yield f"image digest {before[:SHORT_DIGEST_CHARS]} -> {digest[:SHORT_DIGEST_CHARS]}"
     fields = diff_service_specs(decrypt(old.spec), decrypt(new.spec))
     # List variables and labels last. The list is truncated, and a changed limit or mount matters more.

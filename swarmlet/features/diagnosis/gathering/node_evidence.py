@@ -187,7 +187,7 @@ def _merge_evidence(
         for run in (task_evidence.now, *task_evidence.crashes[:1]):
             if run:
                 called_ids.update(_list_looked_up_services(run))
-            if run and run.started_at and not run.end:
+            if run and run.started_at and not run.end:  # the container is running
                 gaps.update([f"{node_name}: {' '.join(gap.split())}" for gap in run.missing])
 
     # Add the called services that the facts lack, which happens if they share no network with their caller.

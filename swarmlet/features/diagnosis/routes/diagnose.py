@@ -89,7 +89,7 @@ def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "Dia
     from swarmlet.features.diagnosis.core.facts import DiagnosisScope
 
     state = snapshot.state
-    name_by_node = {}
+    name_by_node = {}  # stays empty for a caller who is limited to some stacks, and so may not diagnose nodes
     if principal.has_permission(Permission.READ):
         name_by_node = {node: snapshot.node_name(node) for node in state.nodes}
     if not target:

@@ -39,6 +39,7 @@ class SignalRule(TaskDiagnosisRule):
         end = case.run.end
         if end is None or not end.signal or end.by not in (TerminationCause.EXIT, TerminationCause.SIGNAL):
             return None
+        # The cgroup's `oom_kill` counter is absent if the node could not read it.
         if end.signal == "SIGKILL" and "oom_kill" not in case.run.gauges.memory_events:
             caveat = "its node could not read whether the OOM killer sent it: check its memory limit first"
             return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, "is killed by SIGKILL", caveat)
@@ -71,7 +72,8 @@ class ExitZeroLoopRule(TaskDiagnosisRule):
             return None
         is_not_restarted = case.task.status is not None and case.task.status.phase is Phase.EXITED
         outcome = "nothing serves its port" if is_not_restarted else "is restarted repeatedly"
-        return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL + 1, f"exits with status 0, and {outcome}")
+        score = EvidenceStrength.CIRCUMSTANTIAL + 1  # the lowest score that is reported with medium confidence
+        return self.build_hypothesis(case, score, f"exits with status 0, and {outcome}")
 
 
 class FailingProbeRule(TaskDiagnosisRule):
@@ -125,10 +127,12 @@ class SlowStartRule(TaskDiagnosisRule):
         is_unhealthy = _is_declared_unhealthy(case)
         last_messages = group_lines(run.lines[-LAST_LINES_CHECKED:])
         ends_with_error = any(group.severity == SEVERITY_ERROR for group in last_messages)
-        if run.was_ready or ends_with_error or not (is_unhealthy or case.symptom is TaskSymptom.UNREADY):
+        is_overdue = is_unhealthy or case.symptom is TaskSymptom.UNREADY
+        if run.was_ready or ends_with_error or not is_overdue:
             return None
 
         probe = case.failed_probe
+        # Without a failed probe to tell, a task that has a probed port is assumed not to have opened it yet.
         is_port_closed = (
             _CONNECTION_REFUSED.search(f"{probe.message}\n{probe.output}") if probe else template.probed_port
         )

@@ -50,7 +50,9 @@ class ForbiddenCallRule(TaskDiagnosisRule):
 
         # Without a refusal, this rule needs a ready task that logs a call error, or a failing task. A failing task's
         # call error must be its main error.
-        if (clue is None and not case.is_failing) or (clue and case.is_failing and not clue.is_dominant):
+        shows_no_failure = clue is None and not case.is_failing
+        fails_for_another_reason = clue is not None and case.is_failing and not clue.is_dominant
+        if shows_no_failure or fails_for_another_reason:
             return None
 
         # Otherwise, check the policy for the services that the task names in its error or has looked up.
@@ -85,8 +87,11 @@ class UnresolvedNameRule(TaskDiagnosisRule):
         text = clue.text if clue else " ".join(line.text for line in last_lines)
         words = set(calls.extract_hosts(text))
         mentioned_lookups = (lookup for lookup in failed_lookups if words.issuperset(calls.extract_hosts(lookup.name)))
-        lookup = next(mentioned_lookups, failed_lookups[0] if clue and failed_lookups else None)
-        if lookup is None or (clue and case.is_failing and not clue.is_dominant):
+        # A DNS error that names no host is attributed to the first failed lookup.
+        fallback_lookup = failed_lookups[0] if clue and failed_lookups else None
+        lookup = next(mentioned_lookups, fallback_lookup)
+        fails_for_another_reason = clue is not None and case.is_failing and not clue.is_dominant
+        if lookup is None or fails_for_another_reason:
             return None
 
         # The name may be a misspelling of a service in the same stack.
@@ -155,12 +160,8 @@ class DependencyAbsentRule(TaskDiagnosisRule):
                 server_ids.append(service.id)
 
         calls_localhost = not LOOPBACK_HOSTS.isdisjoint(calls.extract_hosts(clue.text))
-        if (
-            not calls_localhost
-            or not server_ids
-            or case.service.id in server_ids
-            or port == case.task.template.probed_port
-        ):
+        is_own_port = case.service.id in server_ids or port == case.task.template.probed_port
+        if not calls_localhost or not server_ids or is_own_port:
             return None
         summary = f"connects to localhost, but it is {server_ids[0]} that listens on that port"
         return self.build_hypothesis(case, score_measurement(clue), summary, clue=clue)
@@ -224,7 +225,9 @@ class HostFirewallRule(TaskDiagnosisRule):
             if lookup.answers and not lookup.service:
                 external_lookups.append(describe_lookup(lookup))
         problems = case.host.firewall_problems
-        if not problems or not (clue or external_lookups) or case.service.is_isolated:
+        # An isolated service may not connect outside its networks, whatever the host's firewall does.
+        may_call_outside = bool(clue or external_lookups) and not case.service.is_isolated
+        if not problems or not may_call_outside:
             return None
         # Without a logged timeout the firewall is only a guess, which must rank below every other symptom.
         score = clue.weight + FIREWALL_BONUS if clue else EvidenceStrength.SYMPTOM - 1
@@ -254,6 +257,7 @@ def _explain_forbidden_call(caller: ServiceFacts, callee: ServiceFacts, port: in
     if callee.allow_from is None:
         return ""
     for allowed in callee.allow_from:
+        # The caller's address is not known here, so an entry with address ranges is assumed to match.
         may_match_caller = allowed.addresses or allowed.service == caller.id or allowed.network in caller.networks
         may_match_port = not allowed.ports or port is None or port in allowed.ports
         if may_match_caller and may_match_port:
@@ -273,6 +277,7 @@ def _explain_blocked_egress(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> s
     node_addresses = {host.address for host in case.facts.hosts.values()}
     calls_node = hosts & {*node_addresses, *OWN_NODE_NAMES} or any(hostname.endswith(".node") for hostname in hosts)
     allowed_ports = case.service.node_ports
+    # If the error names no port, the port counts as closed only if the service is allowed no node port at all.
     is_port_closed = port not in (*allowed_ports, *case.facts.published_ports) if port else not allowed_ports
     if node_addresses and calls_node and is_port_closed and clue.cause is not RootCause.UNKNOWN_HOSTNAME:
         return "it connects to a node, whose ports are closed to tasks unless they are published or in allow_to_nodes"

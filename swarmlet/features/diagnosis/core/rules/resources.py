@@ -54,7 +54,8 @@ class OutOfMemoryRule(TaskDiagnosisRule):
         kills = usage.memory_events.get("oom_kill", 0)
         limit = usage.memory_limit_bytes
         last_kill_age_s = case.run.at - (case.run.oom_killed_at or case.run.at)
-        if not was_oom_killed and (not kills or last_kill_age_s > RECENT_WORK_S):
+        lost_process_recently = bool(kills) and last_kill_age_s <= RECENT_WORK_S
+        if not (was_oom_killed or lost_process_recently):
             return None
         peak = f"its peak was {format_size(usage.memory_peak_bytes)}" if usage.memory_peak_bytes else ""
         where = f"at its limit of {format_size(limit)}" if limit else "on its node"
@@ -129,6 +130,7 @@ class LimitRule(TaskDiagnosisRule):
         still_lacks_pids = is_near_limit(usage.pids, usage.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues
         if self.cause is RootCause.PIDS_LIMIT and still_lacks_pids:
             return replace(hypothesis, score=EvidenceStrength.CONFIRMED)
+        # A ready task that is at its limit but logs no error is "latent": it is reported only if a caller fails.
         return replace(hypothesis, origin=reading.service, is_latent=not case.is_failing and clue is None)
 
 
@@ -166,9 +168,9 @@ def read_disks(case: TaskUnderDiagnosis) -> UsageReading:
     disks = [disk for disk in case.run.disks if not disk.read_only and (disk.path or not case.run.started_at)]
     disks.sort(key=lambda disk: disk.free_bytes)
     for disk in disks:
-        is_nearly_full = RootCause.DISK_FULL in case.clues and disk.free_bytes <= min(
-            NEARLY_FULL_BYTES, disk.size_bytes / 2
-        )
+        # If the task logs that a disk is full, a disk with little free space confirms that.
+        has_little_space = disk.free_bytes <= min(NEARLY_FULL_BYTES, disk.size_bytes / 2)
+        is_nearly_full = RootCause.DISK_FULL in case.clues and has_little_space
         if text := describe_full_disk(disk) or (_describe_space(disk) if is_nearly_full else ""):
             return UsageReading(text, is_exhausted=True)
 

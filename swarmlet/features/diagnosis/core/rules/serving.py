@@ -30,13 +30,16 @@ class ApplicationErrorRule(TaskDiagnosisRule):
         """Return a root-cause hypothesis if a ready task repeats an error, or logs one while its requests fail."""
         if case.is_failing:
             return None
+        # Connection errors count only for a task that calls other services. Otherwise they are about its clients.
         causes = (*SERVER_SIDE_ERRORS, *CALL_ERRORS) if find_called_services(case) else SERVER_SIDE_ERRORS
         dominant_clues = (clue for clue in case.clues.values() if clue.is_dominant and clue.cause in causes)
         # Ignore the repeated errors of a well-known database image: it logs its clients' mistakes, which those clients
         # may expect and handle. If a client does fail, that client's finding quotes the database's log.
         repeated_error = None if identify_image(case.task.template.image) else case.repeated_error
+        # While requests fail, even an error that was logged once counts. `case.errors` has the most telling one first.
         error = repeated_error or (next(iter(case.errors), None) if case.failed_requests else None)
-        if (error_to_quote := error or next(dominant_clues, None)) is None:
+        error_to_quote = error or next(dominant_clues, None)
+        if error_to_quote is None:
             return self._examine_alert(case)
         summary = "fails requests and logs an error" if case.failed_requests else "is ready, but keeps logging an error"
         score: int = EvidenceStrength.SYMPTOM
@@ -53,7 +56,7 @@ class ApplicationErrorRule(TaskDiagnosisRule):
         if not (has_clients and last_two_lines and _ALERT.match(last_two_lines[-1])):
             return None
         summary = "is ready, but its last output is an alert"
-        evidence = f"it printed: {quote(last_two_lines[0])}"
+        evidence = f"it printed: {quote(last_two_lines[0])}"  # the line before the alert, as its context
         return replace(
             self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary, evidence), quote=quote(last_two_lines[-1])
         )
@@ -71,7 +74,8 @@ class FailingRequestsRule(TaskDiagnosisRule):
         if not case.failed_requests:
             return None
         if not (problem := case.service.requests.certificate_problem):
-            return self.build_hypothesis(case, EvidenceStrength.NONE + 1, self.summary)
+            score = EvidenceStrength.NONE + 1  # outranks only a hypothesis that has no evidence at all
+            return self.build_hypothesis(case, score, self.summary)
         summary = "presents a certificate that the ingress rejects"
         fact = f"the ingress reports: {quote(problem)}"
         advice = (

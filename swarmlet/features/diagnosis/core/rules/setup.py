@@ -96,6 +96,7 @@ class MessageRule(TaskDiagnosisRule):
         # An exit right after the error is weak confirmation, so by itself it does not raise the score.
         score = clue.weight if fact_by_check.keys() == {_check_exit} else score_measurement(clue)
         hypothesis = self.build_hypothesis(case, score, self.summary, *fact_by_check.values(), clue=clue)
+        # A ready task's error is latent (reported only if a caller fails), unless the task is unable to write its data.
         return replace(hypothesis, is_latent=not case.is_failing and self.cause is not RootCause.READ_ONLY_PATH)
 
 
@@ -119,7 +120,10 @@ def _check_variable(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
 def _check_secret(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
     """Confirm an error about a missing secret file if the service does not mount a secret at that path."""
     mounted_paths = case.task.template.secrets
-    if ("/run/secrets/" not in clue.text and mounted_paths) or any(path in clue.text for path in mounted_paths):
+    names_mounted_secret = any(path in clue.text for path in mounted_paths)
+    # An error that does not show the file's path may be about one of the mounted secrets.
+    may_mean_mounted_secret = bool(mounted_paths) and "/run/secrets/" not in clue.text
+    if names_mounted_secret or may_mean_mounted_secret:
         return ""
     # Crash records show a variable's value as `${NAME}`, so `_FILE}` is a path from a `*_FILE` variable.
     is_secret = "/run/secrets/" in clue.text or "_FILE}" in clue.text
