@@ -77,8 +77,9 @@ class FileStreamParser:
                 piece = chunk[: self._remaining_file_bytes]
                 chunk = chunk[self._remaining_file_bytes :]
                 self._remaining_file_bytes -= len(piece)
-                pieces.append((self._digest, piece, not self._remaining_file_bytes))
-                if not self._remaining_file_bytes:
+                ends_file = self._remaining_file_bytes == 0
+                pieces.append((self._digest, piece, ends_file))
+                if ends_file:
                     self._digest = ""
         return pieces
 

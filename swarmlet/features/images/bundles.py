@@ -60,7 +60,8 @@ def decode_listing(encoded: bytes, disk_bytes_max: int) -> Listing:
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise InvalidBundle(f"its list of files is damaged ({str(error)[:100]})") from None
 
-    # The first entry must be the root directory. A signature tells an entry's kind, such as a directory.
+    # The first entry must be the root directory, whose path is "". An entry's "signature" is not cryptographic: it is a
+    # short text that tells the entry's kind, such as a directory.
     root, *other_entries = listing.entries
     signatures = {root.path: root.signature}
     if signatures != {"": DIRECTORY}:
@@ -114,5 +115,6 @@ class BundleReader:
     async def _read(self, repository: str, chunks: Iterable[Chunk]) -> AsyncIterator[bytes]:
         """Fetch and decrypt chunks one at a time."""
         for chunk in chunks:
-            blob = await self._distributor.read_bytes(repository, chunk.digest, 2 * CHUNK_BYTES_MAX)
+            blob_bytes_max = 2 * CHUNK_BYTES_MAX  # incompressible content grows a little when compressed and encrypted
+            blob = await self._distributor.read_bytes(repository, chunk.digest, blob_bytes_max)
             yield await asyncio.to_thread(decrypt_chunk, chunk, blob)

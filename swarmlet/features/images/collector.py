@@ -42,6 +42,7 @@ class _Collector:
     async def step(self) -> StepResult:
         """Collect garbage if the interval has passed, or at once if a node is short of disk space."""
         nodes = self._membership.observed().nodes.values()
+        # `readings.disk` is set only while a node's disk is past an alert threshold.
         has_disk_pressure = any(node.liveness is Liveness.ALIVE and node.node_problems.readings.disk for node in nodes)
         if has_disk_pressure or time.monotonic() - self._last_collection_at >= COLLECTION_INTERVAL_S:
             await self._collect(SHORT_RETENTION if has_disk_pressure else Retention())

@@ -84,6 +84,7 @@ def _connect_to_podman(config: Config, runtime: Runtime, images: ImageServices) 
     from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 
     assert isinstance(runtime, PodmanRuntime)
-    # Set later: the core opens the runtime before any feature, and the registry asks it for local images.
+    # The source cannot be a constructor argument: the runtime is opened first, because the image services need it to
+    # look up local images.
     runtime.puller.source = ImageSource(images)
     return ImageBuilder(config, images.distributor, runtime.build_inputs)

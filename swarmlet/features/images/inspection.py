@@ -96,7 +96,7 @@ def read_layers(facts: ImageFacts, layers: Sequence[Path]) -> ImageFacts:
         if not name.isdecimal():
             ids = (int(uid), int(gid))
             users[name] = ids
-            users[uid] = ids
+            users[uid] = ids  # an image's USER may be a name or a numeric ID
     groups = {}
     for name, gid in reversed(re.findall(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):", group)):
         if not name.isdecimal():

@@ -19,7 +19,7 @@ async def record_images(call: Call, parts: Sequence[ImageManifest], tags: Sequen
     An index must precede its children in `parts`.
     """
     agent = call.agent
-    for part in reversed(parts):
+    for part in reversed(parts):  # children first, because a pushed index is refused without them
         for digest in list_files([part]):
             await agent.get(ImageServices).distributor.commit(part.repository, digest, is_loaded=True)
         record = part.model_copy(update={"created_at": call.now(), "was_loaded": not is_pushed(part.repository)})
@@ -27,7 +27,7 @@ async def record_images(call: Call, parts: Sequence[ImageManifest], tags: Sequen
 
     def bind_tags(state: ClusterState) -> Transaction:
         writes = tuple(put(tag.key, tag) for tag in tags)
-        reason = ", ".join(tag.key for tag in tags[:3])
+        reason = ", ".join(tag.key for tag in tags[:3])  # names only the first few, to stay short
         step = Transaction((), writes, reason=reason)
         for tag in tags:
             step = step.merge(changes.build_use(state, require_manifest(state, tag.repository, tag.digest)))

@@ -210,6 +210,7 @@ class BlobStore:
         path = self.path_of(digest)
         checksums_path = self.path_of(digest, "checksums")
         chunk = _read_range(path, index * CHUNK_BYTES, CHUNK_BYTES)
+        # An empty read is valid if it starts beyond the blob's size, which `_touch` returns. None is a failed read.
         if chunk == b"" and index * CHUNK_BYTES > self._touch(digest):
             return b""
 
@@ -232,7 +233,8 @@ class BlobStore:
         path = self.path_of(digest)
         while chunk := _read_range(path, hasher.size_bytes, CHUNK_BYTES):
             hasher.update(chunk)
-        if chunk is not None and hasher.digest == digest:
+        was_read_to_end = chunk is not None  # b"" is the end of the file, and None is a failed read
+        if was_read_to_end and hasher.digest == digest:
             with suppress(OSError):
                 _write_checksums(self.path_of(digest, "checksums"), hasher.checksums)
             return hasher.checksums
@@ -389,7 +391,8 @@ class Upload:
 
     def _open(self) -> int:
         """Return a descriptor for appending to the upload's file. Only the first write may create the file."""
-        if self._hasher.size_bytes:
+        has_written = self._hasher.size_bytes > 0
+        if has_written:
             return os.open(self._path, os.O_WRONLY | os.O_APPEND)
         if not strict_paths.exists(self._path.parent):
             self._store.directory.mkdir(0o700, parents=True, exist_ok=True)

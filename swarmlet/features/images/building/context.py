@@ -131,7 +131,7 @@ class BuildContext:
             return dockerfile
 
         # For Podman, a step that mounts files gets the hash of those files, or else of all the build's inputs.
-        stack = posixpath.dirname(spec.repository)
+        stack = posixpath.dirname(spec.repository)  # the repository is STACK/NAME
         return adapt_to_podman(
             dockerfile, stack, target, lambda source: self._hash_files(source) if source else self.fingerprint()
         )
@@ -140,7 +140,8 @@ class BuildContext:
         """Write the context as a tar archive, with the Dockerfile and the secrets under names that `COPY` ignores."""
         # Podman's remote client copies the secrets into the context, below its temporary directory. Those random paths
         # would defeat the build cache, so the temporary directories are ignored unless the context has its own.
-        temporary_directories = {"tmp", "var", *Path(tempfile.gettempdir()).parts[1:2]} - self._entries.keys()
+        top_of_temporary_path = Path(tempfile.gettempdir()).parts[1:2]  # ("var",) for /var/tmp
+        temporary_directories = {"tmp", "var", *top_of_temporary_path} - self._entries.keys()
         ignore_text = "\n".join((*_ENGINE_IGNORE_PATTERNS, *sorted(temporary_directories)))
         added_files = {PACKED_DOCKERFILE: dockerfile.encode(), ".dockerignore": ignore_text.encode()}
         added_files |= {PACKED_SECRET.format(index): secret for index, secret in enumerate(secrets)}

@@ -45,6 +45,7 @@ class LocalEngine:
         `--pull` would also search a registry for the locally built images of other services.
         """
         if self.is_podman and is_short_name(image):
+            # Prefer a locally built image. `_read_architecture` returns "" if there is none.
             image = LOCAL + image if self._read_architecture(LOCAL + image) else qualify_as_docker(image)
         if checks_for_newer and not image.startswith(LOCAL):
             self._run(["pull", "--quiet", f"--platform={platform}", "--", image], show)
@@ -52,7 +53,8 @@ class LocalEngine:
         # Engines label a result with the requested platform even if its base image has another. Podman also keeps only
         # one platform per image name, and replaces it only if a platform is requested. So a probe build with only
         # a `FROM` line fetches the base image and reveals its real architecture.
-        accepted_architectures = ("", split_platform(platform)[1])
+        _, requested_architecture = split_platform(platform)
+        accepted_architectures = ("", requested_architecture)  # "" if the engine does not have the image yet
         needs_probe = platform != self.platform
         if not needs_probe and self.is_podman:
             needs_probe = self._read_architecture(image) not in accepted_architectures

@@ -134,7 +134,7 @@ class ImageBuilder:
             "cpuperiod": CPU_PERIOD_US,
             "cpuquota": round(settings.build_cpus * CPU_PERIOD_US),
             # A build through Podman's API would use the host's network by default, so it is given another.
-            "networkmode": 2,
+            "networkmode": 2,  # Buildah's NetworkEnabled
             "nsoptions": json.dumps([{"Name": "network", "Host": False, "Path": network}]),
             "platform": not is_native and request.platform,
             "buildargs": json.dumps({NODE_ARG: self._distributor.calls.node_id}),
@@ -224,4 +224,5 @@ async def _read_member(archive: aiohttp.StreamReader, size_bytes: int) -> AsyncI
     """Yield the content of a tar member, and then skip its padding up to the next block."""
     for start in range(0, size_bytes, READ_BYTES):
         yield await archive.readexactly(min(READ_BYTES, size_bytes - start))
-    await archive.readexactly(-size_bytes % tarfile.BLOCKSIZE)
+    padding_bytes = -size_bytes % tarfile.BLOCKSIZE
+    await archive.readexactly(padding_bytes)

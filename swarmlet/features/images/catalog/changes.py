@@ -53,6 +53,7 @@ def build_manifest_record(state: ClusterState, manifest: ImageManifest, tags: It
     writes = tuple(put(record.key, record) for record in (manifest, *bindings))
     first_tag = f":{bindings[0].tag}" if bindings else ""
     name = f"{manifest.repository}{first_tag}@{manifest.digest}"
+    # `roots_changed` makes any garbage collection that was planned before this transaction fail.
     return Transaction(tuple(preconditions), writes, reason=f"image {name} recorded").merge(roots_changed())
 
 
@@ -116,6 +117,7 @@ def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag
 
 def build_tag_removal(state: ClusterState, repository: str, tag: str) -> Transaction:
     """Delete a tag. Its image stays until it is collected. Raises `CatalogError`."""
+    # This is called only to raise if the tag is unknown.
     require_manifest(state, repository, tag)
     return state.image_tags[repository][tag].build_delete(f"tag {repository}:{tag} removed")
 

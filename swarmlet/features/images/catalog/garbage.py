@@ -134,8 +134,10 @@ def _find_roots(state: ClusterState, now: float, retention: Retention) -> Iterat
         is_pushed_repository = is_pushed(repository)
         # The tags of pushed and loaded images never expire. The tags of cached upstream images do.
         for name, tag in state.image_tags.get(repository, {}).items():
+            # cosign tags the signature of `sha256:HEX` as `sha256-HEX.sig`. Such a tag is no root, because the
+            # signature lives as long as the signed image.
             if name.endswith(".sig") and name.removesuffix(".sig").replace("-", ":") in manifests:
-                continue  # cosign's signature tag is no root: it lives as long as the signed image
+                continue
             if is_pushed_repository or tag.value.is_loaded or now - tag.value.updated_at < retention.cache_s:
                 yield from filter(None, [find_manifest(state, repository, name)])
 
@@ -162,5 +164,5 @@ def _sort_unmarked(state: ClusterState, live: set[ManifestKey]) -> tuple[ImageMa
     sorter = TopologicalSorter[ManifestKey](dict.fromkeys(dead, ()))
     for key, manifest in dead.items():
         for child in manifest.children:
-            sorter.add((manifest.repository, child.digest), key)
+            sorter.add((manifest.repository, child.digest), key)  # the child comes after its index
     return tuple(dead[key] for key in sorter.static_order() if key in dead)

@@ -42,6 +42,7 @@ def stored_files(state: ClusterState, image: ImageManifest) -> dict[str, int]:
 
 def count_copies(state: ClusterState, image: ImageManifest) -> ImageCopies:
     """Count the copies of an image's least replicated file."""
+    # `ImageCopies` is a tuple, so `min` compares the available copies first.
     return min(count_file_copies(state, digest) for digest in stored_files(state, image))
 
 
@@ -60,7 +61,9 @@ def count_file_copies(state: ClusterState, digest: str) -> ImageCopies:
 def is_bundle_lost(state: ClusterState, bundle: StoredBundle) -> bool:
     """Return whether a deploy's mounted project files (a bundle) have a part that no node holds, up or down."""
     manifest = find_manifest(state, bundle.repository, bundle.manifest)
-    return manifest is None or not all(count_file_copies(state, digest).holders for digest in digests_of(manifest))
+    if manifest is None:
+        return True
+    return any(not count_file_copies(state, digest).holders for digest in digests_of(manifest))
 
 
 def find_irreplaceable_images(state: ClusterState) -> Iterator[tuple[str, ImageManifest]]:

@@ -135,6 +135,7 @@ def parse_manifest(repository: str, content: bytes, content_type: str, now: floa
 def config_of(manifest: ImageManifest) -> ImageDescriptor | None:
     """Return the descriptor of an image's configuration, or None for an index, an artifact or an oversized one."""
     is_image = manifest.artifact_type in ("", *IMAGE_CONFIG_TYPES)
+    # The first of a manifest's blobs is its configuration. An index has no blobs.
     if not manifest.blobs or not is_image or manifest.blobs[0].size_bytes > CONFIG_BYTES_MAX:
         return None
     return manifest.blobs[0]

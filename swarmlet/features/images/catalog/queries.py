@@ -155,6 +155,7 @@ def linked_size(state: ClusterState, repository: str, digest: str) -> int | None
 def find_linking_manifest(state: ClusterState, repository: str, digest: str) -> ImageManifest | None:
     """Return the newest manifest of a repository that names a file or is that file, in constant time."""
     manifests = state.tables[IMAGE_MANIFESTS].by["links"].get((repository, digest))
+    # The index keeps the manifests in the order in which they were written.
     return next(reversed(manifests.values())).value if manifests else None
 
 
@@ -226,7 +227,7 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
             if (manifest := find_manifest(state, parsed.repository, tag_or_digest)) is not None:
                 users.setdefault((manifest.repository, manifest.digest), set()).add(service)
 
-    # A bundle's index is stored like a secret's value.
+    # The record that names a bundle's manifest is kept in the table of secret values.
     for stored_secret in state.tables[SECRET_VALUES].objects.values():
         if (bundle := stored_secret.value.bundle) and find_manifest(state, bundle.repository, bundle.manifest):
             users.setdefault((bundle.repository, bundle.manifest), set())

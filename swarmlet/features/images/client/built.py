@@ -53,7 +53,7 @@ def build_on_node(
     """Build an image on a node, and pass each line of output to `show`. `options` are fields of `BuildRequest`."""
     spec = context.spec
     secrets = context.read_secrets()
-    _, stack, name = spec.repository.split("/")
+    _registry, stack, name = spec.repository.split("/")
     options |= {"target": spec.target, "labels": dict(spec.labels), "no_cache": spec.no_cache, "pull": spec.pull}
     request = BuildRequest.model_validate({"name": name, "secrets": tuple(secrets), **options})
     output = LineBuffer()
@@ -109,6 +109,7 @@ def _check_platform(config: bytes, platform: str) -> None:
     If the base image is not available for the requested platform, engines use another and only print a warning.
     """
     actual = json.loads(config).get("architecture")
+    # A platform is OS/ARCHITECTURE[/VARIANT].
     if "/" in platform and actual != platform.split("/")[1]:
         remedy = f"use a base image for {platform}, or set 'platform' on the service"
         raise ActionFailed(PLATFORM_UNAVAILABLE, f"the result is an image for {actual}: {remedy}")

@@ -127,6 +127,7 @@ class Repository:
 
     def read_manifest(self, digest: str) -> bytes:
         """Return a manifest's content."""
+        # Reading needs only the digest. The size would only extend the timeout, and a manifest is small.
         return b"".join(self.read_blob(Descriptor("", digest, 0)))
 
     def read_blob(self, blob: Descriptor) -> Iterator[bytes]:
@@ -178,6 +179,7 @@ def retry(action: Callable[[], T]) -> T:
 
 def _pause_or_raise(error: SwarmletError, attempt: int) -> None:
     """Sleep before the next attempt, or raise the error if it is permanent or this was the last attempt."""
+    # Status 416 means that an upload is busy or at another offset. The next attempt asks for the offset again.
     retried_statuses = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE)
     is_retried = is_transient_error(error) or (isinstance(error, ApiError) and error.problem.status in retried_statuses)
     if not is_retried or attempt >= ATTEMPTS_MAX:
@@ -206,7 +208,8 @@ def _find_upload_offset(client: ApiClient, upload: _Response) -> int | None:
         return None
     # The header is `0-LAST`, with the inclusive offset of the last byte. `0-0` can mean no byte or one byte.
     last_offset = int(status.headers.get("Range", "0-0").rpartition("-")[2])
-    return last_offset + 1 if last_offset else None
+    is_ambiguous = last_offset == 0
+    return None if is_ambiguous else last_offset + 1
 
 
 def _transfer_timeout_s(blob: Descriptor) -> float:

@@ -71,7 +71,8 @@ def push_archive(client: ApiClient, path: Path, name: str, progress: Progress = 
         is_docker = needs_docker_listing(archive)
         images = archive.read_json(DOCKER_LISTING) if is_docker else archive.read_json(OCI_LISTING)["manifests"]
         # An archive lists an image once for each of its names, so distinct images are counted.
-        if len({image["Config" if is_docker else "digest"] for image in images}) != 1:
+        identity_key = "Config" if is_docker else "digest"
+        if len({image[identity_key] for image in images}) != 1:
             raise ActionFailed("NotOneImage", f"the archive has {len(images)} images: use 'swarmlet image load'")
         if is_docker:
             manifest = pusher.push_docker_image(images[0], reference.effective_tag)

@@ -75,7 +75,7 @@ def load_archive(client: ApiClient, path: Path, progress: Progress = ignore_prog
         is_docker = needs_docker_listing(archive)
         if is_docker:
             for entry in archive.read_json(DOCKER_LISTING):
-                for name in entry["RepoTags"] or [""]:
+                for name in entry["RepoTags"] or [""]:  # an image without a name is rejected below
                     entries.append((name, entry))
         else:
             entries = [(_name_of(entry), entry) for entry in archive.read_json(OCI_LISTING)["manifests"]]
@@ -138,7 +138,8 @@ def _write_member(output: IO[bytes], name: str, size_bytes: int, chunks: Iterabl
     member.size = size_bytes
     output.write(member.tobuf())
     output.writelines(chunks)
-    output.write(bytes(-size_bytes % tarfile.BLOCKSIZE))
+    padding_bytes = -size_bytes % tarfile.BLOCKSIZE
+    output.write(bytes(padding_bytes))
 
 
 def _name_of(entry: dict[str, Any]) -> str:

@@ -137,6 +137,7 @@ class Distributor:
             NotReplicated: If the cluster has other nodes, but too few of them can take a copy.
         """
         stored = self.calls.state.image_blobs.get(digest)
+        # Without a record, the size comes from this node's file. The empty repository rules out an upstream download.
         size_bytes = stored.value.size_bytes if stored else await self.downloads.ensure("", digest)
         copies = 1 if is_upstream(repository) and not is_loaded else PUSHED_COPIES
         if is_upstream(repository):
@@ -165,10 +166,14 @@ class Distributor:
         return blob
 
     async def copy_to(self, node: NodeId, repository: str, digest: str) -> None:
-        """Make a node fetch and sync a blob, even if it is a worker whose tasks do not use it."""
+        """Make a node fetch and sync a blob, even if it is a worker whose tasks do not use it.
+
+        `repository` is "" for a blob that some node already stores, as during replication.
+        """
         # This node needs its own copy first if the blob may still be upstream, or if the receiver is a worker, since
         # only this node grants the worker access.
-        if repository or self.calls.state.role_of(node) is not NodeRole.VOTER:
+        may_be_only_upstream = repository != ""
+        if may_be_only_upstream or self.calls.state.role_of(node) is not NodeRole.VOTER:
             await self.ensure(repository, digest)
         with self.server.grant(node, digest):
             async with aclosing(self.calls.network.stream(node, COPY, self.calls.build_request(digest))) as heartbeats:

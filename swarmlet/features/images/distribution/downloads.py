@@ -225,7 +225,7 @@ class Downloads:
                 raise BlobUnavailable(download.upstream_error) if is_fetcher and download.upstream_error else result
             if followed_upload and followed_upload.digest != digest:
                 raise TransferFailed(f"a source has sent wrong content for blob {digest[:19]}")
-            await self.ensure(repository, digest)
+            await self.ensure(repository, digest)  # downloads again if another repository's download has failed
 
         # Yield whatever remains from the verified blob.
         async with aclosing(self._store.read(digest, offset)) as chunks:
@@ -266,8 +266,8 @@ class Downloads:
                 Source(SourceKind.COPY, node) for node in (preferred_node, *holders) if node and node != this_node
             ]
         if is_upstream(repository):
-            # Then the voters that fetch the blob for the cluster. At its own rank, or else last, this node reads the
-            # registry itself.
+            # Then the voters that download the blob from upstream for the cluster. This node reads the registry itself:
+            # at its own position among those voters, or else after them.
             fetchers = () if is_fetcher else rank_fetchers(state, digest, reachable)
             for node in (*fetchers, this_node):
                 kind = SourceKind.UPSTREAM if node == this_node else SourceKind.FETCHER
@@ -322,9 +322,9 @@ class Downloads:
                 if may_retry and resumes_left > 0:
                     resumes_left -= 1
                     if is_upstream_source or is_mismatch:
-                        sources.appendleft(source)
+                        sources.appendleft(source)  # retried at once
                     else:
-                        sources.append(source)
+                        sources.append(source)  # a peer that broke off is retried after all other sources
                 elif is_upstream_source:
                     download.upstream_error = str(error)
                     download.changed.notify()
@@ -357,7 +357,8 @@ class Downloads:
         try:
             async with transfer_limit, aclosing(chunks):
                 # An earlier source may have failed after its last byte. Only the verification then remains.
-                if offset != size_bytes or not offset:
+                has_all_bytes = offset > 0 and offset == size_bytes
+                if not has_all_bytes:
                     await upload.append(download.until_abandoned(chunks), size_bytes, UPSTREAM_STALL_S)
         finally:
             counter = "bytes_from_upstream" if source.kind is SourceKind.UPSTREAM else "bytes_from_peers"

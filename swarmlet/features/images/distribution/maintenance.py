@@ -68,7 +68,7 @@ class BlobMaintenance:
                 woken.clear()
                 blobs = self._calls.state.image_blobs
                 versions = self._read_table_versions()
-                is_due = 0 < due_at <= time.monotonic()
+                is_due = due_at > 0 and due_at <= time.monotonic()
                 if files_changed.is_set() or versions != swept_versions or is_due:
                     files_changed.clear()
                     try:
@@ -80,9 +80,10 @@ class BlobMaintenance:
                     due_at = 0.0 if delay_s is None else time.monotonic() + delay_s
 
                 # The pause combines a burst of changes into one sweep.
-                if due_at or blobs:
+                is_sweep_scheduled = due_at > 0
+                if is_sweep_scheduled or blobs:
                     await asyncio.sleep(PAUSE_S)
-                if due_at:
+                if is_sweep_scheduled:
                     await wait_for_event(woken, due_at - time.monotonic())
                 else:
                     await woken.wait()
@@ -118,7 +119,7 @@ class BlobMaintenance:
             uses_disk = last_use_by_digest or has_leftovers
             if uses_disk and (free_fraction := await store.free_fraction()) < PRESSURE_FREE_FRACTION:
                 cache_retention_s = CACHE_UNDER_PRESSURE_S
-                if not free_fraction:
+                if free_fraction == 0:
                     self.problems.append(str(DiskFull(store.directory)))
         except StorageFailed as error:
             self.problems.append(str(error))
@@ -152,7 +153,8 @@ class BlobMaintenance:
         unrecorded = last_use_by_digest.keys() - state.image_blobs.keys()
         self._unrecorded_since = {digest: self._unrecorded_since.get(digest, now) for digest in unrecorded}
 
-        # A claim protects a new copy until the blob's record has been written, or until the claim expires.
+        # A claim protects a copy that a peer has just sent here, until the blob's record has been written or the claim
+        # expires.
         for digest, claim in list(claims.items()):
             if state.revision_of(IMAGE_BLOBS + digest) > claim.revision or now > claim.expires_at:
                 del claims[digest]

@@ -54,7 +54,7 @@ def is_draining(state: ClusterState, node: NodeId) -> bool:
 
 def find_stable_nodes(state: ClusterState, now: float) -> set[NodeId]:
     """Return the nodes whose copies count: members that are neither down, stopped for long, nor draining."""
-    stable = {node for node in state.identities if state.role_of(node)}
+    stable = {node for node in state.identities if state.role_of(node)}  # only a current member has a role
     for stored in state.nodes.values():
         node = stored.value
         is_restarting = node.status is NodeStatus.LEFT and now - node.status_since < RESTART_GRACE_S
@@ -65,7 +65,8 @@ def find_stable_nodes(state: ClusterState, now: float) -> set[NodeId]:
 
 def count_required_copies(state: ClusterState, copies: int) -> int:
     """Return how many nodes must have a blob before a push is acknowledged."""
-    return max(1, min(copies, sum(1 for node in state.identities if state.role_of(node))))
+    member_count = sum(1 for node in state.identities if state.role_of(node))
+    return max(1, min(copies, member_count))
 
 
 def needs_repair(blob: ImageBlob, stable: set[NodeId]) -> bool:

@@ -81,7 +81,8 @@ class BlobServer:
     async def serve_read(self, caller: NodeId, request: BlobRequest) -> AsyncGenerator[bytes, None]:
         """Stream a blob to a peer that may read it."""
         await self._catch_up(request)
-        is_granted = not request.repository and (caller, request.digest) in self._grants
+        is_replicating = request.repository == ""
+        is_granted = is_replicating and (caller, request.digest) in self._grants
         if not (is_granted or may_read_blob(self._calls.state, caller, request.repository, request.digest)):
             raise TransferFailed(f"no task of node {self._calls.name_of(caller)} uses that blob")
         async with aclosing(self._read(request)) as chunks:

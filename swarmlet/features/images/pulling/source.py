@@ -94,6 +94,7 @@ class ImageSource:
             state = self._services.distributor.calls.state
             if is_pushed(repository) or find_manifest(state, repository, manifest.digest):
                 return manifest
+            # The name was resolved, but the manifest is not in the catalog, so fetch exactly that digest here.
             image = replace(image, digest=manifest.digest)
             reason = "it could not be recorded"
         except UpstreamError as error:

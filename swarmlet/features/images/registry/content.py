@@ -109,7 +109,8 @@ async def delete_manifest(request: web.Request) -> web.Response:
     repository = authorize_repository(request, Permission.DEPLOY)
     reference = _parse_reference(request)
     changes.check_not_managed(repository)
-    build = changes.build_manifest_removal if ":" in reference else changes.build_tag_removal
+    is_digest = ":" in reference
+    build = changes.build_manifest_removal if is_digest else changes.build_tag_removal
     await request.app[AGENT].consensus.read_barrier()
     response = web.Response(status=HTTPStatus.ACCEPTED)
     return await _commit(request, response, lambda state: build(state, repository, reference))

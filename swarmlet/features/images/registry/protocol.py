@@ -41,8 +41,10 @@ def resolve_repository(name: str) -> str:
         return parse_repository(name)
     if reference.registry == CLUSTER_REGISTRY:
         return parse_repository(reference.path)
+    # The first component looks like a registry's host name. But so do `swarmlet.system` and a stack named `localhost`,
+    # so the name means an upstream repository only if it is not valid as STACK/NAME.
     try:
-        return parse_repository(name)  # the system namespace and the stack `localhost` look like host names
+        return parse_repository(name)
     except CatalogError:
         return reference.repository
 

@@ -61,7 +61,8 @@ async def start_upload(request: web.Request) -> web.Response:
     if not digest:
         return _report_progress(request, upload, HTTPStatus.ACCEPTED)
     try:
-        return await _append(request, upload) or await _finish(request, upload, digest)
+        refusal = await _append(request, upload)
+        return refusal or await _finish(request, upload, digest)
     finally:
         await upload.discard()
 
@@ -79,7 +80,8 @@ async def get_upload(request: web.Request) -> web.Response:
 async def append_to_upload(request: web.Request) -> web.Response:
     """Append the body to an upload."""
     upload = _find_upload(request)
-    return await _append(request, upload) or _report_progress(request, upload, HTTPStatus.ACCEPTED)
+    refusal = await _append(request, upload)
+    return refusal or _report_progress(request, upload, HTTPStatus.ACCEPTED)
 
 
 @routes.put(UPLOAD_PATH)
@@ -89,7 +91,8 @@ async def finish_upload(request: web.Request) -> web.Response:
     """Append the body to an upload, verify its `digest`, and respond once enough nodes have synced it."""
     upload = _find_upload(request)
     digest = check_digest(request.query.get("digest", ""))
-    return await _append(request, upload) or await _finish(request, upload, digest)
+    refusal = await _append(request, upload)
+    return refusal or await _finish(request, upload, digest)
 
 
 @routes.delete(UPLOAD_PATH)
@@ -152,7 +155,8 @@ async def _open_upload(request: web.Request, repository: str) -> Upload:
 def _find_upload(request: web.Request) -> Upload:
     """Return the open upload that the request's path names, after checking the caller's permission."""
     repository = authorize_repository(request, Permission.DEPLOY)
-    upload = request.app[AGENT].get(ImageServices).store.uploads.get(request.match_info["upload"].removeprefix("_"))
+    upload_id = request.match_info["upload"].removeprefix("_")  # the path ends with NODE_UPLOAD
+    upload = request.app[AGENT].get(ImageServices).store.uploads.get(upload_id)
     if upload is None or upload.repository != repository:
         message = "the upload is unknown: it was idle for too long, or its node has restarted: push again"
         raise CatalogError(ErrorCode.BLOB_UPLOAD_UNKNOWN, message)

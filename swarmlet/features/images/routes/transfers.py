@@ -67,6 +67,7 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
     # Copy files until the time is up. The client repeats the request while any are pending.
     state = agent.consensus.replica.state
     size_by_digest = closure_of(state, require_manifest(state, image.repository, image.digest), with_referrers=True)
+    # Only the recorded files are copied. An upstream index also names platforms that the cluster has not fetched.
     recorded_digests = list_files(walk_manifests(state, [image], with_referrers=True))
     recorded_sizes = {digest: size_by_digest[digest] for digest in recorded_digests}
     pending_by_node = {node: dict(recorded_sizes) for node in {agent.node_id, *nodes}}
@@ -113,7 +114,11 @@ async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
 
     # An image without a tag gets one from its digest, so that garbage collection keeps it. An attached artifact, which
     # has a subject or a `sha256-…` tag, needs no such protection: it lives as long as its image.
-    default_tags = {f"loaded-{part.digest[7:19]}": part.digest for part in parts[:1] if not part.subject}
+    default_tags = {}
+    if parts and not parts[0].subject:
+        top_digest = parts[0].digest
+        short_digest = top_digest.removeprefix("sha256:")[:12]
+        default_tags[f"loaded-{short_digest}"] = top_digest
     tags = []
     for name, digest in (request.tags or default_tags).items():
         tag = ImageTag(

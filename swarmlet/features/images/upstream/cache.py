@@ -92,7 +92,8 @@ class UpstreamCache:
         for child in missing_digests:
             with suppress(ImageNotFound):  # a mirror may have copied only some platforms
                 children.append(await self._download(client, repository, child, files))
-        if needed_digests and missing_digests == needed_digests and not children:
+        none_was_recorded = bool(needed_digests) and missing_digests == needed_digests
+        if none_was_recorded and not children:
             raise ImageNotFound(f"{image.registry} lacks the image's parts for the nodes' platforms")
         return FetchedImage(manifest, children, files)
 

@@ -119,13 +119,13 @@ class RepositoryLocation:
         """
         base = URL(f"https://{DOCKER_HUB_API if self.registry == DOCKER_HUB else self.registry}/v2")
         try:
-            response = await self._request_with_redirects(connections, "GET", base / "", {}, "")
+            response = await self._request_with_redirects(connections, "GET", base / "", headers={}, authorization="")
         except aiohttp.ClientError:
             # Plain HTTP is tried only if the host marks the registry as insecure, in which case `tls` is None.
             if self._source.tls is not None:
                 raise
             base = URL(str(base).replace("https", "http", 1))
-            response = await self._request_with_redirects(connections, "GET", base / "", {}, "")
+            response = await self._request_with_redirects(connections, "GET", base / "", headers={}, authorization="")
         response.release()
         if response.status == HTTPStatus.UNAUTHORIZED:
             await self._renew_authorization(connections, response, "", needs_repository_scope)
@@ -204,6 +204,7 @@ class RepositoryLocation:
                 request_headers["Authorization"] = authorization
             content = form if form and is_trusted_host else None
 
+            # For an insecure registry `tls` is None, and False turns certificate verification off.
             response = await connections.request(method, url, request_headers, self._source.tls or False, content)
             # The target of a redirect may ask for a login only if the registry has redirected `/v2/` itself.
             is_refused = response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)

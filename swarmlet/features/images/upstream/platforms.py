@@ -24,10 +24,10 @@ def choose_child(index: ImageManifest, machine: str) -> ImageDescriptor | None:
 
     def rank(child: ImageDescriptor) -> tuple[bool, int]:
         """Sort children with a platform first, and those by the preference for their CPU variant."""
-        variant = "".join(child.platform.split("/")[2:])
+        variant = "".join(child.platform.split("/")[2:])  # the platform is OS/ARCHITECTURE[/VARIANT]
         return not child.platform, variants.index(variant) if variant in variants else len(variants)
 
-    platforms = (("linux", architecture), ("", ""))
+    platforms = (("linux", architecture), ("", ""))  # the second matches a child that declares no platform
     candidates = [child for child in index.children if split_platform(child.platform) in platforms]
     return min(candidates, key=rank, default=None)
 
@@ -35,7 +35,8 @@ def choose_child(index: ImageManifest, machine: str) -> ImageDescriptor | None:
 def list_architectures(manifest: ImageManifest) -> tuple[str, ...] | None:
     """Return the architectures of the nodes that can run an image, or None if it does not declare its platform."""
     platforms = [child.platform for child in manifest.children] or [manifest.platform]
-    if not all(platforms):
+    has_undeclared_platform = "" in platforms
+    if has_undeclared_platform:
         return None
     architectures = {architecture for os, architecture in map(split_platform, platforms) if os == "linux"}
     # A single 32-bit image also runs on 64-bit nodes. From an index, a node takes only its own architecture.

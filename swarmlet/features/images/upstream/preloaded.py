@@ -69,5 +69,5 @@ class PreloadedImages:
         return False
 
     async def _on_has_image(self, _caller: NodeId, query: _ImageQuery) -> bool:
-        await self.inspect_local(query.name)
+        await self.inspect_local(query.name)  # raises if the image is absent, which the caller takes as "no"
         return True

@@ -23,7 +23,9 @@ def explain_output(line: str, platforms: Platforms) -> ActionFailed | None:
     if target != native and _NO_EMULATOR.search(line):
         remedy = "install qemu-user-static where the engine runs, or use --remote with a voter of that architecture"
         return ActionFailed(PLATFORM_UNAVAILABLE, f"the engine on {native} has no emulator for {target}: {remedy}")
-    if REFUSED_TRIGGER.split()[0] in line:
+    # An unsafe ONBUILD trigger was replaced by an unknown instruction, whose keyword the engine names in its error.
+    refused_trigger_keyword = REFUSED_TRIGGER.split()[0]
+    if refused_trigger_keyword in line:
         return ActionFailed("BuildFailed", f"a base image {UNSAFE_TRIGGER}")
     if _NEWER_SYNTAX.search(line):
         remedy = "correct it, or use Docker with buildx, which has all features (heredocs also work with Podman 5)"

@@ -63,6 +63,7 @@ class ImageReplacer:
                 if name in args or equals:
                     self._variables[name] = args.get(name, self._expand(default))
 
+        # Start at the target stage, which defaults to the last one.
         stage = self._find_stage(target, len(self._stage_starts))
         self._rewrite_stage(len(self._stage_starts) - 1 if stage is None else stage)
         return "".join(instruction.command + instruction.heredocs for instruction in self._instructions)
