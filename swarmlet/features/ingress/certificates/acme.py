@@ -244,6 +244,7 @@ class AcmeClient:
         """Send a signed request. Without a payload it is a POST-as-GET (RFC 8555, 6.3)."""
         for _ in range(ATTEMPTS_MAX):
             if not self._nonces:
+                # `_send` adds the response's nonce to `_nonces`.
                 await self._send("HEAD", (await self._fetch_directory()).new_nonce)
             if not self._nonces:
                 break
@@ -287,7 +288,9 @@ def _error_from_reply(reply: _Reply) -> SwarmletError:
     """Convert an error response: to `CaUnreachable` for an outage or overload, otherwise to `CaRejectedRequest`."""
     problem = reply.read(_Problem) if "json" in reply.headers.get("Content-Type", "") else _Problem()
     detail = problem.detail or f"it returned status {reply.status}"
-    if reply.status >= 500 or (reply.status == HTTPStatus.TOO_MANY_REQUESTS and not problem.type):
+    # A 429 with an ACME problem type is a rate limit on this request. Without one, the server is merely overloaded.
+    is_overloaded = reply.status == HTTPStatus.TOO_MANY_REQUESTS and not problem.type
+    if reply.status >= 500 or is_overloaded:
         return CaUnreachable(detail, reply.not_before_s)
     names = {
         subproblem.identifier.value: subproblem.detail for subproblem in problem.subproblems if subproblem.identifier

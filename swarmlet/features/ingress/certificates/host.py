@@ -58,9 +58,10 @@ Challenges = tuple[Mapping[str, str], Mapping[str, bytes], Mapping[str, str]]
 class _PreparedCertificate(Struct, frozen=True):
     """A host's certificate with its decrypted key, ready to be sent to the data plane."""
 
-    issuer: Certificate
-    """The host's stored certificate, or the internal CA if that has signed the certificate in `message`."""
+    record: Certificate
+    """The record in the cluster state that this was made from: the host's own certificate, or else the internal CA."""
     message: HostCertificate
+    """What the data plane receives: the PEM chain with its key, and whether clients trust it."""
     refresh_at: float
     """The Unix time at which the certificate must be prepared again."""
 
@@ -80,7 +81,7 @@ class IngressCertificates:
         self._refresh_at = 0.0
         self._alpn_by_challenge: dict[Challenge, bytes] = {}
         self._missing: dict[str, Certificate] = {}
-        """Certificates that a worker still has to fetch."""
+        """The hosts whose certificates a worker still has to fetch, each with the stored record that it should use."""
         self._needs_fetch = asyncio.Event()
         self._failure = ""
         self.reset_sent_state()
@@ -114,7 +115,10 @@ class IngressCertificates:
             yield ControlKind.CHALLENGES, *challenges
 
         self._sent = current
-        self._has_sent_all = has_all_certificates or (is_caught_up and self._has_sent_all)
+        if not is_caught_up:
+            self._has_sent_all = False  # so that the complete set is sent again once this node has caught up
+        elif has_all_certificates:
+            self._has_sent_all = True
 
     def _refresh(self, state: ClusterState, hosts: Collection[str]) -> None:
         """Refresh the certificates, keeping the same objects for those that are unchanged."""
@@ -126,14 +130,15 @@ class IngressCertificates:
         self._inputs = inputs
         self._refresh_at = now + REFRESH_INTERVAL_S
 
-        issuers = self._select_issuers(state, hosts, now)
+        record_by_host = self._select_records(state, hosts, now)
         self._missing = {
-            host: issuer for host, issuer in issuers.items() if self._find_cached(host, issuer, now) is None
+            host: record for host, record in record_by_host.items() if self._find_cached(host, record, now) is None
         }
-        self._prepared = {host: prepared for host, prepared in self._prepared.items() if host in issuers}
+        self._prepared = {host: prepared for host, prepared in self._prepared.items() if host in record_by_host}
         # A voter decrypts the keys itself. A worker leaves them to `run_fetch_loop`.
-        if self._vault.is_ready(state):
-            self._prepared |= {host: self._prepare(state, host, issuer, now) for host, issuer in self._missing.items()}
+        can_decrypt = self._vault.is_ready(state)
+        if can_decrypt:
+            self._prepared |= {host: self._prepare(state, host, record, now) for host, record in self._missing.items()}
             self._missing = {}
         elif self._missing:
             self._needs_fetch.set()
@@ -141,11 +146,11 @@ class IngressCertificates:
     def export_for_worker(self, state: ClusterState, hosts: Collection[str]) -> FetchedCertificates:
         """Return certificates with private keys for a worker, for the hosts that a route or certificate names."""
         now = self._clock()
-        issuers = self._select_issuers(state, list_ingress_hosts(state), now)
+        record_by_host = self._select_records(state, list_ingress_hosts(state), now)
         exported = FetchedCertificates()
         for host in hosts:
-            if host in issuers:
-                prepared = self._prepare(state, host, issuers[host], now)
+            if host in record_by_host:
+                prepared = self._prepare(state, host, record_by_host[host], now)
                 exported[host] = (prepared.message, prepared.refresh_at - now)
         return exported
 
@@ -167,8 +172,8 @@ class IngressCertificates:
             for host, (certificate, valid_for_s) in received.items():
                 # The host's certificate may have been replaced during the call.
                 if host in requested and self._missing.get(host) is requested[host]:
-                    issuer = self._missing.pop(host)
-                    self._prepared[host] = _PreparedCertificate(issuer, certificate, self._clock() + valid_for_s)
+                    record = self._missing.pop(host)
+                    self._prepared[host] = _PreparedCertificate(record, certificate, self._clock() + valid_for_s)
             if not self._missing:
                 self._needs_fetch.clear()
 
@@ -181,7 +186,8 @@ class IngressCertificates:
 
     def problems(self, state: ClusterState) -> list[str]:
         """Return problems with certificates that must be imported again, or that a worker cannot fetch."""
-        if not self._vault.is_ready(state):
+        can_decrypt = self._vault.is_ready(state)
+        if not can_decrypt:  # as on a worker, which fetches its certificates from a voter
             return [f"this node is missing certificates for HTTPS: {self._failure}"] if self._failure else []
         return [
             f"{certificate.name}: its certificate's key is encrypted with an unavailable data key: import it again"
@@ -189,11 +195,12 @@ class IngressCertificates:
             if self._vault.is_data_key_missing(state, certificate.private_key)
         ]
 
-    def _select_issuers(self, state: ClusterState, hosts: Collection[str], now: float) -> dict[str, Certificate]:
-        """Return each host's certificate, or the CA that must sign one."""
+    def _select_records(self, state: ClusterState, hosts: Collection[str], now: float) -> dict[str, Certificate]:
+        """Return each host's stored certificate, or else the internal CA's, which then signs one for the host."""
         can_decrypt = self._vault.is_ready(state)
 
         def if_key_available(certificate: Certificate | None) -> Certificate | None:
+            """Return the certificate, or None if its private key is lost. Only a node that can decrypt can tell."""
             if certificate is None:
                 return None
             is_key_lost = can_decrypt and self._vault.is_data_key_missing(state, certificate.private_key)
@@ -201,30 +208,32 @@ class IngressCertificates:
 
         selected = select_certificates(state, hosts, now)
         internal_ca = if_key_available(find_internal_ca(state))
-        issuers = {}
+        record_by_host = {}
         for host in {*hosts, *selected, ANY_HOST_NAME}:
-            issuer = if_key_available(selected.get(host)) or internal_ca
-            if issuer is not None:
-                issuers[host] = issuer
-        return issuers
+            record = if_key_available(selected.get(host)) or internal_ca
+            if record is not None:
+                record_by_host[host] = record
+        return record_by_host
 
-    def _find_cached(self, host: str, issuer: Certificate, now: float) -> _PreparedCertificate | None:
-        """Return the host's prepared certificate, or None if its issuer has changed or it is due for a refresh."""
+    def _find_cached(self, host: str, record: Certificate, now: float) -> _PreparedCertificate | None:
+        """Return the host's prepared certificate, or None if its record has changed or it is due for a refresh."""
         prepared = self._prepared.get(host)
-        return prepared if prepared is not None and prepared.issuer is issuer and now < prepared.refresh_at else None
+        return prepared if prepared is not None and prepared.record is record and now < prepared.refresh_at else None
 
-    def _prepare(self, state: ClusterState, host: str, issuer: Certificate, now: float) -> _PreparedCertificate:
+    def _prepare(self, state: ClusterState, host: str, record: Certificate, now: float) -> _PreparedCertificate:
         """Decrypt a stored certificate's key, or have the internal CA sign a new certificate. Only a voter can."""
-        key = self._vault.decrypt(state, issuer.private_key)
-        if issuer.source is CertificateSource.INTERNAL_CA:
+        key = self._vault.decrypt(state, record.private_key)
+        if record.source is CertificateSource.INTERNAL_CA:
+            # The default certificate, for requests that match no host, names this node itself.
             names = self._own_names if host == ANY_HOST_NAME else (host,)
-            pem = IngressCa(issuer.chain, key).issue_certificate(names, now)
-            return _PreparedCertificate(issuer, (pem, False), now + REISSUE_AFTER_S)
+            pem = IngressCa(record.chain, key).issue_certificate(names, now)
+            is_trusted = False  # browsers do not know the internal CA
+            return _PreparedCertificate(record, (pem, is_trusted), now + REISSUE_AFTER_S)
 
         # Clients trust a certificate only while it is valid, so it is prepared again when validity begins or ends.
-        is_trusted = issuer.valid_from <= now < issuer.expires_at
-        changes_at = next((at for at in (issuer.valid_from, issuer.expires_at) if now < at), inf)
-        return _PreparedCertificate(issuer, (issuer.chain.encode() + key, is_trusted), changes_at)
+        is_trusted = record.valid_from <= now < record.expires_at
+        changes_at = next((at for at in (record.valid_from, record.expires_at) if now < at), inf)
+        return _PreparedCertificate(record, (record.chain.encode() + key, is_trusted), changes_at)
 
     def _build_challenge_responses(self, state: ClusterState) -> Challenges:
         """Return the responses to all pending ACME challenges."""

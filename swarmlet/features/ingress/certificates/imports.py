@@ -51,7 +51,8 @@ class ValidatedCertificate(NamedTuple):
                 raise CertificateRefused(f"the certificate is not for {host}, but for {', '.join(chain.names)}")
         if chain.expires_at <= now:
             raise CertificateRefused("the certificate has expired")
-        return cls((hosts or chain.names)[0], chain, key_pem(key))
+        main_host = hosts[0] if hosts else chain.names[0]
+        return cls(main_host, chain, key_pem(key))
 
 
 class CertificateImporter:

@@ -41,8 +41,8 @@ class CertificateController:
 
     def build_duty(self) -> LeaderDuty:
         """Return the duty that maintains the certificates."""
-        # CAs limit the rate of orders. A pass that could not store an order would send it again, so failed passes are
-        # retried only after a long pause.
+        # If a pass sends an order to the CA but fails to store its URL, the next pass sends the order again. CAs limit
+        # the rate of orders, so failed passes are retried only after a long pause.
         return LeaderDuty(
             name="certificates",
             purpose="manage certificates and data keys",
@@ -69,6 +69,7 @@ class CertificateController:
 
         if order_manager is not None:
             wait_s = await order_manager.reconcile()
+            # A wait of 0 asks for the next pass at once. Any other wait lasts at least `PAUSE_S`.
             return StepResult(wake_at=term.now() + (max(wait_s, PAUSE_S) if wait_s else 0.0))
 
         # ACME is off, so every order is obsolete.

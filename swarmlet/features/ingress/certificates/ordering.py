@@ -168,6 +168,7 @@ class AcmeOrderManager:
         """Return the transactions to commit before any request to the CA."""
         changes = planning.plan_certificate_cleanup(state, names, self._acme, now) + self._plan_lost_key_cleanup(state)
         groups = planning.plan_due_orders(state, names, self._acme, now)
+        # An order needs a data key, which encrypts its private key, and an account. Each is created in its own pass.
         if groups or state.tables[ORDERS].objects:
             if (key_creation := self._vault.plan_missing_data_key(state)) is not None:
                 return [key_creation]

@@ -15,7 +15,7 @@ def describe_dns(hosts: Sequence[str], ingress_addresses: Sequence[str]) -> Iter
     records = ", ".join(f"{'AAAA' if ':' in address else 'A'} {address}" for address in ingress_addresses)
     resolved = resolve_hosts(hosts)
     for host in hosts:
-        addresses = resolved.get(host)
+        addresses = resolved.get(host)  # None if the lookup failed, and empty if the name does not exist
         if not ingress_addresses:
             advice = "no ingress node has a public address: point its DNS records to what forwards to the nodes"
         elif addresses and addresses <= set(ingress_addresses):

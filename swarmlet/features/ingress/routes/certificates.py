@@ -39,6 +39,7 @@ def list_certificates(snapshot: ClusterSnapshot, call: Call) -> list[Certificate
 def _view(snapshot: ClusterSnapshot, acme: AcmeSettings, host: str, certificate: Certificate | None) -> CertificateView:
     """Describe a host's certificate and its next renewal. A host without a certificate uses the internal CA."""
     state = snapshot.state
+    # A time of 0 means that no renewal is planned. An order is next tried when its backoff ends, or now without one.
     renewal_at = certificate.renew_at if certificate is not None else 0.0
     if (order := _find_order(state, host)) is not None:
         renewal_at = order.wait_until or snapshot.now
@@ -64,7 +65,8 @@ def explain_no_certificate(state: ClusterState, acme: AcmeSettings, host: str) -
         outage = account.value.problem if account is not None else ""
         return f"{order.directory} is unavailable ({outage})" if outage else order.problem
     reason = explain_not_certifiable(host, by_dns=acme.dns_command is not None)
-    return reason or ("" if acme.email else f"ACME is off: {ENABLE_ACME}")
+    is_acme_enabled = bool(acme.email)
+    return reason or ("" if is_acme_enabled else f"ACME is off: {ENABLE_ACME}")
 
 
 @routes.handle(endpoints.IMPORT_CERTIFICATE)

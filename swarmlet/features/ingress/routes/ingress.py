@@ -89,6 +89,7 @@ def _route_views(
             canary=policy.canary.service if policy.canary else "",
             canary_percent=policy.canary.percent if policy.canary else 0,
             certificate=certificates[route.host].issuer if route.host in certificates else "",
+            # A host is public if nothing would stop a public CA from certifying it, given DNS challenges.
             is_public=not explain_not_certifiable(route.host, by_dns=True),
             trust=trust,
         )

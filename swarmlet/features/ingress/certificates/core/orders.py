@@ -130,7 +130,7 @@ def next_order_step(
             return AbandonOrder(problems, status.problem or "the CA marked the order as invalid")
     if now > order.asked_at + ORDER_TIMEOUT_S:
         return AbandonOrder({}, "the CA did not complete the order in time")
-    if status.status != "pending":
+    if status.status != "pending":  # "processing": the CA is issuing the certificate
         return WaitForCa()
 
     # Choose a challenge for each name that the CA has not validated yet.
@@ -201,11 +201,13 @@ def plan_order_retry(
         update={"url": "", "asked_at": 0.0, "challenges": (), "failures": failures, "wait_until": now + wait_s}
     )
 
+    # The order is retried as a whole if the failure concerns no particular name, or if it has only one name.
     if not failed_names or len(order.names) == 1:
         problem = next(iter(failure.problems.values()), failure.problem)
         return build_write(waiting_order.model_copy(update={"problem": problem}), stored, "certificate order failed")
 
-    # Split the order, so that one bad name does not hold up the others.
+    # Split the order, so that one bad name does not hold up the others. An order is stored under its `name`, so the old
+    # order is overwritten if that name has failed, and deleted otherwise. A later pass orders the other names anew.
     transactions = []
     for name in failed_names:
         retry = waiting_order.model_copy(update={"name": name, "names": (name,), "problem": failure.problems[name]})

@@ -50,7 +50,8 @@ def names_needing_acme(state: ClusterState, hosts: Collection[str], acme: AcmeOp
 
     candidates = set()
     for host in hosts:
-        if explain_not_certifiable(host, acme.by_dns):
+        obstacle = explain_not_certifiable(host, acme.by_dns)  # "" if a public CA can certify the host
+        if obstacle:
             continue
         if host not in imported_names and wildcard_for(host) not in imported_names:
             candidates.add(host)
@@ -102,7 +103,8 @@ def _group_names(names: list[str]) -> Iterator[tuple[str, ...]]:
     """Yield the groups of new names that will share a certificate. Usually each name gets its own."""
     by_domain: dict[str, list[str]] = {}
     for name in names:
-        by_domain.setdefault(wildcard_for(name), []).append(name)
+        parent_domain = wildcard_for(name)  # `*.example.org` for `shop.example.org`
+        by_domain.setdefault(parent_domain, []).append(name)
     for domain_names in by_domain.values():
         # CAs limit the certificates per domain and week, so many new names in one domain share certificates.
         size = NAMES_PER_CERTIFICATE_MAX if len(domain_names) > SEPARATE_CERTIFICATES_MAX else 1
