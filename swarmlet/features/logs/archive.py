@@ -167,7 +167,8 @@ class LogArchive:
                 rows = database.execute(f"SELECT * FROM blocks WHERE {condition}", parameters)  # nosec B608
                 for block_id, *source, first_at, last_at, gap, size_bytes, body in rows:
                     blocks.append(Block(Source(*source), first_at, last_at, gap, body, block_id))
-                    if (bytes_max := bytes_max - size_bytes) <= 0:
+                    bytes_max -= size_bytes
+                    if bytes_max <= 0:
                         break
                 rows.close()
         return blocks
@@ -194,6 +195,7 @@ class LogArchive:
             query = "SELECT DISTINCT stack FROM blocks INDEXED BY by_time WHERE last_at < ? AND service != ''"
             for (stack,) in database.execute(query, [now - RETENTION_S]).fetchall():
                 _delete_until(database, stack, now - RETENTION_S, EXPIRED)
+            # Those gaps are deleted after four retention periods.
             database.execute("DELETE FROM blocks INDEXED BY by_time WHERE last_at < ?", [now - 4 * RETENTION_S])
         self._last_expiry_at = now
 
@@ -229,5 +231,6 @@ def _delete_until(database: sqlite3.Connection, stack: str, until: float, reason
         "SELECT max(id), max(last_at) FROM blocks WHERE stack = ? AND last_at <= ?", selection
     ).fetchone()
     database.execute("DELETE FROM blocks WHERE stack = ? AND last_at <= ?", selection)
+    # The gap has no service, task, slot, revision or body, and its period begins at time 0.
     gap_row = last_id, stack, last_at, reason, ROW_BYTES
     database.execute("INSERT INTO blocks VALUES (?, ?, '', '', 0, 0, 0, ?, ?, ?, x'')", gap_row)

@@ -69,7 +69,8 @@ class LogCollector:
         task = task_state.task
         reader = self._reader_by_task.get(task_state.task_id)
         # The reader ends if the task has another container, or is confirmed to have none.
-        if reader and reader.container != container and (container or not task_state.needs_inspection):
+        is_container_known = bool(container) or not task_state.needs_inspection
+        if reader and reader.container != container and is_container_known:
             self._reader_by_task.pop(task_state.task_id).end()
         if container is None:
             return
@@ -85,7 +86,8 @@ class LogCollector:
                 self._reader_by_task[task_state.task_id] = self._add_reader(container, cursor)
 
         reader = self._readers.get(container)
-        if reader and reader.update(task_state):
+        needs_refresh = reader is not None and reader.update(task_state)
+        if reader and needs_refresh:
             self._refresh_metadata(reader)
             self._request_flush(is_urgent=False)
 
@@ -206,6 +208,7 @@ class LogCollector:
                 gap_count = sum(line.stream == "gap" for line in batch.lines)
                 self.counters["archived"] += len(batch.lines) - gap_count
                 self.counters["gaps"] += gap_count
+            # An ended reader is kept while a task still refers to it, so that no second reader is started for its log.
             for container in ended_containers - {reader.container for reader in self._reader_by_task.values()}:
                 del self._readers[container]
             self.written.notify()

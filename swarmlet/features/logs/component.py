@@ -72,6 +72,7 @@ class LogsComponent(AgentComponent):
             InvalidQuery: If `grep` is not a valid pattern.
         """
         try:
+            # The pattern is compiled here only to reject a bad one before any node is asked.
             await asyncio.to_thread(LineFinder, query.grep or "")
         except ValueError as error:
             raise InvalidQuery(f"grep takes a regular expression in RE2's syntax: {error}") from None
@@ -92,6 +93,7 @@ class LogsComponent(AgentComponent):
                 return
             # The reply is cut to its limits, so that one node cannot flood the result.
             findings.matches += [replace(match, node=name) for match in reply.matches[: query.tail]]
+            # Besides up to `GAPS_MAX` gaps from its archive, a node reports the tasks whose newest lines are missing.
             findings.gaps += [f"{name}: {gap[:500]}" for gap in reply.gaps[: 2 * GAPS_MAX]]
             findings.is_truncated |= reply.is_truncated
             findings.trim(query)
@@ -170,9 +172,11 @@ class LogsComponent(AgentComponent):
         """Return the HTTP headers for the log sink. A node that cannot decrypt their secret asks a voter."""
         if not self._secret:
             return {}
-        if self._cluster.vault.is_ready(self._cluster.state):
+        can_decrypt = self._cluster.vault.is_ready(self._cluster.state)
+        if can_decrypt:
             return self._decrypt_headers()
         value = self._find_secret()
+        # The cache is a pair of the secret's encrypted value and its headers, and is renewed when that value changes.
         if self._headers is None or self._headers[0] != value:
             self._headers = value, await self._voters.call_any_voter(SINK_HEADERS, self._secret)
         return self._headers[1]

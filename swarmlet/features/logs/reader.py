@@ -174,9 +174,11 @@ class LogReader:
 
         Earlier versions stay, because a task may print a secret long after its rotation.
         """
-        if secrets is not None and [secrets] != self._secret_versions[-1:]:
+        latest_version = self._secret_versions[-1] if self._secret_versions else None
+        if secrets is not None and secrets != latest_version:
+            self._secret_versions.append(secrets)
             # Keep the first version, and after it only the previous and the new version.
-            self._secret_versions[1:] = [*self._secret_versions[1:][-1:], secrets]
+            del self._secret_versions[1:-2]
 
     def has_lines_before(self, at: float) -> bool:
         """Return whether a line that was written before a time still waits to be archived."""
@@ -188,7 +190,8 @@ class LogReader:
         The batch is empty while the task's secrets are unknown but may still arrive with its next start.
         """
         can_redact = self._secret_versions and self._environment is not None
-        if not self._secret_versions and self.task is not None and self.task.may_start and not self._is_ending:
+        may_start_again = self.task is not None and self.task.may_start and not self._is_ending
+        if not self._secret_versions and may_start_again:
             return Batch(
                 lines=[],
                 size_bytes=0,
@@ -245,7 +248,8 @@ class LogReader:
                     log.debug("log_not_read", container=self.container, error=type(error).__name__)
                     await asyncio.sleep(RETRY_S)
                 # The stream can end although the container still runs, so it is opened again after a pause.
-                if self._observed_state[0] is ContainerState.RUNNING and not self._is_ending:
+                container_state, _ = self._observed_state
+                if container_state is ContainerState.RUNNING and not self._is_ending:
                     self._may_have_unread_lines = True
                     await asyncio.sleep(POLL_S)
         except Exception as error:  # noqa: BLE001 - it becomes a gap
@@ -262,7 +266,7 @@ class LogReader:
         began_at = time.time()
         # Several lines may have the cursor's timestamp. Those that were read before must be skipped.
         repeats_to_skip = self._lines_at_last_time
-        is_past_cursor = self._lines_at_last_time == 0
+        is_past_cursor = self._lines_at_last_time == 0  # no line has been read yet, so none is skipped
         is_cursor_line_ahead = False
 
         async def pause() -> None:
@@ -294,12 +298,14 @@ class LogReader:
                         continue
                     is_past_cursor = True
                     if repeats_to_skip == self._lines_at_last_time and line.stream != "gap":
+                        # The cursor's line is gone from the log, so later lines may be gone too.
                         self.lines.append(LogLine(line.at, "gap", ROTATED))
 
                 # Buffer the line, and advance the read position.
                 if self._environment is None and self.task is not None:
                     await self._read_environment(self.task)
                 if not self.lines:
+                    # The first buffered line schedules a write that is not urgent.
                     self._request_flush(False)
                 self.lines.append(line)
                 if line.stream != "gap":

@@ -65,6 +65,7 @@ class Findings(Struct):
 
 def is_selected(source: Source, query: LogSearchQuery) -> bool:
     """Return whether a query selects a task. The service may be named `web`, `shop.web` or `shop.web.2`."""
+    # None stands for a query without that filter.
     accepted_names = None, source.service, source.service.partition(".")[2], f"{source.service}.{source.slot}"
     return query.service in accepted_names and query.task in (None, source.task)
 
@@ -98,7 +99,9 @@ def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadl
                 if time.monotonic() > deadline:
                     raise ArchiveFailed("the search took too long and is incomplete: choose a shorter period")
                 # A block without a service is a gap of the whole stack, which concerns every query.
-                if source.service and not (is_selected(source, query) and query.revision in (None, source.revision)):
+                is_gap_of_stack = not source.service
+                matches_query = is_selected(source, query) and query.revision in (None, source.revision)
+                if not (is_gap_of_stack or matches_query):
                     continue
                 lines = block.decompress()
                 if lines is None:

@@ -79,7 +79,8 @@ class LogShipper:
                     failures += 1
                     await wait_for_event(reconfigured, BACKOFF.delay_s(failures))
                 else:
-                    self.failure = self.failure if self.url else ""
+                    if not self.url:  # without a sink, an earlier failure no longer matters
+                        self.failure = ""
                     await has_work.wait()
 
     async def _ship_batch(self) -> bool:
@@ -93,7 +94,8 @@ class LogShipper:
         # After a batch was rejected, its blocks are sent one at a time.
         is_retry = blocks[0].id <= self._last_rejected_id
         sent_count, rejection = await self._send(blocks[:1] if is_retry else blocks)
-        if rejection not in ("", PARTLY_REJECTED) and sent_count > 1:
+        is_wholly_rejected = rejection not in ("", PARTLY_REJECTED)
+        if is_wholly_rejected and sent_count > 1:
             self._last_rejected_id = blocks[sent_count - 1].id
             return True
 
