@@ -93,6 +93,7 @@ async def _lower_io_priority(pid: int) -> None:
 
 def _build_payload(name: str, run: ToolRun, image: str, memory_bytes: int, host: EngineHost) -> dict[str, object]:
     """Build Podman's request to create the sandboxed container for one run of a tool."""
+    # The host's default memory limit is 0 if it cannot enforce one. The container then gets no limit either.
     memory_bytes = min(memory_bytes, host.limits.memory_bytes or memory_bytes)
     shares = 0 if host.is_rootless else CPU_SHARES
     template = TaskTemplate(
@@ -116,6 +117,7 @@ def _build_payload(name: str, run: ToolRun, image: str, memory_bytes: int, host:
             options = ["bind", "noexec", "z", access]
             mounts.append({"type": "bind", "source": str(source), "destination": target, "options": options})
 
+    # The container belongs to no task, service or cluster, so those ids are empty.
     spec = ContainerSpec(TaskId(""), ServiceId(""), name, apply_container_defaults(template, host.limits))
     # A container inherits its image's labels. Blank the labels that identify a task's container, so that an image
     # cannot make the agent mistake this container for a task.

@@ -24,7 +24,7 @@ def _scan(client: "ApiClient", stack: str, refused: Sequence[str]) -> None:
     scan_refused_images(client, stack, refused)
 
 
-# The rule is `model.scans.SCAN_PENDING`. Importing that would load pydantic for every command.
+# "scan-pending" repeats `model.scans.SCAN_PENDING`, because importing that would load pydantic for every command.
 SCANNING = Feature(
     _load, subcommands={"image": "swarmlet.features.scanning.commands"}, remedies={"scan-pending": _scan}
 )

@@ -83,11 +83,13 @@ def may_scan(state: ClusterState, observed: ObservedState, node: NodeId) -> bool
         used_bytes = sum(kibibytes for _, kibibytes in usage.tasks.values()) * 1024
         free_bytes = facts.memory_bytes - used_bytes - count_unused_reservations(state, observed, candidate)
         free_units = free_bytes // FREE_MEMORY_UNIT_BYTES
-        # The current scanner's score is doubled, because a successor would have to unpack the database again.
+        # The current scanner's score is doubled, because a successor would have to unpack the database again. It is
+        # credited with at least two units, so that the doubling also favours it when it has little memory left.
         return 2 * max(free_units, 2) if candidate == scanner.node else free_units
 
     best = max((id_ for id_ in candidates if id_ not in scanner.shortages), key=score_free_memory, default=None)
-    return node in candidates and (best is None or node in (scanner.node, best))
+    all_lack_resources = best is None
+    return node in candidates and (all_lack_resources or node in (scanner.node, best))
 
 
 def count_unused_reservations(state: ClusterState, observed: ObservedState, node: NodeId) -> int:
@@ -105,7 +107,8 @@ def describe_shortage(state: ClusterState, observed: ObservedState) -> str:
     """Return what each voter lacks if none has the memory and disk space to scan, or else an empty string."""
     shortages = get_scanner_state(state).shortages
     candidates = list_scanners(state, observed)
-    if not shortages.keys() >= set(candidates):
+    some_voter_has_room = any(node not in shortages for node in candidates)
+    if some_voter_has_room:
         return ""
     return "; ".join(f"{observed.nodes[node].name} {shortages[node]}" for node in candidates)
 
@@ -125,6 +128,7 @@ def plan_next_step(
     """
 
     def rank(step: Step) -> tuple[float, float]:
+        """Rank all due steps as due now, so that the turn decides. A step that belongs to no stack goes first."""
         return max(step.due_at, now), 0.0 if step.stack is None else turns.get(step.stack, 0.0)
 
     return min(_list_steps(state, architectures), key=rank, default=None)
@@ -167,6 +171,7 @@ def build_takeover(state: ClusterState, node: NodeId, grype_image: str) -> Trans
     scanner = get_scanner_state(state)
     if (scanner.node, scanner.grype_image) == (node, grype_image) and node not in scanner.shortages:
         return None
+    # Forget the shortages of this node, which is taking over, and of nodes that have left the cluster.
     shortages = {
         other: shortage for other, shortage in scanner.shortages.items() if other != node and state.role_of(other)
     }

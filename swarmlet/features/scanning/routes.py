@@ -99,6 +99,7 @@ async def get_report(snapshot: ClusterSnapshot, call: Call[None, ScanQuery]) -> 
     elif scan is not None and summary.status is not ScanStatus.PENDING:
         platforms = [platform_scan.platform for platform_scan in scan.platforms]
         read = partial(artifacts.read_layer, distributor, snapshot.state, scan.repository)
+        # A report is the only layer of its artifact, and so has the index 0.
         contents = [await read(platform_scan.report, 0) for platform_scan in scan.platforms if platform_scan.report]
 
     def respond() -> web.Response:
@@ -216,6 +217,7 @@ def _summarize(snapshot: ClusterSnapshot, image: str, service: str) -> schema.Sc
     counts = Counter[Severity]()
     violations = []
     if scan is not None:
+        # The policy that applies is that of the service, or else of the image's stack, or else of the cluster.
         subject = ServiceId(service or owning_stack(scan.repository) or CLUSTER_SCOPE)
         violations = vulnerabilities.find_violations(state, subject, scan, snapshot.now)
         for group in scan.groups:
@@ -237,7 +239,7 @@ def _summarize(snapshot: ClusterSnapshot, image: str, service: str) -> schema.Sc
         service=service,
         status=status,
         reason=reason,
-        scanned_at=scan.scanned_at or None if scan else None,
+        scanned_at=scan.scanned_at if scan and scan.scanned_at else None,  # 0 until the first scan has ended
         counts=counts,
         violations=vulnerabilities.name_vulnerabilities(violations),
     )

@@ -106,7 +106,7 @@ class Scanner:
                     continue
                 try:
                     await self._consensus.read_barrier()  # without a quorum, the result could not be stored
-                    if step == self._plan_step():
+                    if step == self._plan_step():  # still the next step, now that the state is up to date
                         await self._execute_step(step)
                 except (SwarmletError, OSError) as error:
                     log.info("scanning_interrupted", error=str(error))
@@ -150,7 +150,7 @@ class Scanner:
                 await asyncio.sleep(PLANNING_PAUSE_S)
             elif step.action is Action.CHECK_DATABASE:
                 await self._check_database()
-            elif scan is None:
+            elif scan is None:  # the only remaining action without a scan is ACCEPT_DATABASE
                 assert candidate is not None
                 await self._accept_database(candidate)
             elif step.action is Action.FORGET:
@@ -317,6 +317,7 @@ class Scanner:
         """Return an image's SBOM artifact and its inventory in syft's format, running syft only if there is none."""
         for sbom_digest in (part.sbom for part in scan.platforms if part.subject == image.digest):
             try:
+                # The SBOM's layer 0 is in CycloneDX, and layer 1 in syft's format.
                 inventory = await artifacts.read_layer(self._distributor, self._state, image.repository, sbom_digest, 1)
                 return require_manifest(self._state, image.repository, sbom_digest), inventory
             except SwarmletError as error:
@@ -370,6 +371,7 @@ def _build_result(
 ) -> ImageScan:
     """Build the record of a finished scan, marking the vulnerabilities that the image's first scan did not find."""
     groups, gap = summarize_reports(reports)
+    # The first scan's findings are those of the previous scan that it did not mark as new.
     original_names = set(list_vulnerabilities(previous.groups)) - set(previous.new.split())
     new_names = []
     if previous.database:  # in an image's first scan, no finding counts as new

@@ -189,7 +189,7 @@ class ScanTools:
                 self.grype_image, ("db", "import", f"/input/{name}"), GRYPE_ENVIRONMENT, writable=mount
             )
             status = await self._run_monitored(
-                self.grype_image, ("db", "status", "-q", "-o", "json"), GRYPE_ENVIRONMENT, mount
+                self.grype_image, ("db", "status", "-q", "-o", "json"), GRYPE_ENVIRONMENT, read_only=mount
             )
         except ScanFailed as error:
             if re.search(INCOMPATIBLE_OUTPUT, str(error)):
@@ -199,6 +199,7 @@ class ScanTools:
         # Compare the database's schema version with the version that this release of grype knows.
         try:
             database_status = json.loads(status)
+            # grype writes this file into a directory that is named after the schema's major version.
             import_record = json.loads(await self._read_output("6/import.json"))
             built_at = datetime.fromisoformat(database_status["built"]).timestamp()
             database_schema = _parse_schema(database_status["schemaVersion"])

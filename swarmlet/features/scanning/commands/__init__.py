@@ -64,6 +64,7 @@ def scan(
         )
         return
 
+    # With `--watch` this command runs repeatedly, so it neither requests a scan nor exits with a failure.
     view = wait_for_scan(client, target, may_request=not WATCHING.get())
     if sarif:
         print(json.dumps(format_sarif(view), indent=2))
@@ -73,7 +74,8 @@ def scan(
     if not is_machine_readable():
         objection = f"; the policy objects to {len(view.violations)}" if view.violations else ""
         details = ", ".join(filter(None, (_format_counts(view), view.reason)))
-        print(escape_unprintable(f"{target}: {view.status}{details and ': '}{details}{objection}"), file=sys.stderr)
+        outcome = f"{view.status}: {details}" if details else f"{view.status}"
+        print(escape_unprintable(f"{target}: {outcome}{objection}"), file=sys.stderr)
 
     if (view.violations or view.status is ScanStatus.UNKNOWN) and not WATCHING.get():
         raise typer.Exit(FAILURE_STATUS)
@@ -86,6 +88,7 @@ def sbom(
 ) -> None:
     """Print an image's software bill of materials as CycloneDX JSON."""
     client = connect()
+    # `platforms` lists the platforms that have an SBOM. If there is none yet, scan the image first.
     if not client.latest.call(GET_SCAN, query=ScanQuery(image=image)).platforms:
         view = wait_for_scan(client, image)
         if not view.platforms:
