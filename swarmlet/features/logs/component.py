@@ -93,7 +93,7 @@ class LogsComponent(AgentComponent):
                 return
             # The reply is cut to its limits, so that one node cannot flood the result.
             findings.matches += [replace(match, node=name) for match in reply.matches[: query.tail]]
-            # Besides up to `GAPS_MAX` gaps from its archive, a node reports the tasks whose newest lines are missing.
+            # Besides about `GAPS_MAX` gaps from its archive, a node reports the tasks whose newest lines are missing.
             findings.gaps += [f"{name}: {gap[:500]}" for gap in reply.gaps[: 2 * GAPS_MAX]]
             findings.is_truncated |= reply.is_truncated
             findings.trim(query)
