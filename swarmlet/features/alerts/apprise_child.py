@@ -44,14 +44,16 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
     if service is None:
         return "the URL is incomplete or malformed"
     # A parameter or a provider's defaults can turn TLS off, whatever the scheme.
-    if getattr(service, "secure_mode", None) == "insecure" and "mailto" not in schemes:
+    is_plaintext_allowed = "mailto" in schemes  # the unencrypted variant of "mailtos"
+    if getattr(service, "secure_mode", None) == "insecure" and not is_plaintext_allowed:
         return "the URL turns TLS off, which needs --plaintext"
     # The text may quote a container's output, which must not be able to ping a whole chat channel.
     body = GROUP_MENTION.sub("@\N{ZERO WIDTH SPACE}", body)
     with tempfile.NamedTemporaryFile("w", suffix=".pem") as ca_file:
         print(ca, file=ca_file, flush=True)
-        trusted = ca_file.name if ca else ssl.get_default_verify_paths().cafile or ""
-        os.environ.update(REQUESTS_CA_BUNDLE=trusted, NETRC=os.devnull)
+        ca_bundle_path = ca_file.name if ca else ssl.get_default_verify_paths().cafile or ""
+        # An empty NETRC keeps `requests` from sending this host's saved passwords.
+        os.environ.update(REQUESTS_CA_BUNDLE=ca_bundle_path, NETRC=os.devnull)
         if ca:  # mail uses OpenSSL's default trust store
             os.environ.update(SSL_CERT_FILE=ca_file.name, SSL_CERT_DIR=os.devnull)
         is_sent = Apprise(service).notify(body, title, style, NotifyFormat.TEXT)
@@ -63,6 +65,7 @@ def confine_to_guard(guard_url: str) -> None:
     guard = urlsplit(guard_url)
 
     def refuse_other_connections(event: str, arguments: tuple[Any, ...]) -> None:
+        # The arguments of these audit events are the socket and the destination address.
         is_sending = event in ("socket.connect", "socket.sendto", "socket.sendmsg")
         if is_sending and arguments[1] != (guard.hostname, guard.port):
             raise PermissionError("only the guard may be called")
@@ -74,7 +77,7 @@ def confine_to_guard(guard_url: str) -> None:
     # Patch the function that `requests` connects with. Its own SOCKS support would need another package.
     urllib3.util.connection.create_connection = create_connection
     socket.create_connection = create_connection  # type: ignore[assignment]  # for smtplib
-    os.environ["no_proxy"] = "*"
+    os.environ["no_proxy"] = "*"  # ignore the environment's HTTP proxies, since the guard is the only way out
 
 
 def _connect_through(guard: SplitResult, host: str, port: int) -> socket.socket:

@@ -30,14 +30,14 @@ class AlertsComponent(AgentComponent):
         consensus = cluster.consensus
         membership = cluster.membership
         clocks = cluster.clocks
-        self._file = AlertReceiverCache(cluster.data.path, consensus)
+        self._receiver_cache = AlertReceiverCache(cluster.data.path, consensus)
         disks = (cluster.data.path, config.images.dir, *config.alerts.disks)
         grace_s = config.scheduling.agent_grace
         self._gauges = NodeGauges(consensus, clocks, agent.get(Runtime), disks, config.alerts.disk_hours * 3600)
         verdict = partial(summarize_diagnosis, agent)
-        self._watch = AlertEvaluator(
+        self._evaluator = AlertEvaluator(
             consensus,
-            self._file.state,
+            self._receiver_cache.state,
             membership,
             clocks,
             cluster.vault,
@@ -50,24 +50,24 @@ class AlertsComponent(AgentComponent):
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:
-        resources.push_async_callback(self._watch.senders.close)
+        resources.push_async_callback(self._evaluator.senders.close)
 
     @override
     def configure(self, config: Config) -> None:
-        self._watch.agent_grace_s = config.scheduling.agent_grace
+        self._evaluator.agent_grace_s = config.scheduling.agent_grace
         self._gauges.set_horizon(config.alerts.disk_hours * 3600)
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._measure, self._save_receivers, self._watch.watch_quorum]
+        return [self._measure, self._save_receivers, self._evaluator.watch_quorum]
 
     @override
     def duties(self) -> list[LeaderDuty]:
-        return [self._watch.build_duty()]
+        return [self._evaluator.build_duty()]
 
     @override
     def problems(self) -> list[str]:
-        return [*self._file.problems, *self._gauges.problems, *self._watch.problems()]
+        return [*self._receiver_cache.problems, *self._gauges.problems, *self._evaluator.problems()]
 
     async def _measure(self) -> None:
         while True:
@@ -78,4 +78,4 @@ class AlertsComponent(AgentComponent):
     async def _save_receivers(self) -> None:
         while True:
             await sleep_until_next_interval(SAMPLE_EVERY_S)
-            await self._file.save()
+            await self._receiver_cache.save()

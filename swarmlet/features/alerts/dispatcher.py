@@ -51,6 +51,7 @@ class AlertDispatcher:
         start_sender: SenderStarter,
     ) -> None:
         self._store = store
+        """Records deliveries, which may outlast this node's leadership. `_term_store` writes only while it leads."""
         self._state = state
         self._vault = vault
         self._cluster = cluster

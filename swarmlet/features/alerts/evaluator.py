@@ -66,6 +66,7 @@ class AlertEvaluator:
         """
         self._raft_incidents = RaftIncidentStore(consensus)
         self._local_incidents = MemoryIncidentStore()
+        # The leader's incidents are replicated. A voter without a leader can keep its incident only in memory.
         self._leader_dispatcher, self._voter_dispatcher = (
             AlertDispatcher(store, state, vault, outbound, cluster, verdict, self.senders.spawn)
             for store in (self._raft_incidents, self._local_incidents)
@@ -107,6 +108,7 @@ class AlertEvaluator:
         for rule in RULES:
             conditions.extend(rule(context))
         await self._leader_dispatcher.process_conditions(conditions, context.now)
+        # Conditions and open incidents have running timers, so they need another evaluation even if nothing changes.
         has_timers = conditions or any(incident.resolved_at is None for incident in self._raft_incidents.all())
         return StepResult(wake_at=context.now + INTERVAL_S if has_timers else inf)
 

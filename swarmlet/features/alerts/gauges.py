@@ -106,9 +106,12 @@ class NodeGauges:
         after the clock has jumped, because a voter may miss the first query.
         """
         previous_offset_s, self._wall_clock_offset_s = self._wall_clock_offset_s, time.time() - time.monotonic()
-        if abs(self._wall_clock_offset_s - previous_offset_s) > CLOCK_SKEW_THRESHOLD_S / 2:
+        has_clock_jumped = abs(self._wall_clock_offset_s - previous_offset_s) > CLOCK_SKEW_THRESHOLD_S / 2
+        if has_clock_jumped:
             self._recheck_clock_until = time.monotonic() + REFRESH_INTERVAL_S
-        if not (is_refresh_due or self.readings.clock_ahead_s or time.monotonic() < self._recheck_clock_until):
+        is_skewed = self.readings.clock_ahead_s != 0
+        must_ask_voters = is_refresh_due or is_skewed or time.monotonic() < self._recheck_clock_until
+        if not must_ask_voters:
             return 0
         return estimate_clock_skew_s(
             await self._clocks.fetch_clock_offsets_s(), len(self._consensus.raft.membership.voters)

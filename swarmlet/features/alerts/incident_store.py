@@ -50,9 +50,10 @@ class RaftIncidentStore:
         if (stored.value if stored else None) != before:
             return False
         reason = f"alert {incident.rule} of {incident.subject}"
-        change = (
-            stored.build_delete(reason) if stored and after is None else build_write(after or incident, stored, reason)
-        )
+        if stored and after is None:
+            change = stored.build_delete(reason)
+        else:
+            change = build_write(after or incident, stored, reason)
         if self._term is not None:
             return await self._term.commit(change)
         return (await self._consensus.submit(change)).succeeded
@@ -89,6 +90,7 @@ class MemoryIncidentStore:
         """
         delivered = {}
         for incident in self.all():
+            # A resolution is attempted only after the alert itself was delivered.
             if any(delivery.is_sent or delivery.is_resolution for delivery in incident.deliveries.values()):
                 delivered[incident.id] = incident
         self._incidents = delivered

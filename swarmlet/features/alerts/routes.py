@@ -78,6 +78,7 @@ async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
         stored = state.tables[RECEIVERS].objects
         address = request.address
         _check_capacity(RECEIVERS, len(stored.keys() - {name}), RECEIVERS_MAX)
+        # The transaction `data_key` must commit together with the encrypted address.
         data_key, encrypt = call.agent.vault.prepare_encryption(state)
         fields = dict(request, address=encrypt(encode(address)))
         receiver = AlertReceiver(name=name, kind=address.kind, server=address.server, **fields)
@@ -118,7 +119,14 @@ async def send_test(call: Call) -> WriteReply:
     state = agent.consensus.replica.state
     summary = f"{call.principal.name} sent this test from {agent.name}"
     test = AlertNotification(
-        secrets.token_hex(6), TEST, agent.cluster, TEST, name, summary, "swarmlet alert ls", call.now()
+        incident=secrets.token_hex(6),
+        status=TEST,
+        cluster=agent.cluster,
+        rule=TEST,
+        subject=name,
+        summary=summary,
+        command="swarmlet alert ls",
+        opened_at=call.now(),
     )
     try:
         await notify_receiver(agent.outbound, agent.vault, state, _get_or_refuse(state, RECEIVERS, name).value, test)
@@ -174,7 +182,7 @@ async def remove_silence(call: Call) -> WriteReply:
 def _get_or_refuse(state: ClusterState, prefix: str, name: str) -> Versioned[Any]:
     """Return a stored receiver or silence, or raise `AdmissionError`. `prefix` names its table."""
     stored = state.tables[prefix].objects.get(name)
-    kind = prefix.removesuffix("s/")
+    kind = prefix.removesuffix("s/")  # "receivers/" becomes "receiver"
     if stored is None:
         message = f"{kind} {quote_for_message(name)} not found: see 'swarmlet alert {kind} ls'"
         raise AdmissionError(AdmissionRefusal(f"unknown-{kind}", prefix + name, message, kind=RefusalKind.UNKNOWN))

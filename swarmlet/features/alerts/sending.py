@@ -90,7 +90,8 @@ class AlertNotification(Struct, frozen=True):
     @property
     def label(self) -> str:
         """The severity, or the status of a resolution or a deploy."""
-        return self.status if self.status in APPRISE_TYPE_BY_LABEL else self.severity
+        is_outcome = self.status in APPRISE_TYPE_BY_LABEL  # resolved, succeeded or failed, but not firing or test
+        return self.status if is_outcome else self.severity
 
     @property
     def title(self) -> str:
@@ -152,6 +153,7 @@ async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, title:
             status = await child.wait()
     except OSError as error:
         raise NotificationNotDelivered(_describe_error(error)) from None
+    # If the guard's connection failed, its error is more precise than the child's fixed message.
     if problem and guard.failure:
         raise NotificationNotDelivered(str(guard.failure))
     if problem or status:

@@ -35,6 +35,7 @@ def metrics(
 
     Without a stack or service, show whole hosts.
     """
+    # A target with a dot, such as shop.web, is a service.
     stack, service = (None, target) if target and "." in target else (target, None)
     range_s = math.ceil(parse_duration_s(since))
     history = connect().call(

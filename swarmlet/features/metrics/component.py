@@ -59,7 +59,7 @@ class HistoryComponent(AgentComponent):
         observed = self._cluster.membership.observed()
         node = self._cluster.node_id
         service_by_volume = {}
-        for task in reversed(tasks):
+        for task in reversed(tasks):  # earlier tasks overwrite later ones, so the first task wins
             for volume in task.volumes.values():
                 service_by_volume[volume.id] = task.service
 
@@ -74,7 +74,7 @@ class HistoryComponent(AgentComponent):
         reports = self._data_plane.reports
         pid = self._data_plane.supervisor.pid
         if reports.ingress_metrics_at is None or not pid:
-            return None
+            return None  # the data plane has not reported yet, or is not running
 
         routed_services = set()
         for task in tasks:

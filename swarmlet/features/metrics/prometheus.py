@@ -181,7 +181,7 @@ def _pool_metrics(agent: AgentContext) -> Iterator[Metric]:
 
     costs: dict[tuple[str, ...], float] = {(name,): 0.0 for name in pools}
     for machine in machines:
-        costs[machine.pool,] += machine.offer.hourly_cost or 0.0
+        costs[(machine.pool,)] += machine.offer.hourly_cost or 0.0
     yield _labeled_gauge(
         "swarmlet_pool_hourly_cost", "Sum of the known prices of a node pool's machines", "pool", costs
     )

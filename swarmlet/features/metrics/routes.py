@@ -46,8 +46,10 @@ async def get_metrics_history(snapshot: ClusterSnapshot, call: Call[None, Histor
     """
     options = call.query
     subject = options.service or options.stack or HOST
-    check_permission(call.principal, Permission.READ, subject.partition(".")[0] if subject else None)
-    if subject and subject not in (snapshot.state.services if options.service else snapshot.state.stacks):
+    stack = None if subject == HOST else subject.partition(".")[0]
+    check_permission(call.principal, Permission.READ, stack)
+    known_subjects = snapshot.state.services if options.service else snapshot.state.stacks
+    if subject != HOST and subject not in known_subjects:
         kind = "service" if options.service else "stack"
         raise NotFound(f"there is no {kind} {subject!r}: see 'swarmlet {kind} ls'")
 

@@ -23,6 +23,7 @@ class EventCursor:
         """Yield the server-sent events after this position, and advance it."""
         request = build_request(STREAM_EVENTS, query=EventsQuery(from_=self.after))
         revision = self.after
+        # If an earlier connection delivered lines, `on_resume` is called once, when this one delivers its first.
         is_resuming = self._has_read
         with client.open_lines(request, EVENTS_TYPE) as (address, lines):
             for line in lines:

@@ -33,6 +33,7 @@ def node_views(snapshot: ClusterSnapshot) -> list[NodeView]:
     node_ids = {*filter(snapshot.is_member, snapshot.observed.nodes), *snapshot.state.nodes}
     # Include the nodes that have joined but never ran.
     node_ids.update(filter(snapshot.state.role_of, snapshot.state.identities))
+    # Find the data that would be lost with each node: the only copies of image blobs, backups and snapshots.
     last_copies = count_last_copies(snapshot.state)
     retained = describe_retained_data(snapshot.state, snapshot.observed)
     views = (
@@ -132,12 +133,14 @@ def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainVie
             waits_for[task.service] = f"is stopping, with a grace period of {task.template.stop_timeout_s:g} s"
             has_leaving_task = True
         elif not task.run and snapshot.eligibility.is_pinned_by_data(task.service):
+            # The task is not part of a job's run, and must be where its data is. It is stuck if that data cannot move.
             group = usage.group_of(replicas=[Replica(task.service, task.slot)])
             if immovable_reason(snapshot.state, group) or staying_volumes.keys() & group.volumes:
                 pinned_services.add(task.service)
             else:
                 has_leaving_task = True  # the task leaves once its volumes have moved
-        elif task.slot:  # tasks of global services (slot 0) leave only after all other tasks
+        elif task.slot != 0:
+            # Slot 0 marks a global service's task. It leaves only after all other tasks, so it cannot unblock a drain.
             has_leaving_task = True
 
     for service in remaining_counts:

@@ -54,6 +54,8 @@ async def check_pool(
 ) -> tuple[NodePool, Mapping[str, str]]:
     """Validate a pool, and return it with its server sizes filled in, and its credentials. Raises `AdmissionError`.
 
+    `credentials` is None to keep the stored credentials.
+
     If neither the credentials nor the settings change, the provider is not called, so that an operator can lower a cap
     while the provider is down.
     """
@@ -102,11 +104,17 @@ def build_pool_update(state: ClusterState, vault: Vault, pool: NodePool, credent
     # `check_pool` did this too, but a machine may have been bought while it waited for the provider.
     _refuse_provider_change(state, pool)
 
+    # The history records failures of the whole pool, failures of single sizes, and tasks that a bought node rejected.
     has_failures = history and (history.value.failure or history.value.offer_failures or history.value.unsatisfied)
-    is_same = before and before.value.model_copy(update={"credentials": None}) == pool
+    is_same_except_credentials = before and before.value.model_copy(update={"credentials": None}) == pool
     # If the stored credentials cannot be decrypted, the pool counts as changed, and saving replaces them.
     with suppress(SecretUndecryptable):
-        if before and is_same and not has_failures and decrypt_credentials(state, vault, before.value) == credentials:
+        if (
+            before
+            and is_same_except_credentials
+            and not has_failures
+            and decrypt_credentials(state, vault, before.value) == credentials
+        ):
             return Transaction((), ())
 
     # The first pool creates the random tag by which providers identify this cluster's servers.

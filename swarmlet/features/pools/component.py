@@ -10,11 +10,12 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty, Step, Term
 
-# Changes of resource usage start no round.
 PAUSE_S = 0.5
+"""The shortest pause between two passes of the autoscaler."""
 RESYNC_S = 10.0
+"""The longest pause between two passes. It is needed because a change of resource usage triggers no pass."""
 RETRY = Backoff(initial_s=30.0, max_s=30.0)
-"""A new autoscaler lists the servers of all pools, and providers limit the rate of requests."""
+"""The delay after a failed pass. It is long because a restarted autoscaler calls every rate-limited provider."""
 
 
 class PoolsComponent(AgentComponent):

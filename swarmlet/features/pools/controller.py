@@ -111,12 +111,15 @@ class PoolController:
         if result.purchase:
             await self._buy(result.purchase, inputs, create_by)
         self._publish(result.decisions)
-        return StepResult(wake_at=inf if result.wake_at is None else max(result.wake_at, term.now() + PAUSE_S))
+        if result.wake_at is None:
+            return StepResult(wake_at=inf)  # no timer is pending
+        return StepResult(wake_at=max(result.wake_at, term.now() + PAUSE_S))
 
     async def _buy(self, purchase: Purchase, inputs: ReconcileInput, create_by: float) -> None:
         """Commit a new machine with its join token, and then create its server in the background.
 
-        The provider is not called after the monotonic time `create_by`, because later leaders rely on that limit.
+        The provider is not called after the monotonic time `create_by`. A later leader relies on that limit to know
+        when the server can no longer appear.
         """
         try:
             # `purchase.build_transaction` sets the token's real expiry.

@@ -34,6 +34,7 @@ def admit_exec_user(state: ClusterState, task: Task, user: str, now: float) -> N
     """Check that the policy allows exec as `user`, ignoring the task's existing violations. Raises `AdmissionError`."""
     before = _list_violations(state, task, task.template, {})
     after = _list_violations(state, task, task.template.model_copy(update={"user": user}), {})
+    # A violation that concerns the user counts even if the task already has it, since the caller chose that user.
     _raise_if_refused([finding for finding in after if finding not in before or finding.key == "user"], now)
 
 
@@ -69,7 +70,9 @@ async def admit_debug_container(
     _raise_if_refused(
         _list_violations(agent.consensus.replica.state, task, pinned_template, pinner.unverified, request.image), now
     )
-    if refusals := list(check_image(agent.consensus.replica.state, task.service, pinned_template.image, now, "1h")):
+    # A session is short, so a refusal suggests a policy exception of only an hour.
+    state = agent.consensus.replica.state
+    if refusals := list(check_image(state, task.service, pinned_template.image, now, exception_duration="1h")):
         raise AdmissionError(*refusals)
 
     options = ContainerOptions(
@@ -88,7 +91,11 @@ async def admit_debug_container(
 def _list_violations(
     state: ClusterState, task: Task, template: TaskTemplate, unverified: Mapping[str, str], written_image: str = ""
 ) -> list[PolicyFinding]:
-    """Return the policy violations that the task's service would have if it were deployed with `template`."""
+    """Return the policy violations that the task's service would have if it were deployed with `template`.
+
+    `unverified` explains, by image, why its signature could not be verified. `written_image` is the image's name as
+    the user wrote it, before it was pinned to a digest.
+    """
     if any(key.startswith(POLICIES) for key in state.unreadable):
         raise SessionFailed("a newer release wrote a security policy: upgrade this node, or use another one")
     spec = require_service(state, task.service).value.spec

@@ -238,7 +238,8 @@ async def _copy_image_to_worker(agent: AgentContext, node: NodeId, name: str) ->
         async with asyncio.timeout(DEBUG_PULL_TIMEOUT_S / 2):
             for digest in list_files(walk_manifests(state, [image])):
                 await distributor.ensure(image.repository, digest)
-                if digest not in state.image_blobs:  # a worker uses an upstream blob only if it has a record
+                # A blob that was pulled from an external registry may have no record yet, which the worker needs.
+                if digest not in state.image_blobs:
                     await distributor.commit(image.repository, digest)
                 await distributor.copy_to(node, image.repository, digest)
 

@@ -87,7 +87,8 @@ class AlertContext(Struct, frozen=True):
         failing = self.failing_voters()
         # There is a leader, so at least a majority works, even if a recovered disk is still reported as failed.
         working_count = max(len(self.voters) - len(failing), majority(len(self.voters)))
-        if node not in failing or working_count > majority(len(self.voters)):
+        tolerates_another_failure = working_count > majority(len(self.voters))
+        if node not in failing or tolerates_another_failure:
             return ""
         return f"; {working_count} of {len(self.voters)} voters are healthy, and one more failure loses quorum"
 
@@ -123,6 +124,7 @@ def check_node_lost(context: AlertContext) -> Iterator[AlertCondition]:
 
 def check_quorum_at_risk(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each failing voter if one more failure would lose the quorum."""
+    # The description of the risk is empty, and the voter is skipped, if the quorum would survive another failure.
     for voter in filter(context.describe_quorum_risk, context.failing_voters()):
         stored = context.state.nodes.get(voter)
         # If gossip has lost the voter but its stored status is still UP, a node-lost alert will probably follow and
@@ -215,10 +217,9 @@ def check_certificate_expiry(context: AlertContext) -> Iterator[AlertCondition]:
     for certificate in select_certificates(context.state, (), context.now).values():
         is_auto_renewed = certificate.source is CertificateSource.ACME
         left_s = certificate.expires_at - context.now
-        if left_s < EXPIRY_WARNING_S and (
-            not is_auto_renewed
-            or left_s < ACME_LIFETIME_LEFT_FRACTION * (certificate.expires_at - certificate.valid_from)
-        ):
+        lifetime_s = certificate.expires_at - certificate.valid_from
+        needs_operator = not is_auto_renewed or left_s < ACME_LIFETIME_LEFT_FRACTION * lifetime_s
+        if left_s < EXPIRY_WARNING_S and needs_operator:
             yield build_expiry_condition(certificate.name, certificate.expires_at, "swarmlet network cert ls")
     for node, stored in context.state.tables[NODE_CERTIFICATES].objects.items():
         if node in context.state.nodes and stored.value.expires_at < context.now + NODE_CERTIFICATE_LEFT_S:
@@ -229,10 +230,13 @@ def check_certificate_expiry(context: AlertContext) -> Iterator[AlertCondition]:
 
 def check_backups(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each volume whose backup, test restore or restore failed, or whose backup is overdue."""
+    # A jump of the clock can make every backup look overdue, so the alert then waits longer.
     hold_s = CLOCK_JUMP_HOLD_S if abs(context.now - context.clock_jumped_at) < CLOCK_JUMP_HOLD_S else SHORT_HOLD_S
     for problem in find_problems(context.state, context.now):
         key = AlertKey(AlertRule.BACKUP_OVERDUE if problem.is_overdue else AlertRule.BACKUP_FAILED, problem.subject)
-        yield AlertCondition(key, problem.message, problem.next_command, hold_s, problem.is_overdue, problem.stack)
+        yield AlertCondition(
+            key, problem.message, problem.next_command, hold_s, is_critical=problem.is_overdue, stack=problem.stack
+        )
 
 
 def check_upgrade(context: AlertContext) -> Iterator[AlertCondition]:
@@ -245,6 +249,7 @@ def check_upgrade(context: AlertContext) -> Iterator[AlertCondition]:
 
 def check_log_sink(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield one condition while any node cannot ship its logs."""
+    # `log_sink` is the node's error in shipping its logs, and is empty if there is none.
     failing = [node for node in sorted(context.state.nodes) if context.problems(node).log_sink]
     if failing:
         names = format_name_list(map(context.node_name, failing))

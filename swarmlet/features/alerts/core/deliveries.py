@@ -49,7 +49,7 @@ class NotificationSchedule:
 
         `active_keys` identifies the conditions that are true now. `now` is monotonic time, and `unix_now` is Unix time.
         """
-        waits_s: dict[DeliveryAttempt, float] = {}
+        required_delays_s: dict[DeliveryAttempt, float] = {}
         for incident in incidents:
             is_silenced = bool(find_silence(state, incident, unix_now))
             is_active = incident.resolved_at is None and AlertKey.from_incident(incident) in active_keys
@@ -59,10 +59,10 @@ class NotificationSchedule:
                     continue
                 delivery, delay_s = next_attempt
                 if delivery.is_resolution or not is_silenced:
-                    waits_s[DeliveryAttempt(incident.id, name, delivery)] = delay_s
+                    required_delays_s[DeliveryAttempt(incident.id, name, delivery)] = delay_s
 
-        waited_s = self._retry_timers.update_durations(waits_s, now)
-        due = (attempt for attempt, wait_s in waits_s.items() if waited_s[attempt] >= wait_s)
+        waited_s = self._retry_timers.update_durations(required_delays_s, now)
+        due = (attempt for attempt, delay_s in required_delays_s.items() if waited_s[attempt] >= delay_s)
         return sorted(due, key=lambda attempt: attempt.delivery.attempts)
 
 
@@ -138,6 +138,7 @@ def delivery_problems(state: ClusterState, incidents: Collection[Incident]) -> I
             delivery = incident.deliveries.get(name)
             if delivery is None or delivery.is_sent or incident.resolved_at:
                 continue
+            # A retry that is still in progress has no problem yet, but shows that an earlier attempt failed.
             if delivery.problem or delivery.attempts > 1:
                 missed.append(delivery)
         if missed:

@@ -19,7 +19,7 @@ def check_image_copies(context: AlertContext) -> Iterator[AlertCondition]:
         if not copies.problem:
             continue
 
-        is_lost = not copies.available
+        is_lost = copies.available == 0
         rule = AlertRule.IMAGE_UNAVAILABLE if is_lost else AlertRule.IMAGE_UNDER_REPLICATED
         key = AlertKey(rule, image.repository)
         subject = "mounted files" if is_bundle_repository(image.repository) else "image"

@@ -102,6 +102,7 @@ class IncidentTracker:
         resolved = [incident for incident in incidents if incident.resolved_at]
         resolved.sort(key=lambda incident: incident.resolved_at or 0)
         active_keys = {condition.key for condition in conditions}
+        # Only the newest `RESOLVED_MAX` resolved incidents are kept.
         changes = IncidentChanges(opened=[], changed=[], deleted=resolved[:-RESOLVED_MAX])
 
         # A condition that has held long enough opens an incident, or escalates the open one.
@@ -120,6 +121,7 @@ class IncidentTracker:
         # recurrence (flap).
         quiet_s = self._quiet_timers.update_durations(open_by_key.keys() - active_keys, now)
         for key, incident in open_by_key.items():
+            # The back-off starts at step 1 and doubles with each step, so each flap quadruples the period.
             required_quiet_s = QUIET_PERIOD.delay_s(2 * incident.flaps + 1)
             if quiet_s.get(key, 0.0) >= required_quiet_s:
                 changes.changed.append(incident.model_copy(update={"resolved_at": unix_now}))
@@ -130,6 +132,7 @@ class IncidentTracker:
     ) -> list[AlertCondition]:
         """Return the uninhibited conditions that have held long enough, critical ones first."""
         uninhibited = [condition for condition in conditions if active.isdisjoint(condition.explained_by)]
+        # One alert may have several conditions with different hold times, and each gets its own timer.
         active_for_s = self._active_timers.update_durations(
             ((condition.key, condition.hold_s) for condition in uninhibited), now
         )

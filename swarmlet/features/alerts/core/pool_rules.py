@@ -18,7 +18,7 @@ RULES = {
 
 def evaluate_pool_rules(context: AlertContext) -> Iterable[AlertCondition]:
     """Return a condition for each kind of problem of each node pool."""
-    leader = context.observed.nodes.get(context.local_node)
+    leader = context.observed.nodes.get(context.local_node)  # these rules run only on the leader
     conditions = dict[AlertKey, AlertCondition]()
     for decision in leader.pool_decisions if leader else ():
         if decision.problem in RULES:

@@ -52,8 +52,8 @@ class DiskFullForecast:
         later_at, later_bytes = self._samples[-1]
         for _ in range(3):
             index = bisect_right(self._samples, later_at - period_s, key=lambda sample: sample[0])
-            if not index:
-                return 0.0
+            if index == 0:
+                return 0.0  # no sample is a whole period older
             earlier_at, earlier_bytes = self._samples[index - 1]
             rates.append((earlier_bytes - later_bytes) / (later_at - earlier_at))
             later_at = earlier_at
@@ -82,7 +82,10 @@ def estimate_clock_skew_s(voters_ahead_s: Collection[float], voter_count: int) -
 
     Voters that did not respond count as agreeing with this clock.
     """
-    offsets_s = [*voters_ahead_s, *[0.0] * (max(voter_count, 1) - len(voters_ahead_s))]
+    # At least one voter is assumed, because an empty list has no median.
+    silent_voter_count = max(voter_count, 1) - len(voters_ahead_s)
+    offsets_s = list(voters_ahead_s) + [0.0] * silent_voter_count
     # With an even number of voters, take the middle value that is closer to this clock.
     median_s = min(median_low(offsets_s), median_high(offsets_s), key=abs)
+    # The offsets say how far the voters are ahead of this clock, so this clock's lead has the opposite sign.
     return -round(median_s) if abs(median_s) > CLOCK_SKEW_THRESHOLD_S else 0

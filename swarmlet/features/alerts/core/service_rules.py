@@ -51,6 +51,7 @@ class ServiceAlertRules:
         self._service = service
         stored = context.state.rollouts.get(service.id)
         self._rollout = stored.value if stored and stored.value.revision == service.revision else None
+        # Without a record for the current revision, its rollout is about to begin.
         self._is_rolling = self._rollout is None or self._rollout.state is RolloutState.RUNNING
 
         self._tasks: list[tuple[Task, TaskStatus | None]] = []
@@ -89,7 +90,7 @@ class ServiceAlertRules:
             outcome = "is paused:"
         elif rollout.rollback and previous is not None and previous.value.outcome is RevisionOutcome.FAILED:
             number = previous.value.number
-            outcome = "goes"
+            outcome = "goes"  # the rollout's reason continues the sentence: "back to revision 2: …"
         else:
             return
 
@@ -109,6 +110,7 @@ class ServiceAlertRules:
         should_page = self._service.spec.template.restart.on_crash_loop is CrashLoopAction.PAGE
         nodes = format_name_list(self._context.node_name(task.node) for task in looping_tasks)
         summary = f"{len(looping_tasks)} of {len(self._tasks)} tasks are in a crash loop, on {nodes}"
+        # If the user asked to be paged for a crash loop, no alert about a possible cause may suppress this one.
         causes = () if should_page else self._possible_causes(looping_tasks)
         is_down = len(looping_tasks) == len(self._tasks)
         yield self._build_condition(
@@ -153,7 +155,9 @@ class ServiceAlertRules:
             _is_failing(status) and context.is_alive(task.node) and not self._is_handled_by_rollout(task)
             for task, status in unready
         )
-        if is_failing or (unplaceable_count and placed_count < desired_count and not self._has_stopping_task()):
+        lacks_capacity = unplaceable_count > 0 and placed_count < desired_count
+        # A stopping task will soon free its resources, so a lack of capacity may then be temporary.
+        if is_failing or (lacks_capacity and not self._has_stopping_task()):
             hold_times_s.append(MEDIUM_HOLD_S)
         for hold_s in hold_times_s:
             yield self._build_condition(
@@ -205,7 +209,9 @@ class ServiceAlertRules:
         # A task of another revision counts only if that revision is being rolled back.
         if task.revision != service.revision:
             return task.revision == (rollout.reverts if rollout else NO_REVISION)
-        action = service.spec.rollout.effective_update_policy(rollout is not None and rollout.rollback).failure_action
+        # The rollout handles a failing task of its own revision if it can react by pausing or by rolling back.
+        is_rollback = rollout is not None and rollout.rollback
+        action = service.spec.rollout.effective_update_policy(is_rollback).failure_action
         has_rollback_target = self._context.state.last_healthy_revision(service.id, service.revision) is not None
         return action is FailureAction.PAUSE or (action is FailureAction.ROLLBACK and has_rollback_target)
 
@@ -218,12 +224,14 @@ class ServiceAlertRules:
         for name in service.spec.depends_on:
             for rule in (AlertRule.CRASH_LOOP, AlertRule.SERVICE_DEGRADED):
                 yield AlertKey(rule, f"{service.stack}.{name}")
+        # Failed nodes explain the problem only if every affected task is on such a node.
         if all(not context.is_alive(task.node) or context.problems(task.node).disk_failed for task in tasks):
             for task in tasks:
                 yield from context.node_failure_alerts(task.node)
 
     def _nodes_lost_since_deploy(self) -> Iterator[AlertKey]:
         """Yield the alert keys of the nodes lost since the deploy, which may explain why tasks cannot be placed."""
+        # These are revisions of the store, which order all writes: a higher one means a later change.
         deploy_revision = self._context.state.services[self._service.id].revision
         for id_, node in self._context.state.nodes.items():
             if node.value.status is not NodeStatus.UP and node.revision > deploy_revision:
@@ -251,5 +259,10 @@ def _is_failing(status: TaskStatus | None) -> bool:
     """Return whether a task is failing rather than starting. A restarted, unready task may be warming up."""
     if status is None:
         return False
-    was_ready = status.unready and not status.never_ready and not status.restarts
-    return was_ready or status.phase is Phase.EXITED or status.health is Health.UNHEALTHY or bool(status.missing_image)
+    has_lost_readiness = status.unready and not status.never_ready and not status.restarts
+    return (
+        has_lost_readiness
+        or status.phase is Phase.EXITED
+        or status.health is Health.UNHEALTHY
+        or bool(status.missing_image)
+    )

@@ -69,6 +69,7 @@ def _describe_file(member: PodMember, file: FileMount) -> _File:
 
 def _list_bundle(member: PodMember, file: FileMount) -> list[_File]:
     """Return the regular files of a mount's bundle, which is the uploaded copy of a path in the Compose project."""
+    # Bundles are keyed by the ID of the stored value for a deployed stack, and by the source for Compose files.
     listing, contents = member.facts.bundles.get(file.value or file.source, (Listing([]), {}))
     has_links = any(entry.signature.startswith(LINK) for entry in listing.entries)
     member.notes.add_if(has_links, "volumes", f"the symbolic links in {file.path} are left out", BREAKS)
@@ -96,7 +97,8 @@ def _add_file_volume(
     contents = {}
     for entry, file in entries.items():
         key = keys[entry.path]
-        if file.value or file.is_external:
+        is_stored_in_cluster = file.value or file.is_external
+        if is_stored_in_cluster:
             path = _find_path_in_bundle(entry, file)
             missing = ExportedFile(source_kind=file.kind, source=file.source, path=path, kind=kind, name=name, key=key)
             storage.files_to_copy.append(missing)
@@ -169,7 +171,8 @@ def _build_data_fields(kind: str, files: dict[str, bytes]) -> Document:
     text_files = {}
     for key, content in files.items():
         text = content.decode(errors="ignore")
-        if text.encode() == content:
+        is_valid_utf8 = text.encode() == content
+        if is_valid_utf8:
             text_files[key] = text
             del base64_files[key]
     return {"data": text_files, "binaryData": base64_files}

@@ -34,6 +34,7 @@ _SETTING_LABELS = {
 def select_routes(stack_members: Sequence[PodMember]) -> dict[str, list[HttpRoute]]:
     """Return the routes to export by service name, and add notes about omitted routes and lost settings."""
     # Other stacks count too: their middlewares may apply here, and their protected routes may overlap with these.
+    # All members share one `facts` object.
     other_services = stack_members[0].facts.other_services if stack_members else None
     specs = list(other_services.values()) if other_services else []
     specs += [member.spec for member in stack_members]
@@ -78,7 +79,7 @@ def build_ingress(member: PodMember, routes: Sequence[HttpRoute]) -> list[Docume
         notes.add_if(issuer and "*" in route.host, INGRESS_KEY, "a wildcard host needs an issuer with a DNS-01 solver")
 
     tls = []
-    for host in filter(None, hosts):
+    for host in filter(None, hosts):  # a route without a host matches all hosts, and can have no certificate
         secret = names.name_with_suffix(f"tls-{short_hash(host)}")
         tls.append({"hosts": [host], "secretName": secret})
         message = f"{host} has no certificate: pass --certificate-issuer, or create the TLS Secret {secret}"
@@ -131,6 +132,7 @@ def _check_route(
             )
         else:
             lost_protections.append(label)
+    # `note_lost_protection` returns whether the user has passed that option.
     if lost_protections:
         return member.note_lost_protection(INGRESS_KEY, route_label, f"loses {', '.join(lost_protections)}")
     if any(_is_fallback(route, other) for other in protected_routes):

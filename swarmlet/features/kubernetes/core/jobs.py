@@ -118,8 +118,8 @@ def _choose_retry_limit(group: PodGroup) -> int:
             member.notes.add_if(is_retried, "restart", "is not retried, since another member of its pod must not be")
         return 0
     attempts = [member.spec.template.restart.attempts_max for member in group.members]
-    # An `attempts_max` of 0 means unlimited.
-    return max(attempts) if all(attempts) else UNLIMITED_RETRIES
+    is_unlimited = 0 in attempts  # an `attempts_max` of 0 sets no limit
+    return UNLIMITED_RETRIES if is_unlimited else max(attempts)
 
 
 def convert_cron_schedule(schedule: str, notes: ExportNotes) -> str:
@@ -171,7 +171,10 @@ def _convert_weekday_term(term: str) -> str:
         end = start
 
     days = range(start, end + 1, int(step or 1))
-    if _SUNDAY_AS_SEVEN not in days and not (last and end == _SUNDAY_AS_SEVEN):
+    # Kubernetes rejects a range that is written with 7 even if its step skips that day, as in `2-7/2`.
+    is_seven_written_as_end = bool(last) and end == _SUNDAY_AS_SEVEN
+    uses_seven = _SUNDAY_AS_SEVEN in days or is_seven_written_as_end
+    if not uses_seven:
         return term
     days_from_zero = {day % _SUNDAY_AS_SEVEN for day in days}
     return ",".join(map(str, sorted(days_from_zero)))

@@ -64,7 +64,7 @@ def export_to_kubernetes(stack: StackSpec, options: ExportOptions, facts: Cluste
     routes = select_routes(members)
 
     # Build the manifests pod by pod, collecting the files and volumes whose content must be copied.
-    priorities = {spec.priority for spec in specs} - {0}
+    priorities = {spec.priority for spec in specs} - {0}  # the default priority needs no PriorityClass
     documents = [build_priority_class(priority) for priority in sorted(priorities)]
     files = list[ExportedFile]()
     volumes = list[ExportedVolume]()
@@ -114,6 +114,7 @@ def _group_by_pod(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
     """Group services by pod, highest priority first. All members of a pod get that priority."""
     pods: dict[str, list[ServiceSpec]] = {}
     for spec in specs:
+        # The prefix keeps a pod from being confused with a service of the same name.
         key = f"pod {spec.template.pod}" if spec.template.pod else spec.name
         pods.setdefault(key, []).append(spec)
 

@@ -148,7 +148,8 @@ def _note_shared_networks(member: PodMember) -> None:
     for network in sorted(_list_networks(stack, member.spec)):
         # When Compose files are exported, the other stacks are unknown. A network then counts as shared if its name
         # lacks this stack's prefix.
-        is_shared = not network.startswith(f"{stack}_") if other_services is None else network in foreign_networks
+        is_named_externally = not network.startswith(f"{stack}_")
+        is_shared = is_named_externally if other_services is None else network in foreign_networks
         message = f"{network} no longer connects it to other stacks: move them too, and extend the NetworkPolicies"
         member.notes.add_if(is_shared, "networks", message, BREAKS)
 

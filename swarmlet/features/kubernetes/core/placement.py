@@ -148,6 +148,7 @@ def _build_pod_affinity(member: PodMember, required: list[Document], *, anti: bo
     for affinity in member.spec.placement.affinities:
         if affinity.anti is not anti:
             continue
+        # A service of this stack may run in a shared pod, whose labels carry the pod's name instead of the service's.
         stack, _, name = affinity.service.partition(".")
         pod_name = names.pods.get(name) if stack == names.stack else None
         labels = {NAME_LABEL: pod_name or to_dns_label(name), STACK_LABEL: to_dns_label(stack)}

@@ -188,7 +188,7 @@ def _build_environment(member: PodMember, kind: str) -> list[Document]:
     for name, value in spec.template.environment.items():
         if not _VARIABLE_NAME.fullmatch(name):  # some versions after 1.30 accept more
             notes.add("environment", f"{name} is not a valid variable name in Kubernetes: omitted", BREAKS)
-        elif name not in references:
+        elif name not in references:  # a service cannot override swarmlet's own variables
             variables.append({"name": name, "value": expand_placeholders(escape_dollars(value), references)})
     return variables
 
@@ -319,12 +319,13 @@ def _build_probes(template: TaskTemplate, notes: ExportNotes) -> Document:
         has_fractional_seconds = check and (check.interval_s % 1 or check.timeout_s % 1)
         notes.add_if(has_fractional_seconds, key, "probes are timed in whole seconds: rounded up")
     readiness_check = readiness or health
-    return omit_empty(
-        livenessProbe=health and _build_probe(health, health.interval_s, health.retries),
-        startupProbe=health and _build_startup_probe(health),
-        readinessProbe=readiness_check
-        and _build_probe(readiness_check, readiness_check.interval_s, readiness_check.retries),
-    )
+    probes = {}
+    if health:
+        probes["livenessProbe"] = _build_probe(health, health.interval_s, health.retries)
+        probes["startupProbe"] = _build_startup_probe(health)
+    if readiness_check:
+        probes["readinessProbe"] = _build_probe(readiness_check, readiness_check.interval_s, readiness_check.retries)
+    return probes
 
 
 def _build_startup_probe(check: HealthCheck) -> Document:

@@ -57,7 +57,7 @@ def build_script_containers(
     """
     containers = []
     programs_directory = "/bin"
-    has_all_programs = member.image.programs >= PROGRAMS
+    has_all_programs = PROGRAMS.issubset(member.image.programs)
     if not has_all_programs:
         member.notes.add("image", f"is not known to have a shell, so its init containers also pull {TOOLS_IMAGE}")
         install_busybox = f"cp /bin/busybox {TOOLS_PATH} && {TOOLS_PATH}/busybox --install -s {TOOLS_PATH}"
@@ -68,7 +68,7 @@ def build_script_containers(
         volumes = {**volumes, TOOLS_PATH: TOOLS_VOLUME}
 
     name = member.names.name_with_suffix(f"init-{volumes[TARGET_PATH]}")
-    command = ["sh", "-c", script, "sh", *arguments]
+    command = ["sh", "-c", script, "sh", *arguments]  # the second "sh" becomes the script's $0
     settings = {
         "imagePullPolicy": select_pull_policy(member),
         "workingDir": TARGET_PATH,

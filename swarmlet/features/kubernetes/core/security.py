@@ -45,6 +45,7 @@ def container_security_context(member: PodMember) -> Document:
     message = "no-new-privileges is omitted: Kubernetes rejects it together with `privileged`"
     notes.add_if(security.no_new_privileges and is_privileged, "security_opt", message, LOSES_PROTECTION)
     uid, gid = member.image.resolve_user(template.user)
+    default_seccomp_profile = None if is_privileged else {"type": "RuntimeDefault"}
     return omit_empty(
         runAsUser=int(uid) if uid.isdecimal() else None,
         runAsGroup=int(gid) if gid.isdecimal() and uid.isdecimal() else None,
@@ -52,8 +53,7 @@ def container_security_context(member: PodMember) -> Document:
         readOnlyRootFilesystem=template.read_only or None,
         allowPrivilegeEscalation=None if is_privileged else not template.forbids_new_privileges,
         capabilities=None if is_privileged else _build_capabilities(template),
-        seccompProfile=_build_seccomp_profile(security, notes)
-        or (None if is_privileged else {"type": "RuntimeDefault"}),
+        seccompProfile=_build_seccomp_profile(security, notes) or default_seccomp_profile,
         appArmorProfile=_build_profile(security.apparmor),
         seLinuxOptions=_build_selinux_options(security, notes),
         procMount=_select_proc_mount(security, notes),

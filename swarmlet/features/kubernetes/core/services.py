@@ -28,7 +28,7 @@ def collect_aliases(specs: Sequence[ServiceSpec]) -> dict[str, set[str]]:
         aliases = [(name, spec.name) for name in own_names]
         aliases += spec.links.items()
         for alias, service in aliases:
-            if alias and "{{" not in alias:
+            if alias and "{{" not in alias:  # a name with a placeholder is only known once a task exists
                 owners.setdefault(alias.lower(), set()).add(service)
     return owners
 
@@ -99,7 +99,8 @@ def build_published_services(member: PodMember) -> list[Document]:
             single_address_ports.append(port)
             continue
         ranges = _list_allowed_ranges(spec, port)
-        if ranges or spec.allow_from is None:
+        is_open_to_all = spec.allow_from is None
+        if ranges or is_open_to_all:
             ports_by_allowed_ranges.setdefault(ranges, []).append(port)
         else:
             notes.add("ports", f"{port.target} is not published, since allow_from admits no external address")
@@ -206,7 +207,8 @@ def _map_published_ports(ports: Iterable[PublishedPort]) -> dict[tuple[int, str]
     """
     targets: dict[tuple[int, str], int] = {}
     for port in ports:
-        first_choice = port.choice[0] if port.choice else port.target
-        published = port.published or first_choice
+        allowed_range = port.choice
+        fallback_port = allowed_range[0] if allowed_range else port.target
+        published = port.published or fallback_port
         targets[published, port.protocol] = port.target
     return targets

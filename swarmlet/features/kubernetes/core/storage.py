@@ -164,7 +164,7 @@ def _list_volume_uses(member: PodMember, storage: PodVolumes, mount: Mount) -> l
 
     Writers come before read-only users. Within each group, services that depend on another user come last.
     """
-    if not mount.source:
+    if not mount.source:  # an anonymous volume has no other users
         return [_VolumeUse(member, mount)]
     uses = []
     for user in storage.stack_members:
@@ -185,6 +185,7 @@ def _build_unmanaged_source(member: PodMember, storage: PodVolumes, mount: Mount
     """Build the volume source for a mount whose data swarmlet does not store: a host path, tmpfs or driver volume."""
     spec = member.spec
     notes = member.notes
+    # A host path may contain the replica's number (slot). Kubernetes cannot vary it, so the first replica's is used.
     if path := host_path_of(mount, slot=1):
         has_data = mount.has_node_local_data and spec.pin_to_data and spec.mode is not ServiceMode.GLOBAL
         message = f"pods are not pinned to the node that has the data in {path}: use a named volume"
@@ -228,13 +229,14 @@ def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, na
     _note_lost_volume_options(member, mount, volume)
 
     # The kind of storage depends on whether other pods mount the volume, and on whether each replica has its own.
-    is_shared = any(use.user.names.pod_selector() != names.pod_selector() for use in uses)
+    is_used_by_other_pods = any(use.user.names.pod_selector() != names.pod_selector() for use in uses)
+    # A volume is per replica if it is anonymous, if its name has the replica's number, or if a writer asks for that.
     is_per_replica = not mount.source or bool(SLOT_PLACEHOLDER.search(volume))
     if spec.volume_mode is VolumeMode.PER_REPLICA:
         for use in uses:
             if use.user.spec.volume_mode is VolumeMode.PER_REPLICA and not use.mount.read_only:
                 is_per_replica = True
-    loses_sharing = is_shared and (is_per_replica or is_global)
+    loses_sharing = is_used_by_other_pods and (is_per_replica or is_global)
     notes.add_if(loses_sharing, "volumes", f"its copies of {volume} are no longer shared with other services", BREAKS)
 
     if is_global:
@@ -245,7 +247,7 @@ def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, na
         return _add_claim_template(member, storage, volume)
 
     notes.add_if(is_per_replica, "x-swarmlet.volume_mode", f"all pods of a Job share one claim for {volume}", BREAKS)
-    is_shared = is_shared or _has_several_pods(spec)
+    is_shared = is_used_by_other_pods or _has_several_pods(spec)
     notes.add_if(is_shared, "volumes", f"pods share {claim}, which needs a storage class for ReadWriteMany", BREAKS)
     _add_claim(member, storage, claim, volume, is_shared=is_shared)
     return storage.add_volume(member, name, {"persistentVolumeClaim": {"claimName": claim}})
@@ -275,6 +277,7 @@ def _add_claim_template(member: PodMember, storage: PodVolumes, volume: str) -> 
     # `a` of the service `b-c` would get the same claims.
     name = f"{to_dns_label(volume)[:_TEMPLATE_STEM_CHARS_MAX].rstrip('-')}-{short_hash(volume)}"
     workload = storage.group.primary_member.names.name
+    # The template is sized after the first replica's volume.
     storage.claim_templates[name] = _build_claim(member, name, SLOT_PLACEHOLDER.sub("1", volume), is_shared=False)
 
     # A slot is a replica's number, starting at 1. Slots beyond the replica count get a claim only if they still have

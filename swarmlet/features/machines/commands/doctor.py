@@ -61,6 +61,7 @@ def doctor(
         results.append(CheckResultView(scope="host", check="host", severity="skipped", message=message, fix=fix))
 
     node_config = None
+    # The host checks need the configuration. The cluster checks need it only to find the agent of a given --config.
     if config or only is not DoctorScope.CLUSTER:
         node_config = _load_config(config, settings or [])
     if node_config and only is not DoctorScope.CLUSTER:
@@ -76,7 +77,7 @@ def doctor(
             results += client.call(EXAMINE_CLUSTER)
         except SwarmletError as error:
             if only:
-                raise
+                raise  # only the cluster was to be checked, so there is nothing else to report
             results.append(_skipped_cluster_result(error))
 
     if not print_if_machine_readable(results):

@@ -49,16 +49,10 @@ def init(
     check_host(node_config, is_joining=True)
     planned.write()
     token_options = [FIRST_TOKEN] if with_token else []
-    # This returns one token or none.
-    token = "".join(
-        bootstrap_cluster(
-            node_config.data_dir,
-            node_config.cluster,
-            node_config.name,
-            token_options,
-            settings=extract_values(node_config),
-        )
+    tokens = bootstrap_cluster(
+        node_config.data_dir, node_config.cluster, node_config.name, token_options, settings=extract_values(node_config)
     )
+    token = tokens[0] if tokens else ""
     join_address = str(advertised_address(node_config))
     finish_installation(
         node_config, start, f"{node_config.name} is the first node of a new cluster", token=token, address=join_address

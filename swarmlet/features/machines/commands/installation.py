@@ -67,6 +67,7 @@ def finish_installation(config: "Config", start: bool, success_message: str, **f
         print_record({"name": config.name, "config": str(config.file), "pid": pid, **fields})
     else:
         print(f"{success_message}. Its configuration is {config.file}.\n{agent_message}")
+        # The CLI finds the agent by itself only at the standard socket paths.
         if (socket := config.api.unix) is not None and str(socket) != SYSTEM_SOCKET and not socket.match(USER_SOCKETS):
             print(f"To connect to it, set SWARMLET_ADDR=unix://{socket}")
 
@@ -99,7 +100,7 @@ def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
             # On a busy host the agent starts slowly. Count its growing CPU time as progress, to keep waiting.
             if progress.stalled_s > STALL_TIMEOUT_S / 2:
                 progress.measure("cpu", min(round(agent.read_cpu_time_s()), STARTUP_CPU_S_MAX))
-        progress.measure(problem)
+        progress.measure(problem)  # a problem that was not seen before also counts as progress
         if agent.has_exited() or progress.stalled_s > STALL_TIMEOUT_S:
             raise ActionFailed("NotReady", f"this host is a member, but its agent {problem} (log: {agent.log})")
         time.sleep(POLL_S)

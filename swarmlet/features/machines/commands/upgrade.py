@@ -53,7 +53,7 @@ def upgrade(
     from swarmlet.features.machines.release.upload import upload_release
     from swarmlet.features.machines.schema.upgrades import UpgradeRequest
 
-    if status + abort + (release is not None) > 1:
+    if [status, abort, release is not None].count(True) > 1:
         raise ActionFailed("ConflictingOptions", "--release, --status and --abort are mutually exclusive")
     client = connect()
     view = client.call(GET_UPGRADE)
@@ -61,6 +61,7 @@ def upgrade(
         print_result(view, _describe(view))
         return
     if abort:
+        # Dismissing an upgrade that has ended restarts nothing, so it needs no confirmation.
         confirm("Roll the upgrade back?", yes or not view.is_active)
         view = client.call(ABORT_UPGRADE)
     elif view.is_active:

@@ -236,7 +236,7 @@ def _list_mounts(directory: Path) -> list[str]:
     for mount in mounts:
         if resolved in Path(mount["target"]).parents:
             mount_points.append(mount["target"])
-    return sorted(mount_points, reverse=True)
+    return sorted(mount_points, reverse=True)  # a path sorts after its parents, so this puts it before them
 
 
 def _delete_data(directory: Path) -> None:
@@ -250,6 +250,7 @@ def _delete_data(directory: Path) -> None:
         _run("find", str(pool), *subvolumes, "-exec", "btrfs", "subvolume", "delete", "{}", "+")
 
     _run("find", f"{directory}/", "-mindepth", "1", "-delete")
+    # The directory is itself a mount point if it is among the mounts below its parent.
     if not directory.is_symlink() and str(directory.resolve()) not in _list_mounts(directory.parent):
         directory.rmdir()
 

@@ -54,11 +54,15 @@ class StartedAgent(NamedTuple):
 
     def has_exited(self) -> bool:
         """Return whether the detached agent process has exited."""
-        return self.pid is not None and os.waitpid(self.pid, os.WNOHANG)[0] != 0
+        if self.pid is None:
+            return False
+        exited_pid, _ = os.waitpid(self.pid, os.WNOHANG)
+        return exited_pid != 0
 
 
 def start_agent(config: Config) -> StartedAgent:
     """Start the agent as a systemd service or detached process. Raises `AgentNotStarted` or `OSError`."""
+    # An installed release is started through its stable link, so that the unit still works after an upgrade.
     program = layout.COMMAND if layout.running_release_id() else Path(sys.argv[0]).absolute()
     argv = [str(program), "agent", "--config", str(config.file.absolute())]
     is_root = os.geteuid() == 0
@@ -100,6 +104,7 @@ def _write_unit(unit: Path, template: str, key: str = "", value: str = "") -> No
     if not unit.exists():
         text = (files("swarmlet.node.config") / "systemd" / template).read_text()
         if key:
+            # systemd expands `%` specifiers, so a literal `%` is doubled.
             text = re.sub(rf"(?m)^{key}=.*$", lambda _: f"{key}={value.replace('%', '%%')}", text)
         unit.parent.mkdir(parents=True, exist_ok=True)
         unit.write_text(text)

@@ -69,7 +69,8 @@ def build_server(server_id: str, tags: Mapping[str, str], address: str = "") -> 
 def is_same_server(actual: Server, expected: Server) -> bool:
     """Return whether a server has the expected ID and both expected tags."""
     identity = (actual.id, actual.cluster_id, actual.machine_id)
-    return all(identity) and identity == (expected.id, expected.cluster_id, expected.machine_id)
+    is_complete = "" not in identity  # a missing tag is empty, and must never count as a match
+    return is_complete and identity == (expected.id, expected.cluster_id, expected.machine_id)
 
 
 def check_tags(actual: Server, expected: Server) -> None:
@@ -87,6 +88,6 @@ def report_failures_as_refusals() -> Iterator[None]:
     try:
         yield
     except ProviderRefused:
-        raise
+        raise  # a subclass of `ProviderFailed` that keeps its own type
     except ProviderFailed as error:
         raise ProviderRefused(str(error)) from None

@@ -28,6 +28,7 @@ from swarmlet.features.machines.release.cache import cached, download_wheels
 from swarmlet.features.machines.release.systems import PACKAGES, SYSTEMS, TARGETS, Target, UnsupportedSystem
 
 PACKAGE = Path(__file__).parents[3]
+"""The `swarmlet` directory of the running code."""
 MANIFEST = "release.json"
 MANIFEST_BYTES_MAX = 65_536
 ID_PATTERN = re.compile(r"[0-9][0-9A-Za-z.+]{0,40}-[0-9a-f]{12}")

@@ -39,7 +39,7 @@ def cached(kind: str, name: str, create: Callable[[Path], object]) -> Path:
         directory.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=directory) as temporary:
             create(Path(temporary, name))
-            if not entry.exists():
+            if not entry.exists():  # a concurrent build may have created it meanwhile
                 Path(temporary, name).replace(entry)
         with suppress(OSError):  # another build is pruning too
             _prune(directory, ENTRIES_MAX[kind])

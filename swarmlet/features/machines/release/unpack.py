@@ -40,6 +40,7 @@ def create_environment(archive: Path, listing: str, staging: Path, final: Path) 
             with zipfile.ZipFile(archive / "wheels" / wheel) as contents:
                 contents.extractall(packages)
     else:
+        # Leave out the old release's own code, which is the top-level directory `swarmlet`.
         excluded_by_directory = {str(reusable_packages): ["swarmlet"]}
         shutil.copytree(
             reusable_packages,

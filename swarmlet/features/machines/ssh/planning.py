@@ -107,12 +107,14 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
                         f"it is the same host as {earlier_destination}, or a copy of its disk: list it once"
                     )
                 destination_by_identity[identity] = host.ssh
-            _check_membership(facts, member, is_own_new_cluster=is_founder and inputs.is_founder_known and not members)
+            # An interrupted run may have created the cluster on this host, without starting it.
+            is_own_new_cluster = is_founder and inputs.is_founder_known and not members
+            _check_membership(facts, member, is_own_new_cluster=is_own_new_cluster)
             _check_role(host, member, is_founder)
 
             name = _choose_name(host, facts)
             is_outbound_only = inputs.reach.is_outbound_only(name) or bool(member and member.is_outbound_only)
-            # Choose the role. Only an automatically chosen voter is not included in `voter_count` yet.
+            # Choose the role. `voter_count` already includes members and declared voters, but not voters chosen here.
             if member:
                 role = member.role
             elif host.role:
@@ -187,11 +189,12 @@ def fit_release(plan: HostPlan, facts: HostFacts, release_id: str, targets: Sequ
 
 def _check_system(host: DeclaredHost, facts: HostFacts) -> Target:
     """Return the host's Python version and architecture. Raises `SwarmletError` if its system is unsupported."""
+    # On an unsupported system the installer adds no packages, so Podman must be there, and its own Python is used.
     may_be_unsupported = host.allow_unsupported_os and facts.has_podman
     target = detect_target(facts.os_release, facts.machine, facts.python if may_be_unsupported else None)
     if not facts.has_systemd:
         raise Unsuitable("it does not run systemd, which must start the agent: use a host that does")
-    if facts.python not in ("", target.python):
+    if facts.python and facts.python != target.python:  # a missing Python is fine: the installer adds it
         raise Unsuitable(f"/usr/bin/python3 is {facts.python}: restore the distribution's Python {target.python}")
     return target
 
@@ -248,9 +251,8 @@ def _check_reach(plan: HostPlan, reach: Reach, is_founder: bool) -> None:
         raise Unsuitable(problem)
     if reach.is_outbound_only(plan.name) and plan.role is NodeRole.VOTER:
         reachable_host = reach.find_reachable_host() or "a host that accepts connections"
-        role, remedy = (
-            ("the first host", f"list {reachable_host} first") if is_founder else ("a voter", "make it a worker")
-        )
+        role = "the first host" if is_founder else "a voter"
+        remedy = f"list {reachable_host} first" if is_founder else "make it a worker"
         raise Unsuitable(f"{reach.describe_silence(plan.name)}, which {role} must: open or forward them, or {remedy}")
 
 
@@ -283,6 +285,7 @@ def _find_fixed_address(facts: HostFacts, member: Member | None, inputs: SetupIn
 
     allowed_addresses = [address for address in facts.addresses if inputs.network is None or address in inputs.network]
     if facts.routed_address in allowed_addresses:
+        # The node would choose this address itself, so it is fixed only to keep the node within `--network`.
         return facts.routed_address if inputs.network else None
 
     # Without a usable route, the choice must be unambiguous. IPv4 is preferred.
@@ -309,8 +312,10 @@ def _list_steps(
 ) -> Iterator[Step]:
     """Yield the setup steps that a host still needs, in order."""
     # A host that has joined keeps its installed release. Only an upgrade changes that.
-    if not (facts.is_running or (facts.has_certificate and facts.release_id)):
+    keeps_release = facts.is_running or (facts.has_certificate and facts.release_id)
+    if not keeps_release:
         yield Step.INSTALL
+    # The CLI reaches a voter's API through SSH and sudo, where it cannot type a password.
     if facts.needs_sudo_rule and plan.role is NodeRole.VOTER and inputs.has_ssh_context:
         yield Step.ALLOW_API
     if not facts.is_running:

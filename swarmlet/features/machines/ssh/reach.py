@@ -67,11 +67,13 @@ def list_probes(peers: Sequence[Peer]) -> Iterator[Probe]:
             ports = list(Port) if target.is_new else [Port.AGENT, Port.RELAY]
             # Skip an address that both hosts have, as hosts in two private networks may: the source would reach itself.
             addresses = [address for address in target.addresses if address not in source.addresses]
+            # If that leaves no address, the target's main address is tested anyway.
             for address, port in product(addresses[:ADDRESSES_MAX] or target.addresses[:1], ports):
                 yield Probe(source.name, target, address, port)
 
     # Probes that the existing cluster sends, if there is one.
-    if not all(peer.is_new for peer in peers):
+    has_members = any(not peer.is_new for peer in peers)
+    if has_members:
         for target in peers:
             if target.is_new:
                 ports = list(Port)
@@ -149,8 +151,10 @@ class Reach:
             closed_ports = path.closed - ({Port.GOSSIP} if self.is_outbound_only(source) else set())
             # Report each problem for one host only: the target if it is new and partly reachable, else the source.
             responsible_host = target_name if target.is_new and path.open else source
-            if not closed_ports or responsible_host != name or self.is_outbound_only(target_name):
+            if not closed_ports or responsible_host != name:
                 continue
+            if self.is_outbound_only(target_name):
+                continue  # closed ports are expected on a host that accepts no connections
 
             tried_addresses = (
                 str(path.address) if path.open else " or ".join(map(str, self._paths[target_name][source]))

@@ -124,6 +124,7 @@ def restore_cluster(
 
 def join_cluster(host: HostConnection, options: Sequence[str], token: str, voters: Sequence[str]) -> None:
     """Make a host a member of the token's cluster. The agent is not started."""
+    # The token "-" is read from standard input, so that it appears in no process list.
     _run_locked(host, JOIN, *options, "--", "-", *voters, stdin=io.BytesIO(f"{token}\n".encode()))
 
 
@@ -146,4 +147,5 @@ def _run_locked(
     timeout_s: float = STEP_TIMEOUT_S,
 ) -> None:
     """Run a script as root while holding the host's setup lock, and pass each output line to `report`."""
+    # `WITH_LOCK` passes these arguments to `sh -ec`, where "swarmlet" becomes the script's $0.
     host.run(WITH_LOCK, script, "swarmlet", *arguments, timeout_s=timeout_s, stdin=stdin, on_line=report)

@@ -58,7 +58,8 @@ class UpgradesComponent(AgentComponent):
             hint = "" if upgrade.is_active else "; upgrade again, or dismiss this: 'swarmlet cluster upgrade --abort'"
             return [upgrade.problem + hint] if upgrade.problem else []
 
-        # A host that downloaded its release before the upgrade ended may join after it.
+        # A new host may have downloaded the old release during the upgrade, and joined only afterwards. Such a node
+        # never got an order in the upgrade.
         newcomers = self._cluster.state.nodes.keys() - upgrade.orders.keys()
         problems = []
         for node in self._cluster.membership.observed().nodes.values():

@@ -114,6 +114,7 @@ def _find_failure(upgrade: Upgrade, order: UpgradeOrder | None, member: Member) 
         return "it is down" if member.is_lost else ""
     if report.phase in (Phase.REVERTING, Phase.REVERTED):
         return report.failure or "it has reverted"
+    # A node that is still waiting for its turn fails the upgrade if it could not be upgraded.
     if order is None and report.release != upgrade.release.id:
         return member.find_obstacle(upgrade.release.targets)
     return ""
@@ -143,6 +144,7 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
         if all(members[node].report.phase is Phase.KEPT for node in ordered_nodes):
             return _update(upgrade, "", state=UpgradeState.SUCCEEDED, node=None, step_started_at=now)
         keep_orders = dict.fromkeys(orders, UpgradeOrder.KEEP)
+        # Restart the step's timeout only when the orders are first given, not in every round.
         changes = {} if keep_orders == orders else {"orders": keep_orders, "step_started_at": now}
         return _update(upgrade, "confirming the release on all nodes", **changes)
 
@@ -154,6 +156,7 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
     if node not in orders:
         return _give_order(upgrade, survey, node, UpgradeOrder.STAGE, "installing")
     if orders[node] is not UpgradeOrder.STAGE:
+        # The node was already ordered to switch, so only report its progress.
         activity = "restarting" if report.release != upgrade.release.id else report.problem or "settling"
         return _update(upgrade, f"{name}: {activity}")
     if report.phase is not Phase.STAGED:
@@ -168,7 +171,8 @@ def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
     members = survey.members
     # Wait for the node that is currently reverting, unless it is down or takes too long.
     member = members.get(upgrade.node) if upgrade.node else None
-    if member is not None and not (member.report.is_in_sync and member.report.phase is Phase.REVERTED):
+    has_reverted = member is not None and member.report.is_in_sync and member.report.phase is Phase.REVERTED
+    if member is not None and not has_reverted:
         if not (member.is_lost or is_overdue):
             return Decision(upgrade)
         # Continue without this node. Its revert order stays in the record, so it reverts when it returns.
@@ -187,7 +191,8 @@ def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
     needs_restart = members[node].report.phase is not Phase.REVERTED
     preparation = _prepare_restart(upgrade, survey, node, pending) if needs_restart else None
     # An overdue leadership transfer is skipped, but a wait that protects the quorum never is.
-    if preparation is not None and not (preparation.successor and is_overdue):
+    skips_transfer = preparation is not None and preparation.successor is not None and is_overdue
+    if preparation is not None and not skips_transfer:
         return preparation
     return _give_order(upgrade, survey, node, UpgradeOrder.REVERT, "rolling back")
 

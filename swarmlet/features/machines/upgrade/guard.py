@@ -60,8 +60,8 @@ def main() -> None:
         _run_trial(status, request)
     elif request.order is UpgradeOrder.REVERT:
         # Outside a trial, a restart is needed only if the new release was confirmed and is running.
-        if (status.phase, request.running) == (Phase.KEPT, status.new):
-            _revert(status, "")
+        if status.phase is Phase.KEPT and request.running == status.new:
+            _revert(status, failure="")
         else:
             _save_status(status, phase=Phase.REVERTED)
     FALLBACK.unlink(missing_ok=True)
@@ -106,10 +106,12 @@ def _run_trial(status: GuardStatus, switch: GuardRequest) -> None:
         # Ask systemd until the new agent's process exists (0 means none), and then watch that one process.
         if pid in (0, old_pid):
             pid = _find_agent_pid()
-        has_exited = pid not in (0, old_pid) and not Path(f"/proc/{pid}").exists()
+        has_started = pid not in (0, old_pid)
+        has_exited = has_started and not Path(f"/proc/{pid}").exists()
         phase, failure = trial.judge(_take_request(), has_exited, time.monotonic())
         if phase is Phase.REVERTING:
             return _revert(status, failure)
+        # Install the remaining units before `KEPT` is saved, so that an interruption in between still reverts.
         if phase is Phase.KEPT:
             _copy_units(units, NEW_UNITS, layout.SYSTEM_UNITS)
             _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "daemon-reload")
@@ -177,7 +179,9 @@ def _take_request() -> GuardRequest | None:
     """Consume the agent's request file and return its content, or None if there is no new request."""
     if not REQUEST.exists():
         return None
-    return json.decode(REQUEST.replace(REQUEST.with_suffix(".taken")).read_bytes(), type=GuardRequest)
+    # Rename the file before reading it, so that a request that the agent writes meanwhile is not lost.
+    taken_file = REQUEST.replace(REQUEST.with_suffix(".taken"))
+    return json.decode(taken_file.read_bytes(), type=GuardRequest)
 
 
 def _save_status(status: GuardStatus, **fields: FieldOf[GuardStatus]) -> GuardStatus:

@@ -56,7 +56,8 @@ class NodeUpgrader:
 
     async def relay_order(self) -> None:
         """Pass this node's order to the guard, unless it is done. Raises `SwarmletError`, `OSError` or `ValueError`."""
-        if self._find_order() in (None, self._finished_order) or not await self._is_in_sync():
+        has_open_order = self._find_order() not in (None, self._finished_order)
+        if not has_open_order or not await self._is_in_sync():
             return
         # Read the order again: catching up with the leader may have changed it.
         stored = self._consensus.replica.state.upgrade
@@ -71,6 +72,7 @@ class NodeUpgrader:
         # Stop relaying once the guard has completed the order. A switch order has no final phase, because repeating it
         # is the heartbeat by which the guard knows that the new agent works.
         final_phase = {UpgradeOrder.STAGE: Phase.STAGED, UpgradeOrder.KEEP: Phase.KEPT}.get(order)
+        # A node that has not staged the release has nothing to switch to, keep or revert.
         has_nothing_to_do = status.phase is Phase.UNTOUCHED and order is not UpgradeOrder.STAGE
         if status.phase in (final_phase, Phase.REVERTED) or has_nothing_to_do:
             self._finished_order = current_order

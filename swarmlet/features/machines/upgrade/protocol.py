@@ -106,7 +106,8 @@ class Trial:
         if request is not None and (request.upgrade, request.running) == (switch.upgrade, self._release):
             if request.order is not UpgradeOrder.SWITCH:
                 # The leader has ended the trial, by confirming the release or by rolling back.
-                return Phase.KEPT if request.order is UpgradeOrder.KEEP else Phase.REVERTING, ""
+                final_phase = Phase.KEPT if request.order is UpgradeOrder.KEEP else Phase.REVERTING
+                return final_phase, ""
             self._last_heartbeat_at = now
             if request.problem:
                 self._healthy_since = None

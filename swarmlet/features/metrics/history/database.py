@@ -49,6 +49,7 @@ class HistoryDatabase:
             # Drop the oldest steps until the file is within its size limit.
             while _measure_used_bytes(database) > self._size_bytes_max:
                 if not database.execute("DELETE FROM steps WHERE id = (SELECT min(id) FROM steps)").rowcount:
+                    # The file is too large even without steps, so it is corrupt. This error gets it deleted.
                     raise ValueError("points without a step")
 
             # Merge the sample into the current time bucket (step) of each resolution.
@@ -61,7 +62,7 @@ class HistoryDatabase:
                     points[subject] = _decode(start, subject, encoded, checksum)
 
                 for subject, point in sample.items():
-                    points[subject].merge(point, (at - start) // SAMPLE_S)
+                    points[subject].merge(point, position=(at - start) // SAMPLE_S)
                 new_rows = []
                 for subject in sorted(sample):
                     new_rows.append((step_id, subject, *_encode(start, subject, points[subject])))
@@ -79,7 +80,8 @@ class HistoryDatabase:
                 " WHERE step_s = ? AND start >= ? AND start < ? AND subject BETWEEN ? AND ?",
                 (steps.step, steps.start, steps.stop, *subjects),
             ):
-                points[row[0]].merge(_decode(*row))
+                start = row[0]
+                points[start].merge(_decode(*row))
         return dict(points)
 
     @contextmanager
@@ -95,7 +97,9 @@ class HistoryDatabase:
             problem = f"is not accessible ({error}): check the disk"
             # Corruption can appear as almost any error, even SQLITE_READONLY, so every error that is not known to be
             # transient deletes the file. On a disk that really is read-only, the deletion fails and the file stays.
-            if not (isinstance(error, OSError) or getattr(error, "sqlite_errorname", "").startswith(_TRANSIENT_ERRORS)):
+            error_name = getattr(error, "sqlite_errorname", "")
+            is_transient = isinstance(error, OSError) or error_name.startswith(_TRANSIENT_ERRORS)
+            if not is_transient:
                 with suppress(OSError):
                     self._path.unlink()
                     problem = "was corrupt, so the node starts a new history"
@@ -112,7 +116,7 @@ def _open_step(database: sqlite3.Connection, step_s: int, start: int, at: int) -
         " ON CONFLICT DO UPDATE SET last_sample = excluded.last_sample RETURNING id",
         key,
     )
-    # Keep only as many of the newest buckets as this resolution's retention period needs.
+    # Keep only as many of the newest buckets as this resolution's retention period needs, plus the one being filled.
     database.execute(
         "DELETE FROM steps WHERE id IN (SELECT id FROM steps WHERE step_s = ? ORDER BY id DESC LIMIT -1 OFFSET ?)",
         (step_s, RETENTION_S[step_s] // step_s + 1),

@@ -82,12 +82,15 @@ class Point(Struct, array_like=True, gc=False):
         bucket = bisect_left(totals, rank)
         # The bucket's bounds. The overflow bucket has no upper bound, so the highest finite bound serves as both.
         lower, upper = (0.0, *LATENCY_BUCKETS_S, LATENCY_BUCKETS_S[-1])[bucket : bucket + 2]
-        return round(upper - (upper - lower) * (totals[bucket] - rank) / self.latency[bucket], 6)
+        # Assume that the bucket's requests are spread evenly between its bounds.
+        requests_above_rank = totals[bucket] - rank
+        return round(upper - (upper - lower) * requests_above_rank / self.latency[bucket], 6)
 
 
 def select_steps(range_s: int, now: float) -> range:
     """Return the start times of the finest steps that cover a range, up to the last sample completed at `now`."""
     step_s = next(step_s for step_s, retention_s in RETENTION_S.items() if range_s <= retention_s)
+    # The sample that began within the last `SAMPLE_S` is still incomplete. Round the time before it down to a step.
     last_start = int(now - SAMPLE_S) // step_s * step_s
     earlier_step_count = (range_s - 1) // step_s
     return range(last_start - earlier_step_count * step_s, last_start + 1, step_s)

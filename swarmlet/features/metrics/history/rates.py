@@ -104,11 +104,14 @@ def _compute_requests(before: IngressReading, after: IngressReading) -> dict[str
     for subject in (HOST, *after.services):
         count(subject, requests=0, errors=0)
 
-    earlier = {(route.host, route.path, route.service): route for route in merge_route_metrics([before.routes])}
+    previous_counters = {
+        (route.host, route.path, route.service): route for route in merge_route_metrics([before.routes])
+    }
     for route in merge_route_metrics([after.routes]):
+        # Count the requests since the previous reading, by status class and by latency bucket (`by_time`).
         by_status = list(route.by_status)
         by_time = list(route.by_time)
-        if previous := earlier.get((route.host, route.path, route.service)):
+        if previous := previous_counters.get((route.host, route.path, route.service)):
             by_status = list(map(sub, by_status, previous.by_status))
             by_time = list(map(sub, by_time, previous.by_time))
         subjects = {HOST, route.service}

@@ -95,6 +95,7 @@ class MetricsHistory:
             with log_and_suppress_errors("history_not_sampled"):
                 await self.record(await read_workloads(), due_at)
             now = time.time()
+            # Find the next multiple of `SAMPLE_S`. The margin keeps an early wake-up from taking a sample twice.
             due_at = (int(now + SAMPLE_DELAY_S_MAX) // SAMPLE_S + 1) * SAMPLE_S
             await asyncio.sleep(due_at - now)
 
@@ -141,7 +142,7 @@ class MetricsHistory:
             self.counters["samples_skipped"] += 1
             return
         try:
-            self._database.append(due_at - SAMPLE_S, sample)
+            self._database.append(due_at - SAMPLE_S, sample)  # a sample is stored under its start time
             self.counters["samples"] += 1
             self._last_write_error = ""
         except HistoryUnavailable as error:

@@ -51,7 +51,8 @@ def wait_until_drained(
         # volume is not a stall.
         checks_for_stall = timeout_s is None and progress.elapsed_s > (deadline_s or 0) and not drain.moving_volumes
         if checks_for_stall:
-            # The first measurement under a new name counts as progress, so the stall timer starts here.
+            # Restart the stall timer once, when the deadline passes: `progress` counts a new label as progress only
+            # the first time that it sees the label.
             progress.measure("the deadline has passed")
             if is_move_stalled(client, drain.left, progress, longest_stop_grace_s):
                 break
@@ -76,4 +77,5 @@ def _format_remaining_tasks(drain: DrainView) -> str:
 def measure_voters(view: VotersView, progress: ProgressPrinter) -> None:
     """Count it as progress if the voters change, or a member catches up with the log."""
     for member in view.items:
+        # A new key or a rising value counts as progress, so the lag is negated.
         progress.measure((member.id, member.votes), -math.inf if member.lag is None else -member.lag)

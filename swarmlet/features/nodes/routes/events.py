@@ -130,7 +130,8 @@ def _changes_after(agent: AgentContext, revision: int, epoch: int) -> list[Chang
     Raises `RevisionCompacted` if the changes are no longer retained, or if the store was replaced by an older one.
     """
     store = agent.consensus.store
-    if agent.consensus.machine.epoch != epoch and revision > store.revision:
+    was_store_replaced = agent.consensus.machine.epoch != epoch
+    if was_store_replaced and revision > store.revision:
         raise RevisionCompacted(revision, store.revision)
     return store.changes_since(revision)
 
@@ -147,7 +148,8 @@ async def _start_revision(call: Call[None, EventsQuery], agent: AgentContext) ->
         # different history of the store.
         await agent.consensus.read_barrier()
     try:
-        # No store has epoch -1, so a revision that is ahead of the store is rejected too.
+        # Check that the revision is available. The impossible epoch -1 makes the store count as replaced, so that a
+        # revision that is ahead of the store is rejected too.
         _changes_after(agent, revision, epoch=-1)
     except RevisionCompacted as error:
         raise web.HTTPGone(text=f"{error}; read the current state and follow from its revision") from error
@@ -173,7 +175,7 @@ def diff_observed_state(
     for node_id, node in after.nodes.items():
         previous_node = before.nodes.get(node_id)
         if previous_node is node:
-            continue
+            continue  # an unchanged node keeps the same object
         if previous_node is None or previous_node.liveness is not node.liveness:
             yield EventView(
                 revision=revision, kind="node", key=node_id, message=f"{node.name} is {node.liveness}", at=now

@@ -124,13 +124,14 @@ async def forget_node(call: Call) -> RoleChangeReply:
     """Delete a node that is down and has no tasks, and revoke its identity."""
     name = call.path["node"]
 
-    def make(state: ClusterState) -> Transaction:
+    def build_transaction(state: ClusterState) -> Transaction:
         # Building the deletion also checks that the node is down and has no tasks.
         deletion = nodes.build_node_deletion(state, name)
         node_id = nodes.find_stored_node(state, name).value.id
+        # A node that still has a role is a member, so its identity must be revoked as well.
         return _build_removal(call, state, node_id) if state.role_of(node_id) else deletion
 
-    return await _change_role(call, make)
+    return await _change_role(call, build_transaction)
 
 
 @routes.handle(endpoints.REMOVE_NODE)
@@ -153,7 +154,7 @@ def _build_removal(call: Call, state: ClusterState, name: str) -> Transaction:
     """Return the transaction that removes a node, given by name or ID, and logs who removed it."""
     agent = call.agent
     raft = agent.consensus.raft.membership
-    quorums = raft.voters, raft.outgoing
+    quorums = raft.voters, raft.outgoing  # during a membership change, Raft needs a majority of both sets
     removal = roles.build_node_removal(state, agent.membership.observed(), quorums, name, call.now())
     identity = state.identities.get(NodeId(name))
     text = f"{call.principal.name} removed node {identity.value.name if identity else name}"
@@ -169,7 +170,7 @@ async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]
     former_voters: list[str] = []
     invalidated_tokens: list[str] = []
 
-    def make(state: ClusterState) -> Transaction:
+    def build_transaction(state: ClusterState) -> Transaction:
         transaction = change(state)
         now = call.now()
         state_after = state.after(transaction)
@@ -183,7 +184,7 @@ async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]
         invalidated_tokens[:] = sorted(list_valid_tokens(state, now) - list_valid_tokens(state_after, now))
         return transaction
 
-    await call.commit(make)
+    await call.commit(build_transaction)
 
     warnings = [roles.VOTER_REMOVED_WARNING.format(name=name) for name in former_voters]
     if invalidated_tokens:
@@ -206,7 +207,7 @@ async def rebalance_cluster(call: Call[RebalanceRequest]) -> RebalanceReply:
     request = call.body
     attempts: list[tuple[ClusterSnapshot, RebalancePlan]] = []
 
-    async def make(_state: ClusterState | None = None) -> Transaction:
+    async def build_transaction(_state: ClusterState | None = None) -> Transaction:
         planned_from, plan = await call.compute_in_thread(
             lambda snapshot: plan_rebalance(snapshot.reconcile_input, request.moves_max)
         )
@@ -214,9 +215,9 @@ async def rebalance_cluster(call: Call[RebalanceRequest]) -> RebalanceReply:
         return plan.transaction
 
     if call.is_dry_run:
-        await make()
+        await build_transaction()
     else:
-        await call.commit(make)
+        await call.commit(build_transaction)
     # A conflicting commit is planned again, so the last attempt is the plan that took effect.
     snapshot, rebalancing = attempts[-1]
     moves = []

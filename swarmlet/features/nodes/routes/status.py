@@ -38,6 +38,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     call.request[DESCRIBES_THIS_NODE] = True
 
     def is_counted(stack: str) -> bool:
+        """Return whether the caller may see a stack, and it is neither a clone nor a test restore."""
         return principal.can_read(stack) and not snapshot.state.is_copy(stack)
 
     revision = snapshot.state.revision
@@ -47,7 +48,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
 
     node_problems = []
     for node_view in node_views(snapshot):
-        if node_view.id != agent.node_id:
+        if node_view.id != agent.node_id:  # this node's own problems come from `agent.problems()` below
             node_problems += [f"{node_view.name}: {problem}" for problem in node_view.problems]
     for decision in snapshot.pool_decisions:
         if decision.problem:
@@ -55,8 +56,8 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
 
     service_problems = []
     for view in services:
-        # The port problems of a converged service are listed with the nodes. A scheduled job
-        # always counts as converged, even if its runs are blocked.
+        # A healthy service can have only port problems, which the nodes' problems list already. Jobs are an exception:
+        # a scheduled job counts as healthy even if its runs are blocked.
         if view.problem and (view.state is not ServiceState.HEALTHY or view.mode.endswith("-job")):
             service_problems.append(f"{view.id}: {view.problem}")
     for stack in filter(is_counted, sorted(snapshot.state.stacks)):

@@ -43,6 +43,7 @@ class PoolView(Struct, frozen=True):
         stored = state.node_pools[name]
         stored_history = state.tables[NODE_POOL_HISTORIES].objects.get(name)
         history = stored_history.value if stored_history else None
+        # The history records the pool's revision, so another revision means that the pool was saved since.
         if history is None or history.pool_revision != stored.revision:
             # Saving the pool resets its failures. The IDs of former ("retired") machines are carried over, because
             # their servers may still appear at the provider and must then be deleted.
@@ -77,7 +78,9 @@ class PoolView(Struct, frozen=True):
             ids_per_listing.append(sorted(server.id for server in servers))
 
         for server_ids in ids_per_listing:
-            if len(server_ids) > 1 and ids_per_listing.count(server_ids) > 1:
+            has_duplicates = len(server_ids) > 1
+            is_confirmed_by_another_listing = ids_per_listing.count(server_ids) > 1
+            if has_duplicates and is_confirmed_by_another_listing:
                 return f"the provider created several servers for it ({', '.join(server_ids)}), of which one can join"
         return ""
 
@@ -140,10 +143,10 @@ class AutoscalerPass(Struct):
 
         Such a transaction would fail its preconditions, so it is dropped and the next pass decides again.
         """
-        compared_keys = {compare.key for compare in transaction.compares}
+        precondition_keys = {precondition.key for precondition in transaction.compares}
         for earlier in self.transactions:
             for operation in earlier.operations:
-                if operation.key in compared_keys:
+                if operation.key in precondition_keys:
                     return
         self.transactions.append(transaction)
 

@@ -95,7 +95,7 @@ class Autoscaler:
             _advance_and_report(run, pool, outage)
 
         # Decide which machines to buy or drain. If transactions are queued, the state is about to change, so planning
-        # waits for the next pass.
+        # waits for the next pass, and the messages of the last plan are shown meanwhile.
         drain_candidates, self._underused_since = find_drain_candidates(run, self._underused_since)
         if not run.transactions:
             self._update_plan(run, drain_candidates)
@@ -138,7 +138,7 @@ class Autoscaler:
             log.deletes.setdefault(call.server, CallRecord()).finish(now, result)
         else:
             log.listing_call.finish(now, result)
-            if isinstance(result, Sequence):
+            if isinstance(result, Sequence):  # the listing succeeded, which also resets its back-off
                 log.listings.append(Listing(call.started_at, self._group_own_servers(result)))
                 log.listing_call.repeats = 0
 
@@ -168,8 +168,10 @@ class Autoscaler:
             return
 
         # A simulation costs more than a full reconcile pass, so its result is reused.
-        inputs = _summarize_plan_inputs(run, drain_candidates, needs_capacity)
-        if inputs == self._cached_plan.inputs and reconcile_input.now < self._cached_plan.expires_at and not draining:
+        cache_key = _summarize_plan_inputs(run, drain_candidates, needs_capacity)
+        is_cache_valid = cache_key == self._cached_plan.inputs and reconcile_input.now < self._cached_plan.expires_at
+        # The cache key does not cover the progress of a drain, so a running drain is examined in every pass.
+        if is_cache_valid and not draining:
             return
 
         # A separate pass object collects the messages and timers to cache. It shares its transactions with `run`.
@@ -190,7 +192,7 @@ class Autoscaler:
         # A plan with a transaction or a purchase is never reused: the commit may fail, and must then be decided again.
         is_reusable = not (planning_pass.transactions or planning_pass.purchase)
         self._cached_plan = _CachedPlan(
-            inputs=inputs if is_reusable else None,
+            inputs=cache_key if is_reusable else None,
             decisions=planning_pass.decisions,
             expires_at=min(planning_pass.wake_at, reconcile_input.now + REPLAN_S),
         )
@@ -203,7 +205,7 @@ def _advance_and_report(run: AutoscalerPass, pool: PoolView, outage: str) -> Non
     if outage and pool.machines:
         run.explain(pool, outage, problem=ProblemKind.NODES_UNREACHABLE)
     failure = pool.history.failure
-    if failure and not run.is_due(failure.at + FAILURE_SHOWN_S):
+    if failure and not run.is_due(failure.at + FAILURE_SHOWN_S):  # the failure is still recent
         run.explain(pool, f"a purchase failed: {failure.reason}", problem=ProblemKind.PURCHASE_FAILED)
 
 

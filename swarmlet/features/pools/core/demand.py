@@ -48,6 +48,7 @@ class Demand(Struct, frozen=True):
         copies = []
         for node_id, node in self.nodes.items():
             if node_id != without:
+                # `replace` copies the node's fields, and the reservations are then copied separately.
                 copies.append(replace(node).copy_reservations_from(node))
         return copies
 
@@ -66,11 +67,12 @@ class Demand(Struct, frozen=True):
         requests = dict[object, PlacementRequest]()
         for allocation in self.allocations:
             record = allocation.task
+            # The request is for a new node, so it must not keep the devices that the task was assigned on this one.
             request = replace(allocation.request, allocated={})
             if allocation.node != node or request.is_global or record.readiness is TaskReadiness.ENDED:
                 continue
 
-            # The members of a pod move together, so they share one request.
+            # The members of a pod move together, so they share one request, keyed by the pod instead of the task's ID.
             pod = pod_key_of(record.task)
             members = self.view.pods.members.get((pod.stack, pod.pod), ()) if pod else ()
             requests[pod or record.id] = merge_pod_request(request, members) if members else request
@@ -179,9 +181,11 @@ def _build_pending_request(
     service = vacancy.service
     pod = vacancy.pod
     # The task is tied to an existing node: by its slot, or because its pod runs there and is not being evicted.
-    if vacancy.node or (pod in view.pods.anchors and pod not in view.pods.leaving):
+    is_pod_staying_on_node = pod in view.pods.anchors and pod not in view.pods.leaving
+    if vacancy.node or is_pod_staying_on_node:
         return
 
+    # The members of a pod share the pod's key. Any other task has a key of its own.
     key: object = pod or (service.id, plan.run_id, vacancy.key)
     members = list(view.pods.members[pod.stack, pod.pod]) if pod else [service]
     request = _build_request(service)
@@ -193,6 +197,7 @@ def _build_pending_request(
         group = view.volumes.usage.group_of(replicas=replicas)
         data_nodes = _find_volume_holders(view, group.volumes) or _find_host_path_holders(view, group.replicas)
         request = replace(request, data_nodes=frozenset(data_nodes))
+        # Replicas that share a volume must run on one node, so they become a single request.
         if len(group.replicas) > 1:
             key = frozenset(group.replicas)
             members = [state.services[replica.service].value for replica in group.replicas]
@@ -221,6 +226,7 @@ def _find_host_path_holders(view: ClusterView, replicas: Iterable[Replica]) -> s
 
     holders = set()
     for node_id, record in view.nodes.items():
+        # `host_paths` maps each path that the node has checked to whether it has content.
         if record.observed and any(map(record.observed.host_paths.get, paths)):
             holders.add(node_id)
     return holders

@@ -47,13 +47,14 @@ def advance_pool(run: AutoscalerPass, pool: PoolView) -> None:
     for stored in pool.machines:
         machine = stored.value
         if _record_creation(run, pool, stored):
-            continue
+            continue  # the machine's record is about to change, so the next pass continues with it
         if machine.state is MachineState.DELETING:
             awaits_listing |= _advance_deletion(run, pool, stored)
         elif machine.state in PROVISIONING_STATES:
             _await_join(run, pool, stored)
         else:
             _replace_if_dead(run, pool, stored)
+        # Once its create call has ended, only listings show whether a new machine's server exists.
         awaits_listing |= machine.state in PROVISIONING_STATES and not _is_creating(pool, machine)
         # Duplicate servers count only once two listings agree. While the listings disagree, fetch another.
         latest_shows_duplicates = bool(pool.count_duplicates(machine))
@@ -173,6 +174,7 @@ def _record_creation(run: AutoscalerPass, pool: PoolView, stored: Versioned[Mach
         next_state = MachineState.CREATED if machine.state is MachineState.REQUESTED else machine.state
         run.propose(stored.build_update(f"machine {machine.name} has a server", state=next_state, server_id=server.id))
     elif isinstance(result, ProviderRefused) and not _find_node(state, machine):
+        # No server was created and no node has joined, so the record can be deleted at once.
         is_sold_out = isinstance(result, SoldOut)
         outcome = "is sold out" if is_sold_out else f"was refused: {result}"
         reason = f"{format_offer(machine.offer)} {outcome}"
@@ -200,6 +202,7 @@ def _await_join(run: AutoscalerPass, pool: PoolView, stored: Versioned[Machine])
         and observed_node.facts
         and not observed_node.connectivity.lacks_log
     ):
+        # A successful join ends the back-off of the pool and of this offer.
         failures = dict(pool.history.offer_failures)
         failures.pop(format_offer(machine.offer), None)
         transaction = run.build_transition(stored, MachineState.JOINED, machine.reason, node=node)
@@ -207,7 +210,7 @@ def _await_join(run: AutoscalerPass, pool: PoolView, stored: Versioned[Machine])
     elif run.has_elapsed(machine.since, pool.spec.join_timeout_s):
         reason = f"its server did not join within {pool.spec.join_timeout_s:g} s: check its console and its network"
         start_deletion(run, pool, stored, reason, is_failure=True)
-    elif node:
+    elif node:  # the node has used its join token, but is not ready yet
         run.explain(pool, "is joining", machine)
     elif excess := pool.describe_excess():
         start_deletion(run, pool, stored, excess)
@@ -217,6 +220,7 @@ def _await_join(run: AutoscalerPass, pool: PoolView, stored: Versioned[Machine])
         # The server exists, is being created, or may still show up in a listing, so keep waiting.
         run.explain(pool, f"is {machine.state} as {format_offer(machine.offer)}, {machine.reason}", machine)
     else:
+        # The cause is the create call's error. If this leader has no such call, an earlier leader made it.
         cause = pool.log.creates.get(machine.id) or "the leader changed"
         start_deletion(run, pool, stored, f"its server did not appear ({cause})", is_failure=True)
 
@@ -262,15 +266,16 @@ def _advance_deletion(run: AutoscalerPass, pool: PoolView, stored: Versioned[Mac
     _delete_servers(run, pool, remaining_servers)
 
     # After a successful delete, one listing confirms that the server is gone. Otherwise it takes several.
+    is_delete_refused = delete_call is not None and isinstance(delete_call.error, ProviderRefused)
     if delete_call is not None and is_deleted:
         is_gone = not listed_servers and log.latest.started_at >= delete_call.ended_at
-    elif not recorded_server.id or (delete_call is not None and isinstance(delete_call.error, ProviderRefused)):
+    elif not recorded_server.id or is_delete_refused:
         # No server is known, or the provider refused the delete because the server is not this machine's. The record
         # stays until a late create can no longer take effect, and several listings show no server.
         since = max(machine.since, run.inputs.clock_jumped_at) + LATE_CREATE_WINDOW_S
         is_gone = not _is_creating(pool, machine) and log.has_been_absent(machine.id, since)
     else:
-        return False
+        return False  # the delete call has not succeeded yet, so a listing would not help
 
     if is_gone:
         transaction = stored.build_delete(f"machine {machine.name} is gone")
@@ -334,7 +339,9 @@ def _finish_removal(run: AutoscalerPass, pool: PoolView) -> None:
     """Delete the record of a pool that is being removed and has no machines left."""
     # The credentials are deleted with the pool, so first look once for leftover servers, unless the provider keeps
     # failing.
-    if pool.history.retired and not pool.log.listings and pool.log.listing_call.repeats <= FAILURES_TOLERATED:
+    has_had_machines = bool(pool.history.retired)
+    is_provider_failing = pool.log.listing_call.repeats > FAILURES_TOLERATED
+    if has_had_machines and not pool.log.listings and not is_provider_failing:
         run.explain(pool, "the pool is removed once its provider confirms that no server is left")
         return
     transaction = pool.stored.build_delete(f"node pool {pool.spec.name} is removed")

@@ -41,7 +41,10 @@ class CallRecord(Struct):
     @property
     def retry_at(self) -> float:
         """The earliest time of the next call."""
-        return inf if self.is_running else self.ended_at + CALL_BACKOFF.delay_s(max(self.repeats, 1))
+        if self.is_running:
+            return inf
+        # Even without a failure, the back-off's first delay applies as the polling interval.
+        return self.ended_at + CALL_BACKOFF.delay_s(max(self.repeats, 1))
 
     def finish(self, now: float, result: object) -> None:
         """Record that the call has ended."""

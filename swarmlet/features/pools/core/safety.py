@@ -35,6 +35,7 @@ def describe_outage(inputs: ReconcileInput) -> str:
             if inputs.observed.liveness(node_id) is not Liveness.ALIVE:
                 unreachable += 1
 
+    # A single unreachable node is never taken for an outage, however small the cluster is.
     if unreachable <= max(1, node_count * UNREACHABLE_SHARE_MAX):
         return ""
     return (
@@ -47,7 +48,9 @@ def find_removal_obstacle(inputs: ReconcileInput, node: NodeId) -> str:
     """Return why a node's server must not be deleted, or an empty string if deleting it is safe."""
     if inputs.state.role_of(node) is NodeRole.VOTER or node in inputs.voters:
         return "it is a voter: see 'swarmlet node demote'"
-    return next(_find_only_copies(inputs, node), "") if node else ""
+    if not node:
+        return ""  # the server never joined, so it has no data
+    return next(_find_only_copies(inputs, node), "")
 
 
 def is_handing_over_data(inputs: ReconcileInput, node: NodeId) -> bool:
@@ -74,6 +77,7 @@ def _find_only_copies(inputs: ReconcileInput, node: NodeId) -> Iterator[str]:
     for stored_volume in state.volumes.values():
         volume = stored_volume.value
         operation = state.operation_of(volume)
+        # A volume that is not provisioned yet counts only while its node is a member, which may still create it.
         if volume.node == node and (volume.is_provisioned or state.role_of(node)):
             yield f"it holds volume {volume.name}: move, restore or remove the volume"
         elif node in volume.replica_nodes and not has_role(inputs, volume.node, volume, CopyRole.PRIMARY):
@@ -86,6 +90,7 @@ def _find_only_copies(inputs: ReconcileInput, node: NodeId) -> Iterator[str]:
 
     for stored_blob in state.image_blobs.values():
         blob = stored_blob.value
+        # `copies` is the desired number of copies. It is 1 for a cached blob that can be pulled again.
         if blob.copies > 1 and node in blob.holders and not _has_other_holder(inputs, blob.holders, node):
             yield "it holds the only available copy of a pushed image: push the image again, or remove it"
 

@@ -53,8 +53,8 @@ def measure_load(inputs: ReconcileInput, node: NodeId) -> float:
     cpus = 0.0
     memory_bytes = 0
     for task in inputs.state.tasks_on(node):
-        # The tasks of global services have slot 0.
-        if task.slot and _is_active(inputs, task):
+        is_global = task.slot == 0
+        if not is_global and _is_active(inputs, task):
             reserved = task.template.reservations
             used = inputs.observed.usage_of(node, task.id)
             cpus += max(reserved.cpus, used.cpu_milli / 1000 if used else 0.0)
@@ -65,9 +65,10 @@ def measure_load(inputs: ReconcileInput, node: NodeId) -> float:
 def find_drain_candidates(
     run: AutoscalerPass, previous_underused_since: Mapping[str, float]
 ) -> tuple[list[DrainCandidate], dict[str, float]]:
-    """Return the machines that should be drained, best candidate first, and a new `previous_underused_since`.
+    """Return the machines that should be drained, best candidate first, and the updated `underused_since`.
 
-    That mapping gives, by machine ID, the time since which each machine has been underused.
+    `underused_since` gives, by machine ID, the time since which each machine has been underused. The caller passes it
+    to the next call as `previous_underused_since`.
     """
     inputs = run.inputs
     drain_candidates = list[DrainCandidate]()
@@ -135,6 +136,7 @@ def start_drain(
         if obstacle:
             problem = ProblemKind.REMOVAL_BLOCKED if candidate.is_required else None
             run.explain(pool, f"{candidate.reason}, but it is kept because {obstacle}", machine, problem)
+            # Machines are bought for one blocked drain at a time, and only if that drain is required.
             if not tasks_needing_node and candidate.is_required and not pool.spec.is_dry_run:
                 tasks_needing_node = unplaced
         elif pool.spec.is_dry_run:
@@ -142,6 +144,7 @@ def start_drain(
         else:
             run.propose(_build_drain_start(run, candidate))
             break
+    # While tasks are being created or moved, the simulation may be outdated, so nothing is bought because of it.
     return [] if is_cluster_changing else tasks_needing_node
 
 
@@ -205,7 +208,8 @@ def _find_drain_obstacle(inputs: ReconcileInput, node: NodeId) -> str:
     if state.nodes[node].value.cordoned:
         return "an operator cordoned it"
     for task in state.tasks_on(node):
-        if task.run and _is_active(inputs, task):
+        is_job_task = bool(task.run)
+        if is_job_task and _is_active(inputs, task):
             return f"it is running a job of {task.service}"
 
     # Each volume replica on the node needs another schedulable node to move to.

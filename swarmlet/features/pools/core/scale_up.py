@@ -81,7 +81,8 @@ def count_missing(run: AutoscalerPass, pool: PoolView) -> int:
         return 0
     count = len(pool.select(*PROVISIONING_STATES))
     for machine in pool.select(MachineState.JOINED, MachineState.DRAINING):
-        if absence_s(run.inputs, machine.node) is None:
+        is_node_up = absence_s(run.inputs, machine.node) is None
+        if is_node_up:
             count += 1
     return pool.spec.min_count - count
 
@@ -130,6 +131,7 @@ def scale_up(run: AutoscalerPass, demand: Demand, displaced: Sequence[PlacementR
         for machine in pool.select(*PROVISIONING_STATES):
             joining_nodes.append(_build_node(pool, machine, demand))
     nodes = [*demand.copy_nodes(), *joining_nodes]
+    # `place_all` returns the tasks that do not fit. Displaced tasks are already known to fit on no existing node.
     pending = place_all(nodes, demand.pending) + place_all(joining_nodes, displaced)
 
     planner = _Planner(run, demand, nodes, rng)
@@ -189,13 +191,15 @@ class _Planner:
         self, offers: Sequence[_PoolOffer], request: PlacementRequest, pending: list[PlacementRequest]
     ) -> _Candidate | None:
         """Return the best machine that runs `request`, filled up with other pending tasks."""
+        # Move `request` and its identical replicas to the front, so that they are packed first.
         request_first = sorted(pending, key=lambda other: other != request)
         candidates = []
         for pool, offer in offers:
             if _hash_requirements(offer, request) in pool.history.unsatisfied:
                 continue  # an earlier machine of this size refused the task
             candidate = self._pack(pool, offer, request_first)
-            if len(candidate.unplaced) < len(pending):
+            takes_some_task = len(candidate.unplaced) < len(pending)
+            if takes_some_task:
                 candidates.append(candidate)
         if not candidates:
             return None
@@ -203,6 +207,7 @@ class _Planner:
         def count_placed(candidate: _Candidate) -> int:
             return len(pending) - len(candidate.unplaced)
 
+        # Rank all offers against one goal: all replicas of this task, or more if some offer can take more tasks.
         most_placed = max(map(count_placed, candidates))
         needed = max(pending.count(request), most_placed)
         return min(candidates, key=lambda candidate: self._rank(candidate, count_placed(candidate), needed))
@@ -215,12 +220,13 @@ class _Planner:
                 candidates.append(self._pack(pool, offer, []))
         if not candidates:
             return None
-        # Each machine contributes one to the minimum, as if it ran one of the `needed` tasks.
+        # `_rank` counts tasks. Here each missing machine counts as one needed task, and each candidate as placing one.
         best = min(
             candidates,
             key=lambda candidate: self._rank(candidate, placed=1, needed=self._count_missing(candidate.pool)),
         )
-        return _Candidate(best.pool, best.machine, best.node, pending)
+        # The machine is not bought for any task, so all tasks stay pending.
+        return _Candidate(best.pool, best.machine, best.node, unplaced=pending)
 
     def explain_refusal(self, pool: PoolView, pending: list[PlacementRequest]) -> None:
         """Explain why a pool buys nothing for its minimum and for each kind of pending task."""
@@ -283,7 +289,7 @@ class _Planner:
         if budget < cost:
             return 0
         if not cost:
-            return free_count
+            return free_count  # the budget does not limit servers that cost nothing
         return min(free_count, int(budget / cost))
 
     def _find_purchase_obstacle(self, pool: PoolView, offer: MachineOffer) -> str:
@@ -328,7 +334,8 @@ class _Planner:
         unplaced = list[PlacementRequest]()
         placed_counts = Counter[ServiceId]()
         for request in requests:
-            # Skip the scheduler if it just rejected an identical task, or if it rejected the very first task.
+            # Skip the scheduler if it just rejected an identical task. Also skip it once the very first task was
+            # rejected: the machine would be bought for that task, so it is useless.
             is_hopeless = unplaced and (request == unplaced[-1] or not placed_counts)
             if is_hopeless or isinstance(cluster_capacity.place_on(node.id, request), Unplaceable):
                 unplaced.append(request)
@@ -348,10 +355,11 @@ class _Planner:
         offer = candidate.machine.offer
         # The tasks that would stay pending even if the pool bought this offer up to its caps.
         shortfall = max(needed - placed * self._count_purchasable(pool, offer), 0)
-        cost = inf if offer.hourly_cost is None else round(offer.hourly_cost / placed, 9)
+        # Rounding lets equal prices tie despite floating-point error.
+        cost_per_task = inf if offer.hourly_cost is None else round(offer.hourly_cost / placed, 9)
         machines_in_location = sum(stored.value.offer.location == offer.location for stored in pool.machines)
         # Among equally cheap offers, prefer the tightest fit, then more tasks, then the least used location.
-        return shortfall, cost, offer.memory_bytes / placed, offer.cpus / placed, -placed, machines_in_location
+        return shortfall, cost_per_task, offer.memory_bytes / placed, offer.cpus / placed, -placed, machines_in_location
 
 
 def _skip_repeats(requests: Sequence[PlacementRequest]) -> Iterator[PlacementRequest]:

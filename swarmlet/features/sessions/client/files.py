@@ -53,7 +53,9 @@ class CopyReport(ApiModel):
 
 def pack_archive(source: Path, report: CopyReport) -> Iterator[bytes]:
     """Yield a tar archive of `source`. Only `source` itself is dereferenced. Raises `OSError` or `BadArchive`."""
-    yield from _pack_entry(source.resolve(), Path(os.path.normpath(source.absolute())).name, (), report)
+    # The archive's root keeps the name that the user gave, even if that is a symbolic link to another name.
+    root_name = Path(os.path.normpath(source.absolute())).name
+    yield from _pack_entry(source.resolve(), root_name, (), report)
     yield END_MARKER
 
 
@@ -128,7 +130,8 @@ class ArchiveExtractor:
         assert self._file is not None, "only files have content"
         intervals_left = self._remaining_bytes // UNCACHE_EVERY_BYTES
         self._remaining_bytes -= self._file.write(content)
-        if self._remaining_bytes // UNCACHE_EVERY_BYTES < intervals_left and hasattr(os, "posix_fadvise"):
+        has_finished_interval = self._remaining_bytes // UNCACHE_EVERY_BYTES < intervals_left
+        if has_finished_interval and hasattr(os, "posix_fadvise"):
             os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def _begin_entry(self, entry: TarEntry) -> None:
@@ -157,7 +160,8 @@ class ArchiveExtractor:
     def _new_file(self, entry: TarEntry, directory: int) -> Iterator[BinaryIO]:
         """Yield a temporary file for the entry's content. On exit, set its modification time and count it."""
         disk = os.statvfs(directory)
-        if disk.f_blocks and entry.size_bytes > disk.f_bavail * disk.f_frsize:
+        is_size_known = disk.f_blocks > 0  # some virtual file systems report no size
+        if is_size_known and entry.size_bytes > disk.f_bavail * disk.f_frsize:
             raise BadArchive(
                 f"{quote_for_message('/'.join(self._path))} has {entry.size_bytes} bytes, more than the disk has free"
             )
@@ -212,10 +216,8 @@ class ArchiveExtractor:
         descriptor = os.open(self._destination.parent, OPEN_DIRECTORY_FLAGS)
         try:
             for name in path:
-                descriptor, parent_descriptor = (
-                    os.open(name, OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=descriptor),
-                    descriptor,
-                )
+                parent_descriptor = descriptor
+                descriptor = os.open(name, OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=parent_descriptor)
                 os.close(parent_descriptor)
             yield descriptor
         finally:

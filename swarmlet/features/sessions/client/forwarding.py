@@ -92,7 +92,7 @@ class PortForwarder:
         def to_client(data: bytes) -> None:
             if data:
                 client_socket.sendall(data)
-            else:
+            else:  # empty data marks the end of the task's output
                 client_socket.shutdown(socket.SHUT_WR)
 
         try:

@@ -106,6 +106,7 @@ class SessionsApi:
 
         `notify` is called from background threads when the forwarder switches tasks or a connection fails.
         """
+        # The forwarder gets its own `SessionsApi`, because closing it aborts all sessions of that object.
         return PortForwarder(SessionsApi(self._client), target, port, listen, notify)
 
     def download(
@@ -148,7 +149,7 @@ class SessionsApi:
     def resolve_task(self, target: str) -> str:
         """Resolve a target to a task id, preferring ready tasks, then running tasks, then the lowest slot."""
         if "." not in target:
-            return target
+            return target  # it is a task id already
         service = target
         slot = None
         if replica := SLOT_NAME.fullmatch(target):

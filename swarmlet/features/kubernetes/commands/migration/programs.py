@@ -115,7 +115,9 @@ class Kubectl:
     def send(self, purpose: str, documents: Iterable[Object], *arguments: str) -> bytes:
         """Run a command with the objects on standard input, and return its output. Do nothing if there are none."""
         text = "\n".join(map(json.dumps, documents)).encode()
-        return text and run_program([*self.argv, *arguments, "--filename=-"], purpose, lambda write: write(text))
+        if not text:
+            return b""
+        return run_program([*self.argv, *arguments, "--filename=-"], purpose, lambda write: write(text))
 
     def get(self, *arguments: str) -> list[Object]:
         """Return the existing objects among those that `kubectl get` selects."""

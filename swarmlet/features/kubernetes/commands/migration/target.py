@@ -65,7 +65,7 @@ def wait_until_ready(
     last_explained_at = started_at
     last_progress_at = started_at
     fewest_waiting = len(names)
-    while names:
+    while names:  # without objects there is nothing to wait for; otherwise the loop ends by returning or raising
         existing = {name_of(document): document for document in kubectl.get(*names)}
         waiting = [name for name in names if name not in existing or not readiness.is_ready(existing[name])]
         if waiting:

@@ -36,7 +36,10 @@ STALL_TIMEOUT_S = 600.0
 SCRIPT_PROLOGUE = f'cd "$1"; data=$2 stamp=$3 work={WORK_DIRECTORY}\n'
 END_MARKER = "end-of-script"
 """Proves that a script has succeeded: kubectl may exit with 0 if its connection drops (kubernetes/kubernetes#73056)."""
+# Prints nothing for an empty claim, the stamp of an earlier copy, or "foreign" for data that has no stamp.
 READ_STAMP = 'if [ -e "$data" ]; then cat $work/stamp || echo foreign; fi'
+# Frees the destination with one atomic rename. Data to replace is moved to the staging directory `$work/new`, which
+# `CREATE_STAGING_DIRECTORY` then empties. Data to set aside is kept under the name `before-STAMP`.
 CLEAR_DESTINATION = {
     CopyAction.REPLACE: 'rm -rf $work/new; [ ! -e "$data" ] || mv -T "$data" $work/new',
     CopyAction.SET_ASIDE: 'mv -T "$data" "$work/before-$stamp"',

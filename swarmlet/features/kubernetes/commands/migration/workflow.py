@@ -262,11 +262,14 @@ class Migration:
 
     def _roll_back(self, lock: Lock) -> None:
         """Stop the workloads and unlock the source, unless the migration may be committed or was taken over."""
-        may_unlock = not self._record.is_committed  # a commit whose response was lost may have been stored
+        # Until the stored record has been read, assume that an attempted commit succeeded, even if its reply was lost.
+        may_unlock = not self._record.is_committed
         try:
             _warn("rolling back")
             stored_record = self._record_store.read()
             if stored_record and (stored_record.is_committed or stored_record.run != self._run_id):
+                # The migration is committed, or another run has taken over, so its workloads must stay. Unlocking after
+                # a takeover is safe, because it succeeds only while the lock is still this run's.
                 may_unlock = not stored_record.is_committed
             else:
                 # This write changes the record's version, so that a commit request that is still in flight fails.

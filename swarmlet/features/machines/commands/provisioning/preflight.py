@@ -71,24 +71,26 @@ def probe_hosts(client: ApiClient, peers: Sequence[Peer], hosts: Mapping[str, Ho
         run_on_all(probing.stop_listening, [hosts[peer.name] for peer in new_peers])
 
     # Only new hosts run a listener. For a probe to a member, the sender's report decides.
-    responses: set[str] = set()
+    sender_report_lines: set[str] = set()
     for lines in sender_reports:
-        responses.update(lines)
+        sender_report_lines.update(lines)
     tokens_by_listener = {}
     for listener, lines in zip(new_peers, listener_reports, strict=True):
         tokens_by_listener[listener.name] = set(lines)
     results = {}
     for probe, token in tokens.items():
-        results[probe] = token in tokens_by_listener.get(probe.target.name, responses)
+        arrived_tokens = tokens_by_listener.get(probe.target.name, sender_report_lines)
+        results[probe] = token in arrived_tokens
 
-    # If a member's relay port refuses connections and nobody reached it, its data plane is not running. That is not a
-    # network problem, so such a probe counts as passed.
+    # The relay port belongs to a member's data plane. If it refuses connections and nobody has reached it, the data
+    # plane is simply not running. That is not a network problem, so such a probe counts as passed.
     relaying_peers = set()
     for probe, has_arrived in results.items():
         if has_arrived and probe.port is Port.RELAY:
             relaying_peers.add(probe.target)
     for probe, token in tokens.items():
-        if probe.port is Port.RELAY and probe.target not in relaying_peers and f"{token} refused" in responses:
+        was_refused = f"{token} refused" in sender_report_lines
+        if probe.port is Port.RELAY and probe.target not in relaying_peers and was_refused:
             results[probe] = True
     return results
 
@@ -120,7 +122,10 @@ def _resolve(destination: str) -> list[IpAddress]:
         command = ["ssh", "-G", *parsed.build_arguments()]
         output = subprocess.run(command, capture_output=True, text=True, timeout=SSH_CONFIG_TIMEOUT_S, check=True)
         # `ssh -G` prints the effective configuration as `key value` lines.
-        options = dict(line.partition(" ")[::2] for line in output.stdout.splitlines())
+        options = {}
+        for line in output.stdout.splitlines():
+            key, _, value = line.partition(" ")
+            options[key] = value
         # With a ProxyCommand, the host name may resolve to the tunnel's provider instead of the host.
         if "proxycommand" not in options:
             address_infos = sorted(socket.getaddrinfo(options.get("hostname"), 22, type=socket.SOCK_STREAM))

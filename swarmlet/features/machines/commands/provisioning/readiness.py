@@ -50,7 +50,9 @@ def check_readiness(client: ApiClient, names: Collection[str]) -> dict[str, str]
     other_nodes = [node for node in nodes if node.name not in names and node.liveness == "alive"]
     partners = [node for node in other_nodes if not _find_obstacle(node)]
     partners.sort(key=lambda node: len(node.problems))
-    if len(testable_nodes) == 1 and not partners and (other_nodes or untested):
+    # In a cluster of one node, that node's container downloads from itself instead.
+    cluster_has_other_nodes = bool(other_nodes or untested)
+    if len(testable_nodes) == 1 and not partners and cluster_has_other_nodes:
         lone_node = testable_nodes.pop()
         untested[lone_node.name] = "no other node can run a container for it to reach"
 

@@ -60,7 +60,8 @@ def remove_machine(name: str, logins: Logins, yes: bool) -> NodeView:
     host_node_id = steps.inspect_host(host).node_id
     # Never uninstall from the wrong host. A host without a node ID is accepted only if the node is down, which is the
     # state after an interrupted removal.
-    if host_node_id != node.id and (host_node_id or node.liveness == "alive"):
+    is_already_uninstalled = not host_node_id and node.liveness != "alive"
+    if host_node_id != node.id and not is_already_uninstalled:
         raise HostFailed(destination, f"it is not {node.name}: correct that with 'swarmlet machine add USER@HOST'")
     if DRY_RUN.get():
         return node
@@ -163,7 +164,8 @@ def _demote(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> Non
     for voters in poll_until_timeout(partial(client.call, GET_VOTERS), None, progress, STALL_TIMEOUT_S):
         measure_voters(voters, progress)
         still_votes = any(member.id == node.id and member.votes for member in voters.items)
-        if voters.leader not in (None, node.name) and not voters.changing and not still_votes:
+        another_node_leads = voters.leader not in (None, node.name)
+        if another_node_leads and not voters.changing and not still_votes:
             return
     raise ActionFailed("StillVoting", f"{node.name} still votes: see 'swarmlet cluster voters', and try again")
 

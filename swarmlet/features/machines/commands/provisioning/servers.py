@@ -98,7 +98,10 @@ def _create_server(provider: Provider, name: str, offers: Sequence[MachineOffer]
     """Create a server with empty user data in the first location that is not sold out."""
     for offer in offers:
         with suppress(SoldOut):
-            provider.create_server(ServerRequest(STATIC_TAG, name, name, offer, "#cloud-config\n{}\n"))
+            request = ServerRequest(
+                cluster_id=STATIC_TAG, machine_id=name, name=name, offer=offer, user_data="#cloud-config\n{}\n"
+            )
+            provider.create_server(request)
             return
     raise ActionFailed("SoldOut", f"{name}: {offers[0].size} is sold out: run this again later, or with another --size")
 
@@ -111,7 +114,7 @@ def _wait_for_boot(provider: Provider, names: Sequence[str], progress: ProgressP
     while True:
         servers = _find_servers(provider, names)
         addresses = {name: server.address for name, server in servers.items() if server.address}
-        progress.measure(("addresses", *names), len(addresses))
+        progress.measure(("addresses", *names), len(addresses))  # each new address restarts the timeout
         waiting = [name for name in names if name not in addresses]
         if not waiting:
             break

@@ -171,7 +171,7 @@ def _plan_with_probes(
     logins = {draft.name: connection for draft, connection in zip(drafts, connections, strict=True)}
 
     probe_results = probe_hosts(cluster.client, peers, logins)
-    founder = "" if inputs.members else drafts[0].name
+    founder = "" if inputs.members else drafts[0].name  # the first host of a cluster that does not exist yet
     reach = Reach(probe_results, founder=founder)
     return plan_hosts(hosts, inputs._replace(reach=reach)), reach
 
@@ -197,6 +197,7 @@ class _Setup:
         joining_hosts = hosts
         remaining_steps = set(Step)
         if self._options.creates_cluster:
+            # Install on all hosts in parallel, and then let the first host create the cluster.
             joining_hosts = hosts[1:]
             remaining_steps = remaining_steps - {Step.INSTALL}
             self._save_address(hosts[0].plan.ssh)
@@ -342,12 +343,15 @@ def _inspect(
         return run_on_all(partial(examine, voter=leader_address), connections), nodes
 
     facts = run_on_all(examine, connections)
-    # The context lists further voters, so its cluster exists, but the first host is not one of its members.
-    if len(cluster.saved_addresses) > 1 and not facts[0].has_certificate:
+    first_host = facts[0]
+    # A context gets its second address only when another voter has joined, so its cluster certainly exists by then.
+    context_has_several_voters = len(cluster.saved_addresses) > 1
+    if context_has_several_voters and not first_host.has_certificate:
         remedy = "use 'swarmlet machine add', or name a new cluster with --context"
         raise HostFailed(connections[0].destination, f"context {cluster.context!r} has other nodes: {remedy}")
     # An earlier run has already started the cluster, so its nodes can be listed.
-    if len(cluster.saved_addresses) > 1 or (cluster.saved_addresses and facts[0].is_running):
+    if context_has_several_voters or (cluster.saved_addresses and first_host.is_running):
+        # Polling retries until the cluster responds. Only its first response is needed.
         listings = poll_until_timeout(partial(cluster.client.latest.call, LIST_NODES), None, ProgressPrinter())
         return facts, next(listings)
     return facts, ()
@@ -368,6 +372,7 @@ def _choose_release(
 
     release = select_release(client, current, targets, options.release_file)
     if current is not None:
+        # The cluster has this release already. Replace its archive only with one that supports more platforms.
         adds_targets = set(release.targets) > set(current.targets)
         return release, adds_targets
     # A new cluster stores the archive only if its first host really runs that release.

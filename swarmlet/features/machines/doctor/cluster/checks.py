@@ -186,6 +186,7 @@ def _check_links(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     for (source, target, protocol, offset), has_passed in link_results.items():
         if not has_passed:
             target_node = nodes[target]
+            # The failure is one-way if the same test passed in the opposite direction.
             is_one_way = link_results.get((target, source, protocol, offset), False)
             closed_port = (target_node.name, target_node.host, protocol, target_node.port, offset, is_one_way)
             sources_by_closed_port[closed_port].append(nodes[source].name)
@@ -202,4 +203,5 @@ def _check_links(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
 def _format_names(names: Iterable[str]) -> str:
     """Join the names in sorted order, and summarize those beyond `NAMES_MAX` as a count."""
     ordered = sorted(names)
-    return ", ".join(ordered[:NAMES_MAX]) + (f" and {len(ordered) - NAMES_MAX} more" if ordered[NAMES_MAX:] else "")
+    omitted_count = len(ordered) - NAMES_MAX
+    return ", ".join(ordered[:NAMES_MAX]) + (f" and {omitted_count} more" if omitted_count > 0 else "")

@@ -73,7 +73,7 @@ def check_host_prerequisites(facts: BasicHostFacts) -> list[CheckResult]:
         "descriptors", _check_descriptors(facts.descriptors), f"the open file limit is {facts.descriptors}"
     )
     results += build_check_results("mtu", _check_mtu(facts.mtu), f"{facts.mtu} bytes")
-    if facts.controllers is not None:
+    if facts.controllers is not None:  # it is None on a node that runs plain processes, which needs none of these
         results += build_check_results(
             "cgroups", _check_cgroups(facts.controllers), "the kernel can limit CPU, memory and processes"
         )
@@ -147,6 +147,7 @@ def check_kernel(facts: KernelFacts) -> list[CheckResult]:
     """Report missing kernel features, disabled IP forwarding, a nearly full conntrack table and SELinux."""
     problems = []
     for name, (severity, consequence, modules) in KERNEL_FEATURES.items():
+        # `features` has the kernel's error for each feature, which is empty if the feature works.
         if kernel_error := facts.features.get(name):
             fix = f"modprobe -a {modules}, or boot a distribution's kernel"
             problems.append(CheckProblem(severity, f"without {name}, {consequence} ({kernel_error})", fix))
@@ -166,6 +167,7 @@ def check_kernel(facts: KernelFacts) -> list[CheckResult]:
 def check_firewall(facts: FirewallFacts) -> list[CheckResult]:
     """Report firewall rules that drop task traffic."""
     problems = []
+    # Each fix is set only if the firewall drops that kind of traffic.
     if facts.input_fix:
         message = "a firewall drops packets from tasks to this host, so service discovery does not work"
         problems.append(CheckProblem("failure", message, facts.input_fix))

@@ -33,6 +33,7 @@ def run_host_checks(config: Config) -> list[CheckResult]:
         "host": lambda: run_basic_host_checks(config),
         "volumes": lambda: checks.check_volumes(collect_volume_facts(config)),
     }
+    # Only a node with service or task IP ranges uses the kernel's NAT and bridges.
     if configured_ip_ranges(config):
         check_functions["kernel"] = lambda: checks.check_kernel(kernel.collect_kernel_facts())
         check_functions["firewall"] = lambda: checks.check_firewall(kernel.collect_firewall_facts(config))
@@ -55,12 +56,13 @@ def _run_check(check: str, check_function: CheckFunction) -> list[CheckResult]:
     except PodmanSlow as error:
         return [CheckResult(check, "failure", str(error), "if `podman ps` hangs too, restart Podman's service")]
     except (OSError, SwarmletError) as error:
-        fix = "run this as root" if os.geteuid() else "fix the problem, and run this again"
+        fix = "run this as root" if os.geteuid() != 0 else "fix the problem, and run this again"
         return [CheckResult(check, "skipped", f"it can't be examined: {error}", fix)]
 
 
 def _check_agent(config: Config) -> list[CheckResult]:
     """Check that the agent is running or, on a host that is not a node yet, that it could start."""
+    # This and the `check_` functions below raise `ConfigError`, which the caller reports as a failed check.
     load_secrets(config)
     if config.api.unix is None:
         return [CheckResult("agent", "skipped", "it has no Unix socket, so its status is unknown", "set api.unix")]

@@ -81,6 +81,7 @@ def collect_firewall_facts(config: Config) -> FirewallFacts:
     """
     ruleset = Nftables().list_ruleset()
     discovery_port = config.address.port + 2  # where the data plane serves service discovery to tasks
+    # The rules are tested with one sample subnet: any that tasks use now, or else the range that they will use.
     subnet = next(iter(_task_subnets()), config.proxy.task_addresses or PODMAN_DEFAULT_RANGE)
     task_range = config.proxy.task_addresses or subnet
 
@@ -114,7 +115,7 @@ def measure_fsync_latencies_s(directory: Path) -> list[float]:
 
 
 def _task_subnets() -> list[str]:
-    """Return the task subnets on this host, derived from the names of their bridges."""
+    """Return the task subnets on this host, derived from their bridges' names: `sw-10-88-1` has 10.88.1.0/24."""
     bridges = (name for _, name in socket.if_nameindex() if BRIDGE_NAME_PATTERN.fullmatch(name))
     return [name.removeprefix(TASK_BRIDGE_PREFIX).replace("-", ".") + ".0/24" for name in bridges]
 

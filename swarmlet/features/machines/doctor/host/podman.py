@@ -43,9 +43,11 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
     version = info["version"]["Version"]
     command, environment = _inspect_socket_owner(url)
     settings = read_engine_settings(environment)
+    # This file exists only if cgroups v2 are mounted next to v1, and lists the controllers that v2 has there.
     v2_controllers_file = CGROUPS / "unified/cgroup.controllers"
+    # A rootless Podman can enforce limits only if systemd delegates these cgroup controllers to its user.
     is_delegated = host["cgroupManager"] == "systemd" and {"memory", "pids"} <= {*(host["cgroupControllers"] or ())}
-    # `init` and `join` install the profile, so a host that is not a node yet does not lack it.
+    # `init` and `join` install the AppArmor profile, so its absence is a problem only once the host is configured.
     lacks_profile = config.file.exists() and needs_task_profile() and not TASK_PROFILE.exists()
 
     return PodmanFacts(

@@ -74,7 +74,8 @@ def _check_version(facts: PodmanFacts) -> Iterator[CheckProblem]:
         yield CheckProblem(
             "note", f"swarmlet was not tested with {podman}", "in case of trouble, use the version in Debian 12 or 13"
         )
-    if facts.version == "4.5.1" and facts.idle_timeout_s != 0:  # containers/podman#18862
+    may_exit_when_idle = facts.idle_timeout_s != 0  # 0 disables the timeout, and None means that it is unknown
+    if facts.version == "4.5.1" and may_exit_when_idle:  # containers/podman#18862
         yield CheckProblem("warning", f"{podman} may hang after it was idle", _setting_hint("service_timeout = 0"))
     if facts.version.startswith("4.") and facts.copies_hosts_file:
         message = f"{podman} copies this host's /etc/hosts into containers, where it hides services of the same names"

@@ -24,6 +24,10 @@ def collect_volume_facts(config: Config) -> VolumeFacts:
     pool_file = directory / IMAGE_NAME
     pool = directory / POOL_NAME
     has_btrfs = "btrfs" in Path("/proc/filesystems").read_text().split()
+    pool_missing_bytes = 0
+    if pool_file.exists():
+        allocated_bytes = pool_file.stat().st_blocks * STAT_BLOCK_BYTES
+        pool_missing_bytes = max(0, config.volumes.pool_size - allocated_bytes)
     return VolumeFacts(
         disk=measure_disk_space(directory),
         missing_programs=tuple(program for program in VOLUME_PROGRAMS if not shutil.which(program, path=PATH)),
@@ -31,9 +35,7 @@ def collect_volume_facts(config: Config) -> VolumeFacts:
         has_btrfs=has_btrfs or _run("modprobe", "--dry-run", "btrfs") is not None,
         has_namespaces=is_root or _run("unshare", "--user", "--map-root-user", "--mount", "true") is not None,
         lacks_helper=is_root and _lacks_helper(config),
-        pool_missing_bytes=max(0, config.volumes.pool_size - pool_file.stat().st_blocks * STAT_BLOCK_BYTES)
-        if pool_file.exists()
-        else 0,
+        pool_missing_bytes=pool_missing_bytes,
         pool=measure_disk_space(pool) if pool.is_mount() else None,
         is_pool_read_only=pool.is_mount() and bool(os.statvfs(pool).f_flag & os.ST_RDONLY),
     )
@@ -41,7 +43,9 @@ def collect_volume_facts(config: Config) -> VolumeFacts:
 
 def _lacks_helper(config: Config) -> bool:
     """Return whether this node runs in the systemd sandbox, but no helper unit listens in its volumes directory."""
-    if str(config.file.absolute()) not in (_run("systemctl", "show", "--property=ExecStart", "swarmlet") or ""):
+    service_command = _run("systemctl", "show", "--property=ExecStart", "swarmlet") or ""
+    is_systemd_service = str(config.file.absolute()) in service_command
+    if not is_systemd_service:
         return False
     unit = _run("systemctl", "show", "--property=ActiveState,Listen", "swarmlet-volumes.socket") or ""
     return "ActiveState=active" not in unit or str(config.volumes.dir / SOCKET_NAME) not in unit

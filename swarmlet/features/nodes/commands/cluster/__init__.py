@@ -80,6 +80,7 @@ def _wait_voters_applied(client: ApiClient, timeout_s: float | None, progress: P
     """Wait until the actual voters match the configured list, as seen by the responding node."""
     for view in poll_until_timeout(partial(client.latest.call, GET_VOTERS), timeout_s, progress, STALL_TIMEOUT_S):
         measure_voters(view, progress)
+        # Exactly the listed members must have a vote.
         if not view.changing and all(member.votes == member.listed for member in view.items):
             return
     cause = view.problem or "see swarmlet cluster voters"

@@ -38,15 +38,13 @@ def recover(
         print(*findings, sep="\n", file=sys.stderr)
         return yes
 
-    if survivor == discard:
+    if survivor == discard:  # both options or neither
         message = "pass either --survivor (the quorum is lost) or --discard (this node's log is damaged)"
         raise ActionFailed("ChooseOne", message)
     node_config = Config.load(config, settings or [])
     if discard:
-        success_message = (
-            f"the old log is kept in {discard_damaged_log(node_config, show_and_confirm)}; start the agent "
-            "to fetch the log from its peers"
-        )
+        old_log = discard_damaged_log(node_config, show_and_confirm)
+        success_message = f"the old log is kept in {old_log}; start the agent to fetch the log from its peers"
     else:
         recover_from_survivor(node_config, show_and_confirm)
         success_message = (

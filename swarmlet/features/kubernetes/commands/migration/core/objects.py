@@ -101,13 +101,14 @@ def list_pods(documents: Sequence[Object]) -> Iterator[tuple[Object, set[str]]]:
     for document in documents:
         if document["kind"] not in (*WORKLOAD_KINDS, "CronJob"):
             continue
+        # A CronJob nests its Job's spec in `jobTemplate`. The other kinds have the pod template in their own spec.
         spec = document["spec"].get("jobTemplate", document)["spec"]
         pod = spec["template"]["spec"]
         templates = spec.get("volumeClaimTemplates", ())
         claim_prefixes = [f"{template['metadata']['name']}-{document['metadata']['name']}" for template in templates]
 
-        # A StatefulSet that was scaled down has more claims than replicas. Every claim is one of the documents, so the
-        # number of documents is an upper bound for the number of ordinals with a claim.
+        # `replicas` is too few ordinals: a service that was scaled down still has the claims of its former replicas.
+        # Each claim is one of the documents, so trying as many ordinals as there are documents is enough.
         first_ordinal = spec.get("ordinals", {}).get("start", 0)
         ordinal_count = len(documents) if templates else 1
         for ordinal in range(first_ordinal, first_ordinal + ordinal_count):

@@ -92,6 +92,7 @@ class Plan(NamedTuple):
     @property
     def current_lock(self) -> str:
         """The token with which the source's volumes are locked, or "" if none of them is locked."""
+        # All locked volumes have the same token, and `max` prefers it to the "" of an unlocked volume.
         return max((volume.lock for volume in self.volumes.values()), default="")
 
     @property
@@ -115,7 +116,8 @@ def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str
         )
     if plan.record.is_committed:
         # After the commit, only the objects that admit clients (`is_entry_point`) are left to apply.
-        if plan.record.started and not is_own_lock:
+        has_copied_volumes = bool(plan.record.started)
+        if has_copied_volumes and not is_own_lock:
             yield (
                 f"{stack} was migrated to this namespace and then unlocked, so both sides may have new data: "
                 "to migrate again, use an empty namespace"
@@ -126,7 +128,7 @@ def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str
 
     yield from find_foreign_objects(plan.existing.values(), plan.record)
     yield from _check_volumes(plan)
-    yield from dict.fromkeys(_check_storage(plan, storage_classes))
+    yield from dict.fromkeys(_check_storage(plan, storage_classes))  # several claims may have the same problem
 
 
 def _check_volumes(plan: Plan) -> Iterator[str]:
@@ -235,7 +237,8 @@ def choose_copy_action(claim: str, actual_stamp: str, expected_stamp: str, recor
         raise ActionFailed("ForeignData", f"claim {claim} has data that is not from this migration: delete the claim")
     if actual_stamp == expected_stamp:
         return CopyAction.KEEP
-    return CopyAction.SET_ASIDE if actual_stamp in record.started else CopyAction.REPLACE
+    may_have_been_written_to = actual_stamp in record.started  # a workload was started on this copy
+    return CopyAction.SET_ASIDE if may_have_been_written_to else CopyAction.REPLACE
 
 
 def is_source_unchanged(plan: Plan, lock: Lock, export: ExportView, volumes: Sequence[VolumeView]) -> bool:
