@@ -157,8 +157,10 @@ class DatagramEndpoint:
             # Read one byte more than the limit, to detect oversized packets.
             packet, source = udp.recvfrom(DATAGRAM_SIZE_BYTES_MAX + 1)
         except OSError as error:
-            had_error = self._read_error_queue(udp)
-            return had_error or error.errno not in (errno.EAGAIN, errno.EWOULDBLOCK)
+            # Linux reports the ICMP error of an earlier send by failing this receive. More packets may still wait.
+            had_queued_error = self._read_error_queue(udp)
+            is_socket_empty = error.errno in (errno.EAGAIN, errno.EWOULDBLOCK)
+            return had_queued_error or not is_socket_empty
         if len(packet) > DATAGRAM_SIZE_BYTES_MAX:
             self.counters.dropped_oversized += 1
             return True

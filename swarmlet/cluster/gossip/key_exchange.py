@@ -86,6 +86,7 @@ class KeyExchange:
         """Serve a peer's request: verify that it is a member, and create session keys for it."""
         signers = self._cipher.signers
         signers.add_peer_certificate(peer, request.certificate)
-        if not signers.name_of(peer):
+        is_member = bool(signers.name_of(peer))
+        if not is_member:
             raise KeysDenied(f"node {peer} is not a member of the cluster")
         return _IssuedKeys(signers.certificate, self._cipher.issue_keys(peer, asyncio.get_running_loop().time()))

@@ -135,6 +135,7 @@ class Memberlist:
     def set_route(self, node: NodeId, address: Address) -> None:
         """Set the address at which this node dials a known peer. `NO_ADDRESS` means that it can't be dialled."""
         observed = self._nodes[node]
+        # `verified_address` overrides the advertised address, so it is set only if the two differ.
         verified = None if address == observed.address else address
         if verified != observed.verified_address:
             self._store_node(replace(observed, verified_address=verified))

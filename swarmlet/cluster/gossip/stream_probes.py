@@ -76,6 +76,7 @@ class TcpProbeRunner:
         except RemoteError as error:
             # An error response also proves that the agent is alive.
             log.debug("gossip_probe_refused", node=probe.node_id, error=str(error))
+        # TCP is tried only after a UDP ping went unanswered.
         log.warning("node_reachable_by_tcp_only", node=probe.node_id, address=str(probe.address))
         return TcpProbeOutcome.ANSWERED
 

@@ -105,6 +105,7 @@ class UnauthorizedGossipFilter(GossipComponent):
         """Return a claim about a member's state if the sender is trusted or the member has signed it, else None."""
         registered_name = self._signers.name_of(claimed.node_id)
         is_introduced_by_voter = registered_name is None and self._sender_is_voter
+        # A member must use its registered name. Only a voter may announce a node that is not registered here yet.
         if registered_name != claimed.name and not is_introduced_by_voter:
             self._counters.claims_refused += 1
             return None
@@ -113,8 +114,8 @@ class UnauthorizedGossipFilter(GossipComponent):
 
         current = self._members.view.get(claimed.node_id)
         if current is None or current.liveness not in LIVE:
-            # The sender is not trusted to report failures. A failure report about a live peer is harmless, because it
-            # is only forwarded to that peer. For any other node it would take effect, so drop it.
+            # For a node that is not live here, a reported failure would be stored unchecked, and this sender is not
+            # trusted to report failures. A live node needs no filter: it is only told of the report, to refute it.
             if claimed.liveness is Liveness.DEAD:
                 return None
             if claimed.liveness is Liveness.SUSPECT:
@@ -180,11 +181,12 @@ class UnauthorizedGossipFilter(GossipComponent):
 
         # A delta's spans are the version ranges that the receiver marks as seen. Accept them only if every new write is
         # signed and they end at or below the highest proven version.
-        is_complete = len(signed_writes) == len(new_writes) and all(
-            last <= highest_proven_version for _, last in delta.spans
-        )
-        if is_complete and not delta.reset and not copy.has_diverged:
-            return NodeDelta(owner, generation, delta.spans, signed_writes) if highest_proven_version else None
+        are_all_signed = len(signed_writes) == len(new_writes)
+        are_spans_proven = all(last <= highest_proven_version for _, last in delta.spans)
+        if are_all_signed and are_spans_proven and not delta.reset and not copy.has_diverged:
+            if highest_proven_version == 0:
+                return None  # without any signed write, nothing proves that this generation exists
+            return NodeDelta(owner, generation, delta.spans, signed_writes)
 
         self.unverified.incomplete.append(owner)
         # Keep only the signed writes. Dropping the spans leaves the other versions missing, so they are requested

@@ -212,7 +212,8 @@ def from_digest_row(row: DigestRow) -> messages.DigestEntry:
     """Validate a digest row and convert it to a `DigestEntry`."""
     # A row without `base` has no gap: its sender has seen every version up to `top`.
     base, top_from = (row.top, row.top) if row.base is None else (row.base, row.top_from)
-    if top_from is None or base > row.top or top_from > row.top or row.fingerprint >= 1 << 64:
+    is_fingerprint_too_long = row.fingerprint >= 1 << 64
+    if top_from is None or base > row.top or top_from > row.top or is_fingerprint_too_long:
         raise MalformedPacket("not a digest of a node")
     return messages.DigestEntry(NodeId(row.node_id), row.generation, base, top_from, row.top, row.fingerprint)
 
@@ -254,7 +255,7 @@ def _decode_message(packed: object) -> messages.Message | None:
     except (MsgspecError, UnicodeDecodeError) as error:
         raise MalformedPacket("a message whose fields do not match its kind") from error
     signature = b""
-    if kind > SIGNED:
+    if kind > SIGNED:  # a signed message has `SIGNED` added to its kind, and the signature as its last field
         kind -= SIGNED
         signature = fields.pop()
     return _from_fields(kind, fields, signature)

@@ -109,6 +109,7 @@ class ConflictDetector(ProblemReporter):
     def _report(self, kind: ConflictKind, first: Member, second: Member) -> None:
         """Report a conflict between two nodes once, regardless of the order in which they are given."""
         by_name = kind is ConflictKind.NAME
+        # Two nodes with the same name differ in their IDs, and two agents with the same ID in their addresses.
         low, high = sorted((first.node_id, second.node_id) if by_name else (str(first.address), str(second.address)))
         self._report_once((kind, low, high), NodeIdentityConflict(kind, first.name, first, second))
 
@@ -143,7 +144,9 @@ class PacketDecoder(ProblemReporter):
     def _is_authentic_sender(self, claimed: NodeId, authenticated: NodeId | None) -> bool:
         """Return whether the sender named in a packet is the authenticated sender and has not been removed."""
         signers = self._local.signers
-        if signers is None or (claimed == authenticated and not signers.is_removed(claimed)):
+        if signers is None:
+            return True  # the simulator trusts every peer
+        if claimed == authenticated and not signers.is_removed(claimed):
             return True
         self._counters.senders_refused += 1
         return False

@@ -35,6 +35,8 @@ NACK_TIMEOUT_FRACTION = 0.8
 """Fraction of the timeout after which a helper sends its nack, so that the nack arrives before the probe ends."""
 LATE_ACK_PENALTY = 2
 """Local health penalty for a late ack. It outweighs a timely ack's credit, so that late acks stay rare."""
+HEALTH_CREDIT = -1
+"""Change of the local health score after a successful probe. A lower score is healthier."""
 CLOSED_PORT_PROBERS = 9
 """Average number of nodes that probe a peer whose port is closed. Each of them asks three helper peers too."""
 STREAM_TIMEOUT_FRACTION = 0.9
@@ -146,9 +148,8 @@ class FailureDetector(GossipComponent):
         if now >= self._next_probe_at and self._members.live:
             # Probe less often if this node is slow. CPU overload may lengthen the interval only in a large cluster,
             # where the probes of other nodes make up for the skipped ones.
-            slowdown = max(
-                self._local_health.multiplier, min(self._cpu_backoff.multiplier, self._members.interval_scale_factor)
-            )
+            cpu_slowdown = min(self._cpu_backoff.multiplier, self._members.interval_scale_factor)
+            slowdown = max(self._local_health.multiplier, cpu_slowdown)
             self._next_probe_at = now + self._settings.probe_interval_s * slowdown
             self._probe_next(now)
 
@@ -198,7 +199,7 @@ class FailureDetector(GossipComponent):
         if outcome is TcpProbeOutcome.ANSWERED:
             del self._probes[sequence]
             self._counters.stream_rescues += 1
-            self._local_health.apply(-1)
+            self._local_health.apply(HEALTH_CREDIT)
             if (entry := self._members.get(probe.target)) is not None:
                 # UDP to this peer seems to be blocked, so the next probe pings its agent over TCP right away.
                 entry.needs_stream = True
@@ -260,14 +261,15 @@ class FailureDetector(GossipComponent):
 
         # Update this node's own health score: a success lowers (improves) it, while a late ack may raise it.
         if round_trip_s is None:
-            self._local_health.apply(-1)
+            self._local_health.apply(HEALTH_CREDIT)
         elif probe.has_asked_helpers:
             self._counters.late_acks += 1
             # In a small cluster one peer may simply be distant, which must not slow failure detection for the others.
-            self._local_health.apply(LATE_ACK_PENALTY if self._members.interval_scale_factor > 1 else -1)
+            is_large_cluster = self._members.interval_scale_factor > 1
+            self._local_health.apply(LATE_ACK_PENALTY if is_large_cluster else HEALTH_CREDIT)
         elif round_trip_s <= timely_s:
             # A slower ack earns no credit: it was in time only because this node has lengthened its timeouts.
-            self._local_health.apply(-1)
+            self._local_health.apply(HEALTH_CREDIT)
 
     def _probe_next(self, now: float) -> None:
         """Start the periodic probe of the next peer in the round-robin order."""
@@ -352,16 +354,18 @@ class FailureDetector(GossipComponent):
         if not probe.refused:
             # Each helper that did not even send a nack suggests that the fault lies with this node.
             missing_nacks = len(probe.helpers) - probe.nack_count
-            self._local_health.apply(missing_nacks if probe.helpers and self._settings.nacks else 1)
+            expects_nacks = bool(probe.helpers) and self._settings.nacks
+            penalty = missing_nacks if expects_nacks else 1
+            self._local_health.apply(penalty)
 
         # A host that accepts connections while its agent is silent has a stalled agent, which usually recovers.
         is_stalled = probe.is_connection_accepted and not probe.refused
         # A false suspicion is costly in a large cluster, so a node that seems slow itself waits longer there.
-        patience_s = self._settings.stall_patience_s * min(
-            self._local_health.multiplier, self._members.interval_scale_factor**2
-        )
+        slowdown_max = self._members.interval_scale_factor**2  # 1 in a small cluster, and growing with its size
+        patience_s = self._settings.stall_patience_s * min(self._local_health.multiplier, slowdown_max)
         # Always repeat the first probe, because a repeated probe also pings the agent over TCP.
-        if is_stalled and (not probe.is_repeated or now - probe.stalled_since < patience_s):
+        deserves_retry = not probe.is_repeated or now - probe.stalled_since < patience_s
+        if is_stalled and deserves_retry:
             self._probe_again(probe, now)
         else:
             self._liveness.mark_suspect(probe.target, probe.refused, now)

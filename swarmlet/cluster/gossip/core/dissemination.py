@@ -149,9 +149,8 @@ class Broadcaster(GossipComponent):
         member_sends = self._settings.own_sends
         # In a large cluster, records get fewer dedicated datagrams than membership updates.
         record_sends = max(self._settings.gossip_fanout, round(member_sends / self._members.interval_scale_factor))
-        return self._member_queue.has_sent_less_than(member_sends) or self._record_queue.has_sent_less_than(
-            record_sends
-        )
+        has_new_member_updates = self._member_queue.has_sent_less_than(member_sends)
+        return has_new_member_updates or self._record_queue.has_sent_less_than(record_sends)
 
     @property
     def dropped(self) -> int:
@@ -162,6 +161,7 @@ class Broadcaster(GossipComponent):
         """Queue a message for broadcast to all nodes. Return False if it is too large for a datagram."""
         item = encode_message(message)
         queue = self._record_queue if isinstance(message, Record) else self._member_queue
+        # Every datagram must keep room for telling its receiver that it is considered suspect or dead.
         if len(item) > self._capacity_bytes - VERDICT_BYTES_MAX:
             # Any queued broadcast with the same subject is outdated by this message.
             queue.drop(subject)
@@ -183,8 +183,10 @@ class Broadcaster(GossipComponent):
 
     def deadline(self) -> float:
         """Return the time of the next gossip round, or infinity if there is nothing to send."""
-        if not self.has_pending_broadcasts or not (self._members.live or self._members.dead):
+        if not self.has_pending_broadcasts:
             return inf
+        if not self._members.live and not self._members.dead:
+            return inf  # there is no receiver; dead peers count, because they may be alive behind a partition
         return min(self._next_round_at, self._urgent_allowed_at) if self._is_urgent else self._next_round_at
 
     def on_time(self, now: float) -> None:
@@ -195,7 +197,7 @@ class Broadcaster(GossipComponent):
         for target in self._choose_targets(now):
             if not self.has_pending_broadcasts:
                 break
-            self.send(target.address, target.node_id, ())
+            self.send(target.address, target.node_id, messages=())  # `send` fills the datagram with broadcasts
 
         self._is_urgent = False
         self._urgent_allowed_at = now + self._settings.gossip_urgent_gap_s

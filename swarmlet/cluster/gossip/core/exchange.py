@@ -56,7 +56,8 @@ def trim_deltas_to_budget(deltas: Iterable[NodeDelta], budget_bytes: int) -> tup
         for allocation in unfinished_allocations:
             size_bytes = allocation.next_size_bytes()
             # The first item is always taken, or a reset that exceeds the budget could never be sent.
-            if spent_bytes and spent_bytes + size_bytes > budget_bytes:
+            is_first_item = spent_bytes == 0
+            if not is_first_item and spent_bytes + size_bytes > budget_bytes:
                 allocation.is_truncated = True
                 continue
             spent_bytes += size_bytes
@@ -65,6 +66,7 @@ def trim_deltas_to_budget(deltas: Iterable[NodeDelta], budget_bytes: int) -> tup
                 still_unfinished.append(allocation)
         unfinished_allocations = still_unfinished
 
+    # Leave out the deltas of which nothing fitted into the budget.
     trimmed_deltas = tuple(
         allocation.result() for allocation in allocations if allocation.taken_count or not allocation.is_truncated
     )
@@ -265,7 +267,8 @@ class StateExchanger(GossipComponent):
         local_generation = self._local.member.generation
         is_same_generation = generation == local_generation == own.generation
         if generation > local_generation or (is_same_generation and version > own.version):
-            self._local.raise_incarnation_above(max(generation, local_generation + 1), 0)
+            # Pass at least the next generation. With the current one, only the incarnation would be raised.
+            self._local.raise_incarnation_above(max(generation, local_generation + 1), incarnation=0)
             self._liveness.announce(now)
 
     # Building and merging messages
@@ -400,15 +403,17 @@ class DigestComparer(GossipComponent):
 
             copy = self._records.get_copy(entry.node_id)
             if self._local.signers:
-                # Hitting the size limit normally excuses a mismatch. With untrusted peers it must not, since a worker
-                # may have filled the copy with old writes.
+                # `overfull` marks a copy that hit the size limit, and is therefore expected to differ from its owner's.
+                # Clear it where gossip is signed: an untrusted worker may have filled the copy with old writes.
                 copy.overfull = False
-            if not copy.compare_digest(entry, from_owner=sender == entry.node_id):
+            is_copy_plausible = copy.compare_digest(entry, from_owner=sender == entry.node_id)
+            if not is_copy_plausible:
                 self._counters.copies_diverged += 1
                 # This copy is wrong. Marking all versions as unseen makes the next exchange fetch everything again,
                 # while the current values stay in use until then.
                 copy.known.clear()
                 copy.has_diverged = True
+                # Only the owner's digest can prove a copy wrong, so the sender is the owner. Fetch from it directly.
                 if self._local.signers and (owner := self._members.get(sender)):
                     self._exchanger.schedule_exchange(sender, owner.address)
 

@@ -151,7 +151,7 @@ class Gossip(GossipComponent):
         if late_s >= self._settings.stall_s:
             self.counters.stalls += 1
             # Peers' responses may be waiting unread in the socket, so the lost time must not count against the peers.
-            self._local_health.apply(1)
+            self._local_health.apply(1)  # a higher score lengthens this node's probe timeouts
             self._detector.extend_timeouts(late_s)
             self._liveness.extend_suspicions(late_s, now)
 

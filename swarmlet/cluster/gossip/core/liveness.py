@@ -54,7 +54,7 @@ class LivenessTracker(GossipComponent):
         self._isolation = IsolationDetector(self._settings, now)
         self._suspicions: dict[NodeId, Suspicion] = {}
         self._cached_deadline: float | None = None
-        """Cached earliest suspicion deadline, or None if it must be recomputed."""
+        """The earliest time at which a suspect may be declared dead, or None if it must be recomputed."""
 
     # This node
 
@@ -158,6 +158,7 @@ class LivenessTracker(GossipComponent):
         if entry is None:
             self._merge_unknown_member(claim, sender, now)
             return False
+        # The claim is applied directly unless it accuses a live peer, which gets the chance to refute it (see below).
         is_own = claimed.node_id == self._local.node_id
         if is_own or claimed.liveness is Liveness.LEFT or entry.liveness not in LIVE:
             self.on_verdict(LivenessVerdict.for_member(claimed, sender), now)
@@ -224,6 +225,7 @@ class LivenessTracker(GossipComponent):
         """Declare suspects dead whose timeout has expired, unless this node is isolated."""
         isolated_until = self._isolation.isolated_until(len(self._members.live), now)
         if isolated_until > now:
+            # This node receives nothing, so the fault may be its own. Postpone all verdicts until the isolation ends.
             self._cached_deadline = max(self.deadline(), isolated_until)
             return
 
@@ -316,6 +318,7 @@ class LivenessTracker(GossipComponent):
         """Add an unknown node that a peer reports as suspect, dead or left, unless it is due to be forgotten."""
         claimed = claim.member
         if claimed.liveness is Liveness.SUSPECT:
+            # A verdict applies only to a known member, so first add the node as alive.
             self.on_alive(replace(claimed, liveness=Liveness.ALIVE), now)
             self.on_verdict(LivenessVerdict.for_member(claimed, sender), now)
             return

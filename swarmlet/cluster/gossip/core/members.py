@@ -204,7 +204,8 @@ class MemberTable:
 
     def is_randomly_selected(self, peers: float) -> bool:
         """Decide at random whether this node acts, such that on average `peers` nodes in the cluster do."""
-        return self._rng.random() < peers / max(1, len(self.live) - 1)
+        candidate_count = max(1, len(self.live) - 1)  # the live peers, without the peer that the action concerns
+        return self._rng.random() < peers / candidate_count
 
     def sample(self, entries: list[MemberEntry], count: int) -> list[MemberEntry]:
         """Return up to `count` of the entries, chosen at random."""

@@ -85,7 +85,8 @@ class NodeRecordsReplica(Struct, eq=False):
         if entry.value is None:
             self._tombstones[entry.key] = (entry.version, now)
             if len(self._tombstones) > TOMBSTONES_MAX:
-                self._drop_tombstone(next(iter(self._tombstones)))
+                oldest_deleted_key = next(iter(self._tombstones))
+                self._drop_tombstone(oldest_deleted_key)
         else:
             self.values[entry.key] = entry.value
             self._versions[entry.key] = entry.version
@@ -140,7 +141,9 @@ class NodeRecordsReplica(Struct, eq=False):
 
     def delta_for(self, peer: DigestEntry | None) -> NodeDelta | None:
         """Return the writes that a peer with this digest lacks, if any. No digest means an empty copy."""
-        if self.generation == 0 or (peer is not None and peer.generation > self.generation):
+        is_placeholder = self.generation == 0  # nothing was ever received from the owner
+        is_peer_newer = peer is not None and peer.generation > self.generation
+        if is_placeholder or is_peer_newer:
             return None
 
         peer_versions = KnownVersions()
@@ -162,7 +165,8 @@ class NodeRecordsReplica(Struct, eq=False):
         """Return whether a peer with this digest has writes that are missing here."""
         if peer.generation != self.generation:
             # A newer generation matters only if it has writes, or if it invalidates values that are stored here.
-            return peer.generation > self.generation and bool(peer.top or self.values)
+            peer_has_writes = peer.top > 0
+            return peer.generation > self.generation and (peer_has_writes or bool(self.values))
         return bool(peer.known_versions.spans_missing_from(self.known))
 
     def compare_digest(self, peer: DigestEntry, from_owner: bool) -> bool:
@@ -172,7 +176,8 @@ class NodeRecordsReplica(Struct, eq=False):
         """
         known = self.known
         # Fingerprints are comparable only if the peer lacks no version and both copies end at the same version.
-        if peer.generation != self.generation or peer.base != peer.top or peer.top != known.top:
+        peer_has_gap = peer.base != peer.top
+        if peer.generation != self.generation or peer_has_gap or peer.top != known.top:
             return True
         if peer.fingerprint == self.fingerprint:
             known.add(1, known.top)

@@ -81,7 +81,7 @@ class RecordStore:
         try:
             key_size_bytes = len(key.encode())
         except UnicodeEncodeError:
-            key_size_bytes = 0
+            key_size_bytes = 0  # refused below, like an empty key
         if not 1 <= key_size_bytes <= settings.RECORD_KEY_BYTES_MAX:
             raise RecordRefused(key, f"its key must have 1 to {settings.RECORD_KEY_BYTES_MAX} bytes")
         allowed_bytes = settings.RECORD_VALUE_BYTES_MAX
@@ -119,8 +119,9 @@ class RecordStore:
                 new_writes.append(entry.to_record(delta.node_id, delta.generation))
 
         if delta.reset:
-            # The delta is the sender's full copy, so keys that it omits were deleted. Only the owner knows every write,
-            # though. Another sender proves deletions only up to `floor`, its highest purged tombstone.
+            # The delta is the sender's full copy, so keys that it omits were deleted. That holds for all versions if
+            # the sender is the owner. Any other sender may have missed recent writes, so it holds only up to `floor`,
+            # the version of the last deletion that the sender has stopped listing.
             complete_up_to_version = max((last for _, last in delta.spans), default=0) if from_owner else delta.floor
             changes += copy.prune((entry.key for entry in delta.entries), complete_up_to_version)
             copy.floor = max(copy.floor, delta.floor)
@@ -160,7 +161,8 @@ class RecordStore:
             return False
         # Deletions up to version `floor` are no longer remembered. An old write to an unknown key may therefore be a
         # delayed write to a deleted key, and must not bring the key back.
-        if known_version == 0 and entry.version <= copy.floor and not from_owner:
+        is_unknown_key = known_version == 0
+        if is_unknown_key and entry.version <= copy.floor and not from_owner:
             return False
         if entry.value is not None and not copy.has_capacity(entry.key, entry.value):
             self._counters.records_refused += 1

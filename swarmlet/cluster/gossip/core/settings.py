@@ -133,7 +133,8 @@ class GossipSettings(Struct, frozen=True):
 
         Every node retransmits every item, so a large cluster has a smaller queue. State exchanges carry the rest.
         """
-        return min(self.queue_max, max(RECORDS_QUEUED_MIN, 2 * self.queue_max // nodes))
+        scaled_size = 2 * self.queue_max // nodes  # the full size for two nodes, and half of it for four
+        return min(self.queue_max, max(RECORDS_QUEUED_MIN, scaled_size))
 
     def retention_s(self, liveness: Liveness) -> float:
         """Return how long a node with this liveness stays in the member table."""

@@ -89,9 +89,8 @@ class CpuBackoff:
 
     def record_timer_delay(self, late_s: float) -> None:
         """Record how late a timer fired. The sample is capped, so a single long stall has little effect."""
-        self._average_delay_s += LATENESS_GAIN * (
-            min(late_s, self._step_s * self._multiplier_max) - self._average_delay_s
-        )
+        sample_s = min(late_s, self._step_s * self._multiplier_max)
+        self._average_delay_s += LATENESS_GAIN * (sample_s - self._average_delay_s)
 
     @property
     def multiplier(self) -> float:

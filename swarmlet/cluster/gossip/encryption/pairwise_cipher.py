@@ -103,13 +103,17 @@ class PairwiseCipher:
     def accept_keys(self, peer: NodeId, address: Address, keys: SessionKeys, now: float) -> list[bytes]:
         """Begin the session that the authenticated peer at an address has issued. Return the packets to resend."""
         # Session IDs are visible on the wire, and a peer must not replace another peer's session.
-        if keys.session_id in self._sessions or not self.signers.name_of(peer):
+        if keys.session_id in self._sessions or not self._is_member(peer):
             return []
         destination = self._destination_state(address)
         session = EncryptionSession(peer, keys, now, address)
         self._add_session(session)
         destination.session_id = keys.session_id
         return [_encrypt(session, payload, now) for _, payload in _recent_payloads(destination, now)]
+
+    def _is_member(self, node: NodeId) -> bool:
+        """Return whether a node is known and has not been removed, which is when it has a registered name."""
+        return bool(self.signers.name_of(node))
 
     def _add_session(self, session: EncryptionSession) -> None:
         """Store a session, and drop the peer's oldest session if the peer has too many."""
@@ -132,16 +136,13 @@ class PairwiseCipher:
         """Return the packet for a payload, or None if the payload must wait for keys."""
         destination = self._destination_state(address)
         # Remember the last few payloads, so that they can be resent once new keys arrive.
-        earlier_payloads = _recent_payloads(destination, now)[1 - datagram_security.RESEND_PAYLOADS_MAX :]
+        earlier_count_max = datagram_security.RESEND_PAYLOADS_MAX - 1  # leaves room for this payload
+        earlier_payloads = _recent_payloads(destination, now)[-earlier_count_max:]
         destination.recent = [*earlier_payloads, (now, payload)]
 
         # A session is unusable once its nonces are exhausted, or its peer is no longer a known member.
         session = self._find_session(destination.session_id, now)
-        if (
-            session is None
-            or session.counter >= datagram_security.COUNTER_MAX
-            or not self.signers.name_of(session.peer)
-        ):
+        if session is None or session.counter >= datagram_security.COUNTER_MAX or not self._is_member(session.peer):
             self._on_keys_needed(address)
             return None
 
@@ -168,7 +169,7 @@ class PairwiseCipher:
             return self._on_data(packet, source, now)
         if packet.startswith(RESET):
             return self._on_reset(packet.removeprefix(RESET), now)
-        has_own_version = DATA.startswith(packet[:1])
+        has_own_version = DATA.startswith(packet[:1])  # the first byte of every packet is its format version
         return DatagramDecryptResult(refusal=DropReason.MALFORMED if has_own_version else DropReason.FOREIGN_VERSION)
 
     def _on_data(self, packet: bytes, source: Address, now: float) -> DatagramDecryptResult:
@@ -179,7 +180,7 @@ class PairwiseCipher:
         if session is None:
             return needs_new_keys
         peer = session.peer
-        if not self.signers.name_of(peer):
+        if not self._is_member(peer):
             return (
                 DatagramDecryptResult(refusal=DropReason.REMOVED) if self.signers.is_removed(peer) else needs_new_keys
             )
@@ -221,7 +222,7 @@ class PairwiseCipher:
             return DatagramDecryptResult(refusal=DropReason.REPLAYED)
         if _recent_payloads(destination, now):
             self._on_keys_needed(session.address)
-        return DatagramDecryptResult()
+        return DatagramDecryptResult()  # a valid RESET has neither a payload nor a drop reason
 
 
 def _recent_payloads(destination: DestinationState, now: float) -> list[tuple[float, bytes]]:
