@@ -82,7 +82,7 @@ class HandshakeLimiter:
                     evicted = pending
                     break
             if evicted is None and is_full and is_member:
-                evicted = next(iter(own_pool))
+                evicted = next(iter(own_pool))  # a pool is in order of arrival
             if evicted is None:
                 return HandshakeAdmission(None)
             self.end(evicted)
@@ -103,8 +103,10 @@ class HandshakeLimiter:
 
     def _fullest_pool(self, is_member: bool) -> Iterable[Handshake]:
         """Return the handshakes of the member address that has the most, or else those of all unknown hosts."""
-        pools = [pool for name, pool in self._pools.items() if (name != UNKNOWN_HOSTS_POOL) == is_member]
-        return max(pools, key=len, default=())
+        if not is_member:
+            return self._pools.get(UNKNOWN_HOSTS_POOL, ())
+        member_pools = [pool for name, pool in self._pools.items() if name != UNKNOWN_HOSTS_POOL]
+        return max(member_pools, key=len, default=())
 
     def _take_token(self, network: str, now: float) -> bool:
         """Take a token from a subnet's bucket, and return whether its rate limit allows another handshake."""
@@ -119,5 +121,5 @@ class HandshakeLimiter:
 
 def _network(host: str) -> str:
     """Return the subnet that a single attacker could easily control: the IPv4 /24 or IPv6 /48."""
-    address = ipaddress.ip_address(host.partition("%")[0])
+    address = ipaddress.ip_address(host.partition("%")[0])  # without an IPv6 zone, as in `fe80::1%eth0`
     return str(ipaddress.ip_network((address, 24 if address.version == 4 else 48), strict=False))

@@ -28,7 +28,8 @@ class JoinStream:
     def server_key(self) -> str:
         """The public key in the server's certificate, in the format of `PublicKeys.signing`."""
         connection = self._transport.get_extra_info("ssl_object")
-        return extract_signing_key((connection and connection.getpeercert(binary_form=True)) or b"")
+        certificate_der = connection.getpeercert(binary_form=True) if connection else None
+        return extract_signing_key(certificate_der or b"")
 
     @property
     def is_other_protocol(self) -> bool:

@@ -80,14 +80,15 @@ class PeerLink:
 
     def notify(self, method: str, body: bytes, urgency: StreamPriority) -> bool:
         """Send a one-way message without blocking. Return False if it was dropped."""
-        if self.connection is None and self._redial.remaining_backoff_s(self._loop.time()):
+        if self.connection is None and self._redial.remaining_backoff_s(self._loop.time()) > 0:
             return False
         return self.client().notify(method, body, urgency)
 
     def client(self) -> RpcClient:
         """Return an RPC client for immediate use, dialling if necessary. Raises `PeerUnavailable`."""
         self.used_at = self._loop.time()
-        if not self._handle_address_change():
+        has_address = self._handle_address_change()
+        if not has_address:
             raise PeerUnavailable(self._target, "its address is not known")
         return self._client or self._start_dial()
 
@@ -180,7 +181,7 @@ class PeerLink:
         self._needs_detour = False
         self.is_detour = False
         if isinstance(self._target, Address):
-            return address
+            return address  # a tunnel needs the peer's node ID, which is unknown here
         if address == NO_ADDRESS:
             return await self._tunnels.open(self._target)
         tunnel_address = await self._tunnels.open_detour(self._target) if needs_detour else None

@@ -111,7 +111,8 @@ class ServedConnection(PeerProtocol):
 
     def _on_hello(self) -> None:
         """Stop the hello timeout, and count the connection against the limit for RPC or relay connections."""
-        if self.timer is not None:
+        is_awaiting_hello = self.timer is not None
+        if is_awaiting_hello:
             self.close_after(None)
             self._listener.admit(self, is_relay=self._relay_server is not None)
 
@@ -154,7 +155,9 @@ class InboundConnection(ServedConnection):
             return
         self.timer = asyncio.get_running_loop().call_later(REMOVED_NOTICE_S, self.abort)
         handlers = RemovedNodeHandlers(is_authorized=lambda _peer, _rpc: False)
-        server = RpcServer(self.peer, handlers, self._listener.scope, lambda: None, self.connection_lost)
+        server = RpcServer(
+            self.peer, handlers, self._listener.scope, on_hello=lambda: None, on_lost=self.connection_lost
+        )
         transport.set_protocol(server)
         server.connection_made(transport)
 
@@ -358,7 +361,7 @@ class PeerListener:
             # Remember that a member has connected from this host, so that its next connections get the members' quota.
             # If the table is full, forget the oldest host.
             if not handshake.is_member:
-                self._authenticated_hosts[handshake.host] = None
+                self._authenticated_hosts[handshake.host] = None  # the dictionary serves as an ordered set
             if len(self._authenticated_hosts) > AUTHENTICATED_HOSTS_MAX:
                 del self._authenticated_hosts[next(iter(self._authenticated_hosts))]
 

@@ -116,7 +116,8 @@ class ConnectionOffers:
         is_short_lived = loop.time() - connected_at < STABLE_AFTER_S
         if connection.was_used and is_short_lived:
             self._scope.spawn(self._offer_extra(peer))
-        return connection.was_used or not is_short_lived
+        was_closed_at_once = is_short_lived and not connection.was_used
+        return not was_closed_at_once
 
     async def _offer_extra(self, peer: NodeId) -> None:
         """Open one additional connection, which has no slot that replaces it, unless too many dials are running."""

@@ -385,7 +385,8 @@ class PeerNetwork:
 
     def can_relay_to(self, peer: NodeId) -> bool:
         """Return whether `open_relay` can reach a peer: the peer has an address, or has opened connections for it."""
-        return self._resolve(peer) != NO_ADDRESS or self._relays.has_offers(peer)
+        accepts_no_connections = self._resolve(peer) == NO_ADDRESS
+        return not accepts_no_connections or self._relays.has_offers(peer)
 
     def stop_accepting(self) -> None:
         """Take no new connections or relays, while active ones continue. Call it repeatedly while draining."""
@@ -396,7 +397,9 @@ class PeerNetwork:
 
     def wrong_cluster_error(self) -> UntrustedPeer | None:
         """Return the error of a recent dial that reached an agent of another cluster, if any."""
-        failed_at, error = self._last_untrusted_peer or (-UNTRUSTED_PEER_REPORT_S, None)
+        if self._last_untrusted_peer is None:
+            return None
+        failed_at, error = self._last_untrusted_peer
         return error if asyncio.get_running_loop().time() - failed_at < UNTRUSTED_PEER_REPORT_S else None
 
     def abort_connections(self, peer: NodeId) -> None:
@@ -415,7 +418,10 @@ class PeerNetwork:
         """Replace the rules for which peers may connect, and abort the connections that they reject."""
         self._credentials.gate = gate
         for connection in self._connections():
-            if connection.proof is not None and self._credentials.check_peer(connection.proof):
+            if connection.proof is None:
+                continue  # its handshake is not finished, and will be checked against the new rules
+            rejection = self._credentials.check_peer(connection.proof)
+            if rejection is not None:
                 connection.abort()
 
     def peer_certificate_roles(self, peer: NodeId) -> set[str]:
@@ -484,7 +490,10 @@ class PeerNetwork:
     async def _retry_direct_path(self, peer: NodeId, link: PeerLink) -> None:
         """Drop an idle link that is tunnelled through a third node, if the peer can be dialled directly again."""
         address = self._resolve(peer)
-        if address and await self.is_at(peer, address) and self._links.get(peer) is link and not link.is_busy:
+        if not address or not await self.is_at(peer, address):
+            return
+        # The link may have been replaced or taken into use during the test.
+        if self._links.get(peer) is link and not link.is_busy:
             self._drop_link(peer)
 
     def _adopt_offered_connection(self, transport: asyncio.BaseTransport, proof: AuthenticatedPeer) -> None:
@@ -555,7 +564,8 @@ class PeerNetwork:
                 link.connection.check_keepalive(now)
                 if link.is_detour and not isinstance(target, Address):
                     self._scope.spawn(self._retry_direct_path(target, link))
-            if not (link.is_busy or link.is_offered) and now - link.used_at > LINK_IDLE_S:
+            is_needed = link.is_busy or link.is_offered
+            if not is_needed and now - link.used_at > LINK_IDLE_S:
                 self._drop_link(target)
 
 

@@ -32,6 +32,7 @@ class SizedReader(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         """Pass a copy of the received bytes on."""
         if nbytes:
+            # The small buffer is a view of the large buffer's start, so this finds the data of either.
             self._protocol.data_received(_LARGE_BUFFER[:nbytes].tobytes())
 
     def eof_received(self) -> bool | None:

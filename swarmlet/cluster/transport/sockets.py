@@ -237,7 +237,7 @@ async def accepts_connections(address: Address, within_s: float) -> bool:
     ]
     try:
         done, _ = await asyncio.wait(probes, timeout=within_s, return_when=asyncio.FIRST_COMPLETED)
-        return any([probe.result() for probe in done])
+        return any([probe.result() for probe in done])  # a list, so that any finished probe's error is raised
     finally:
         for probe in probes:
             probe.cancel()

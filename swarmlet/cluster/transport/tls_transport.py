@@ -291,7 +291,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                 continue
             except ssl.SSLZeroReturnError:
                 return True
-            if not chunk:
+            if not chunk:  # the peer has sent `close_notify`
                 return True
             chunks.append(chunk)
         self._partial_record = data[start:]
@@ -319,7 +319,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _send_replies(self) -> None:
         """Send the messages that OpenSSL has generated itself. Abort if they pile up because the peer doesn't read."""
-        if not self._tcp.is_closing() and not self._tcp.get_write_buffer_size():
+        if not self._tcp.is_closing() and self._tcp.get_write_buffer_size() == 0:
             self._tcp.write(self._outgoing.read())
         elif self._outgoing.pending > RECORD_BYTES_MAX:
             self.abort()

@@ -73,7 +73,10 @@ class Connection:
         self._remote_stream_count = 0
         """The number of `_streams` that the peer opened."""
         self._last_remote_number = 0 if has_dialled else -1
-        """The number of the last stream that the peer has opened; initially two below the peer's first number."""
+        """The number of the last stream that the peer has opened.
+
+        It starts one step of 2 before the peer's first number (2 or 1), so that it is already even or odd like them.
+        """
         self._has_received_hello = False
         self._has_received_since_tick = False
         """Whether any bytes have arrived since the last keep-alive check."""
@@ -221,7 +224,8 @@ class Connection:
 
         # A failure's payload and an empty frame are not delivered as data, so they count as consumed at once.
         stream.has_ended_remotely = bool(flags & (frames.ENDS_STREAM | frames.FAILS_STREAM))
-        if flags & frames.FAILS_STREAM or not (payload or flags & frames.ENDS_MESSAGE):
+        is_empty_frame = not payload and not flags & frames.ENDS_MESSAGE  # an empty message must still be delivered
+        if flags & frames.FAILS_STREAM or is_empty_frame:
             self.mark_consumed(stream, cost_bytes)
         else:
             events.append(DataReceived(stream, payload, bool(flags & frames.ENDS_MESSAGE), cost_bytes))
@@ -231,7 +235,8 @@ class Connection:
     def _on_opened(self, number: int, flags: int) -> Stream | None:
         """Register a stream opened by the peer, or refuse it and return None."""
         # The peer's stream numbers must increase, and must be all odd or all even.
-        if number <= self._last_remote_number or (number - self._last_remote_number) % 2:
+        has_peer_parity = number % 2 == self._last_remote_number % 2
+        if number <= self._last_remote_number or not has_peer_parity:
             raise ProtocolViolation(f"stream {number} can't be opened after {self._last_remote_number}")
         self._last_remote_number = number
         if self._remote_stream_count >= self._streams_max:
@@ -249,8 +254,11 @@ class Connection:
         """Handle a frame other than DATA, and append any event to `events`. Unknown kinds are ignored."""
         kind, _, number, payload, _ = frame
         # The first frame must be a hello, and no later frame may be one.
-        if self._has_received_hello == (kind == FrameKind.HELLO):
-            raise ProtocolViolation("a second hello" if self._has_received_hello else "the first frame is not a hello")
+        is_hello = kind == FrameKind.HELLO
+        if is_hello and self._has_received_hello:
+            raise ProtocolViolation("a second hello")
+        if not is_hello and not self._has_received_hello:
+            raise ProtocolViolation("the first frame is not a hello")
         match kind:
             case FrameKind.HELLO:
                 self._has_received_hello = True
@@ -286,12 +294,12 @@ class Connection:
         stream = self._streams.get(number)
         if stream is None:
             # One side numbers its streams with odd numbers, and the other with even ones.
-            is_remote = not (number - self._last_remote_number) % 2
+            is_remote = number % 2 == self._last_remote_number % 2
             if is_remote:
                 was_opened = number <= self._last_remote_number
             else:
                 was_opened = self._sender.is_stream_known_to_peer(number)
-            if not number or not was_opened:
+            if number == CONNECTION_STREAM_NUMBER or not was_opened:
                 raise ProtocolViolation(f"stream {number} was never opened")
         return stream
 

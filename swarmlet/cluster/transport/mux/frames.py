@@ -105,6 +105,8 @@ DATA = FrameKind.DATA.value
 """`FrameKind.DATA` as a plain int, for speed."""
 Frame = tuple[int, int, int, Buffer, bool]
 """(kind, flags, stream number, payload, is first part). A plain tuple, for speed."""
+_FIRST_PART = True
+_LATER_PART = False
 
 
 def encode(kind: FrameKind, number: int, payload: bytes = b"") -> bytes:
@@ -174,13 +176,13 @@ class FrameReader:
                 # flags that end a message or a stream for the frame's last part.
                 if kind == DATA and size - start >= PART_BYTES_MIN:
                     ending_flags = flags & (ENDS_MESSAGE | ENDS_STREAM | FAILS_STREAM)
-                    frames.append((kind, flags - ending_flags, number, memoryview(data)[start:], True))
+                    frames.append((kind, flags - ending_flags, number, memoryview(data)[start:], _FIRST_PART))
                     self._remaining_bytes = end - size
                     self._flags = ending_flags
                     self._number = number
                     return frames
                 break
-            frames.append((kind, flags, number, _slice_payload(data, start, end), True))
+            frames.append((kind, flags, number, _slice_payload(data, start, end), _FIRST_PART))
             position = end
 
         self._buffered = data[position:]
@@ -195,7 +197,7 @@ class FrameReader:
         end = min(self._remaining_bytes, size)
         self._remaining_bytes -= end
         flags = 0 if self._remaining_bytes else self._flags
-        frames.append((DATA, flags, self._number, _slice_payload(data, 0, end), False))
+        frames.append((DATA, flags, self._number, _slice_payload(data, 0, end), _LATER_PART))
         return end
 
 

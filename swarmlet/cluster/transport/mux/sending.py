@@ -88,6 +88,7 @@ class SendScheduler:
     def _send_quantum(self, stream: Stream, window_bytes: int, output: list[Buffer]) -> int:
         """Append one turn's frames of a stream to `output`, and return how many bytes of the window they use."""
         queue = stream.queue
+        # The peer's window is charged per frame, but the queue per chunk, which may be split into several frames.
         used_bytes = 0
         dequeued_bytes = 0
         window_bytes = min(window_bytes, stream.send_window_bytes)
@@ -109,7 +110,7 @@ class SendScheduler:
                 flags = 0
                 size_bytes = fitting_bytes
 
-            if not stream.number:
+            if not stream.number:  # this is the stream's first frame
                 flags |= self._assign_number(stream)
             output.append(frames.HEADER.pack(frames.DATA, flags, size_bytes, stream.number))
             output.append(data)

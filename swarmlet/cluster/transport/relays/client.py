@@ -76,7 +76,7 @@ class RelayClient(RelayConnection):
         self._factory = factory
         self.is_unused = False
         self._pending_relay = asyncio.get_running_loop().create_future()
-        self.mux.send(self.mux.open(), encode_request(RequestKind.RELAY, "", header), ends_message=True)
+        self.mux.send(self.mux.open(), encode_request(RequestKind.RELAY, method="", body=header), ends_message=True)
         self.flush_output()
         try:
             return await self._pending_relay
@@ -91,14 +91,14 @@ class RelayClient(RelayConnection):
     def on_message(self, received: DataReceived) -> None:
         """Start the relay that the peer has accepted. Its first bytes may follow in the same segment."""
         if self._pending_relay is None or self._pending_relay.done() or self._factory is None:
-            self.abort()
+            self.abort()  # no request is waiting for this response
         else:
             self._pending_relay.set_result(self.start_relay(received.stream, self._factory()))
 
     def on_end(self, stream: Stream, failure: bytes | None) -> None:
         """Fail the pending request with the peer's refusal."""
         if self._pending_relay is None or self._pending_relay.done() or failure is None:
-            self.abort()
+            self.abort()  # no request is waiting, or the peer ended the stream without accepting or refusing it
         else:
             self._pending_relay.set_exception(decode_remote_error(failure))
             self.mux.end(stream)
@@ -185,7 +185,8 @@ class RelayPool:
                 # The pooled connection was dead. Try the next one, until a newly dialled connection fails too.
                 continue
             self.counters.opened += 1
-            self.counters.reused += not is_fresh
+            if not is_fresh:
+                self.counters.reused += 1
             return transport
 
     async def _wait_for_connection(self, target: NodeId, address: Address) -> RelayClient:
@@ -294,7 +295,8 @@ class RelayPool:
     def expire(self, now: float) -> None:
         """Close connections that have been idle for too long. The owner calls this periodically."""
         for target, clients in list(self._idle.items()):
-            # The list is sorted oldest first. Connections that the peer has opened (`NO_ADDRESS`) are left to it.
+            # The list is sorted oldest first. `NO_ADDRESS` marks a connection that the peer has opened for this node;
+            # the peer closes such a connection itself.
             while clients and clients[0].address != NO_ADDRESS:
                 is_warm = target in self._warm_peers
                 idle_max_s = sizing.compute_idle_limit_s(len(clients), clients[0].round_trip_s, is_warm=is_warm)
@@ -318,7 +320,8 @@ class RelayPool:
         self._idle.clear()
         for queue in self._queues.values():
             for _ in range(len(queue.waiting)):
-                queue.fail_oldest(PeerUnavailable(queue.target, STOPPING), time.monotonic())
+                # Only a waiter that arrived before `dialled_at` is failed, so the current time covers all of them.
+                queue.fail_oldest(PeerUnavailable(queue.target, STOPPING), dialled_at=time.monotonic())
         for client in list(self.connections):
             client.abort()
 
@@ -327,6 +330,7 @@ class RelayPool:
         clients = self._idle.get(target, [])
         while clients:
             client = clients.pop()
+            # The peer's address may have changed. A connection that the peer has opened (`NO_ADDRESS`) is unaffected.
             if client.is_open and client.address in (address, NO_ADDRESS):
                 return client
             client.close()

@@ -44,7 +44,7 @@ class RelayServer(RelayConnection):
     @property
     def is_idle(self) -> bool:
         """Whether the connection is between two relays."""
-        return self.timer is not None
+        return self.timer is not None  # the idle timer runs only while no relay is active
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the pending handler and notify the listener."""

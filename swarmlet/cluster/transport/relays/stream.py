@@ -112,7 +112,10 @@ class RelayStream(asyncio.Transport):
 
     def deliver_eof(self) -> None:
         """Deliver the peer's EOF to the protocol."""
-        if not self._closing and not self._protocol.eof_received():
+        if self._closing:
+            return
+        keeps_sending = self._protocol.eof_received()
+        if not keeps_sending:
             self.close()
 
     def deliver_connection_lost(self, error: Exception | None) -> None:

@@ -59,7 +59,8 @@ class RateLimitedErrorLog:
             self._last_logged[event, method] = logged_at, left_out + 1
             return
         self._last_logged[event, method] = now, 0
-        write_log = log.error if "exc_info" in fields else log.warning
+        is_unexpected_exception = "exc_info" in fields
+        write_log = log.error if is_unexpected_exception else log.warning
         write_log(event, method=method, left_out=left_out, **fields)
 
 
@@ -82,7 +83,7 @@ class RpcHandlers(Struct):
     def record_violation(self, sender: NodeId, error: ProtocolViolation) -> None:
         """Count and log a peer's protocol violation."""
         self.violations += 1
-        _error_log.report("peer_protocol_violation", "", time.monotonic(), peer=sender, problem=str(error))
+        _error_log.report("peer_protocol_violation", method="", now=time.monotonic(), peer=sender, problem=str(error))
 
     def run_notify(self, sender: NodeId, method: str, body: bytes) -> None:
         """Run a notification's handler. Unknown and unauthorized methods are ignored."""

@@ -93,7 +93,8 @@ class RpcServer(RpcSession):
             duplex.add(received)
             return
         if stream.has_ended_locally and stream not in self._notification_streams:
-            # The handler has already returned. Discard the data that the client sent before it learned of that.
+            # The handler has already returned. Discard the data that the client sent before it learned of that. A
+            # notification stream is exempt: this side ends it at once, and the client keeps sending on it.
             self.mux.mark_consumed(stream, received.cost_bytes)
             return
 

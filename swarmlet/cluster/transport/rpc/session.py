@@ -83,7 +83,7 @@ class RpcSession(MuxProtocol):
 
         cost_bytes = assembler.add(received)
         message = None
-        if assembler:  # the message is complete
+        if assembler:  # its length counts complete messages, so this data has completed the message
             message, rest_bytes = assembler.pop_message()
             cost_bytes += rest_bytes
             del self._partial_messages[stream]
