@@ -110,9 +110,9 @@ class ClusterTime:
         if not _agree(self.correction_s, extrapolated_s):
             self.clock_jumped_at = self.from_local_time(wall)
         self._time_at_monotonic_zero = self.from_local_time(wall) - monotonic
-        self._next_comparison_at = monotonic + (
-            CORRECTED_COMPARE_INTERVAL_S if self.correction_s else COMPARE_INTERVAL_S
-        )
+        # Compare more often while a correction applies, since nothing signals when the other clocks change.
+        interval_s = CORRECTED_COMPARE_INTERVAL_S if self.correction_s else COMPARE_INTERVAL_S
+        self._next_comparison_at = monotonic + interval_s
 
 
 def majority_confirms_clock(others_ahead_s: Collection[float], voters: int) -> bool:

@@ -120,7 +120,8 @@ class Consensus:
         """The events that the next step of the Raft core will process."""
         self._requests = PendingRaftRequests(lambda: self.leader_id)
         restored = storage.load()
-        self._catching_up_until = time.monotonic() + STARTUP_CATCH_UP_S if restored.entries else 0.0
+        is_restart = bool(restored.entries)
+        self._catching_up_until = time.monotonic() + STARTUP_CATCH_UP_S if is_restart else 0.0
         """The monotonic time until which local reads wait for changes missed during downtime. 0 once caught up."""
         self._message_filter = RaftMessageFilter(storage)
         self.machine = StateMachine(restored.snapshot, self._requests.on_applied)
@@ -174,6 +175,7 @@ class Consensus:
     @property
     def leader_id(self) -> NodeId | None:
         """The current leader's node ID, if known."""
+        # While the core is stopped after a disk failure, only the incoming messages show who leads.
         return self._message_filter.recent_leader() if self._is_suspended else self.raft.leader_id
 
     @property
@@ -263,8 +265,10 @@ class Consensus:
         """
         log = self.raft.log
         batch_size = self._settings.apply_entries_max
-        for first in range(max(self.applied_index, log.base_index) + 1, log.persisted_index + 1, batch_size):
-            self.machine.apply(log.slice(first, min(first + batch_size - 1, log.persisted_index)))
+        first_unapplied = max(self.applied_index, log.base_index) + 1  # entries up to `base_index` are compacted
+        for first in range(first_unapplied, log.persisted_index + 1, batch_size):
+            last = min(first + batch_size - 1, log.persisted_index)
+            self.machine.apply(log.slice(first, last))
             await asyncio.sleep(0)
 
     async def _reopen_storage(self) -> RestoredState:
@@ -285,7 +289,8 @@ class Consensus:
         """Create a new Raft core from the state on disk, as after a restart. The state machine is kept."""
         snapshot = restored.snapshot
         machine = self.machine
-        if snapshot is not None and machine.received is None:
+        is_installing_snapshot = machine.received is not None
+        if snapshot is not None and not is_installing_snapshot:
             machine.receive_snapshot(snapshot)
         self._message_filter.reload_lineage()
         self.raft = Raft(self.node_id, self._settings, restored, self._rng, time.monotonic())
@@ -347,6 +352,7 @@ class Consensus:
         This is the ReadIndex protocol (Raft thesis §6.4).
         """
         if self._is_suspended and self._is_sole_voter:
+            # Raft is stopped by a disk failure, but no other node can have committed anything.
             return self.store.revision
         started_at = time.monotonic()
         index = await self.leader_calls.call(READ_INDEX, None, timeout_s, self._read_index)
@@ -412,9 +418,10 @@ class Consensus:
 
     async def _wait_applied(self, counter: AwaitableCounter, value: int, started_at: float, timeout_s: float) -> None:
         """Wait until the applied index or revision reaches `value`. Raises `NoLeader` when the timeout expires."""
-        if counter.value < value and not await counter.wait_until_reached(
-            value, started_at + timeout_s - time.monotonic()
-        ):
+        if counter.value >= value:
+            return
+        left_s = started_at + timeout_s - time.monotonic()
+        if not await counter.wait_until_reached(value, left_s):
             raise NoLeader(timeout_s, "the write is committed, but this peer has not caught up with it")
 
     # Events and effects
@@ -444,7 +451,7 @@ class Consensus:
         if self._failure is not None:
             return
         self._inbox.append(event)
-        if len(self._inbox) == 1:
+        if len(self._inbox) == 1:  # the first event schedules the step, which also takes all later ones
             asyncio.get_running_loop().call_soon(self._step_or_fail)
 
     def _step_or_fail(self) -> None:
@@ -518,7 +525,8 @@ class Consensus:
             return  # earlier entries may have been dropped; the next core delivers all of them again
         if self.machine.changes_cluster_objects(entries):
             self._awaiting_commit_record.append(list(entries))
-            self._persist(events.Persist(0, commit_index=entries[-1].index), self._on_commit_recorded)
+            # The core did not request this write, so it has no sequence number.
+            self._persist(events.Persist(sequence=0, commit_index=entries[-1].index), self._on_commit_recorded)
         elif self._awaiting_commit_record:
             # These entries need no disk write of their own, but must not overtake the waiting ones.
             self._awaiting_commit_record[-1].extend(entries)

@@ -186,12 +186,14 @@ class LeaderClient:
                     return rpc.decode_response(body)
                 if locally:
                     return await self._await_response(locally(), deadline)
+                # This node leads and has no shortcut, so call the RPC's own handler in a way that can be interrupted.
                 response = _run_with_early_completion(self._network.call(leader, rpc, request, timeout_s))
                 return await self._await_response(response, deadline)
             except (RaftRequestRejected, PeerUnavailable, PeerTimeout, _Interrupted) as error:
                 last_error = str(error)
             except (TooManyWrites, RemoteError) as error:
-                if not _is_retryable(error, is_first=not last_error):
+                is_first_attempt = not last_error
+                if not _is_retryable(error, is_first=is_first_attempt):
                     raise
                 last_error = str(error)
 

@@ -106,7 +106,8 @@ class RaftMessageFilter:
 
     def decode_worker_response(self, sender: NodeId, body: bytes, term: int) -> Message | None:
         """Decode a worker's message, accepting only follower responses up to this node's `term`."""
-        message = self.wire.decode(sender, body[len(self._envelope) :]) if body.startswith(self._envelope) else None
+        is_same_log = body.startswith(self._envelope)
+        message = self.wire.decode(sender, body[len(self._envelope) :]) if is_same_log else None
         if isinstance(message, FromFollower) and message.term <= term:
             return message
         self.not_permitted += 1

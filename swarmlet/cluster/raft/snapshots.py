@@ -42,7 +42,8 @@ class EventLoopPacer:
     async def yield_to_loop(self, share: float = 1.0) -> None:
         """Yield to the event loop for long enough that this work uses only `share` of the time."""
         took_s = self.end()
-        await asyncio.sleep(took_s / share - took_s)
+        work_and_pause_s = took_s / share
+        await asyncio.sleep(work_and_pause_s - took_s)
         self.begin()
 
     def begin(self) -> None:

@@ -88,9 +88,9 @@ class StateDivergenceGuard:
                 self._publish_hashes()
                 await self._compare_and_repair()
                 await asyncio.sleep(CHECK_INTERVAL_S)
-                pause_s = self._next_attempt_at - time.monotonic()
+                until_next_repair_s = self._next_attempt_at - time.monotonic()
                 if self._consensus.machine.is_diverged:
-                    await wait_for_event(woken, pause_s)
+                    await wait_for_event(woken, until_next_repair_s)
                 else:
                     await woken.wait()
 
@@ -164,7 +164,7 @@ class StateDivergenceGuard:
     async def _repair_from(self, peer: NodeId) -> None:
         """Fetch a peer's store, bring it to this node's log index, and replace the local store with it."""
         machine = self._consensus.machine
-        epoch = machine.epoch
+        epoch = machine.epoch  # increases whenever the whole state is replaced
         store, index = await self._transfer.fetch(peer, machine.applied_index)
         await self._transfer.replay_log(store, index)
         if machine.epoch != epoch or machine.received is not None:

@@ -97,8 +97,10 @@ class StateMachine:
     def _get_transaction(self, entry: Entry) -> Transaction:
         """Return an entry's transaction from the cache, or decode it."""
         # A new leader may have replaced the cached entry. Only index and term together identify it (Raft §5.3).
-        term, transaction = self._decoded_transactions.pop(entry.index, (0, None))
-        return transaction if transaction is not None and term == entry.term else decode_transaction(entry.data)
+        cached_term, cached = self._decoded_transactions.pop(entry.index, (0, None))
+        if cached is not None and cached_term == entry.term:
+            return cached
+        return decode_transaction(entry.data)
 
     # Replacing the whole state
 

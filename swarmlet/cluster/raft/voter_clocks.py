@@ -124,9 +124,8 @@ class VoterClocks:
         if not self._time.compare(voter_offsets_s, voters, self._wall(), time.monotonic()):
             raise TimeoutError("a majority of voters has not reported its time yet")
         if self._time.correction_s != previous_correction_s:
-            log.warning(
-                "clock_skew_corrected", correction_s=round(self._time.correction_s), voters=len(voter_offsets_s) + 1
-            )
+            compared_count = len(voter_offsets_s) + 1  # including this node
+            log.warning("clock_skew_corrected", correction_s=round(self._time.correction_s), voters=compared_count)
 
     def problem(self) -> str | None:
         """Return a message if this node's clock differs from the majority's, otherwise None."""

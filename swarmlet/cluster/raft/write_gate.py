@@ -33,6 +33,7 @@ def prepare_transaction(transaction: Transaction, state: ClusterState, store: St
     """Return the transaction adapted to the cluster's feature level, usually unchanged. Raises `NeedsUpgrade`."""
     if not _kinds_written(transaction):
         return transaction  # fast path for users' own keys
+    # Writes need adapting only in a cluster with mixed releases: some member is older, or a newer one wrote objects.
     if state.active_feature_level < SUPPORTED_LEVEL or state.unreadable:
         operations = tuple(_prepare_operation(operation, state, store) for operation in transaction.operations)
         transaction = replace(transaction, operations=operations)

@@ -149,8 +149,10 @@ class StoreQuota:
         allowed_bytes = self.user_bytes_max if adds_user_data else self.size_bytes_max
         # Small status changes may exceed the quota, because a task must be marked for shutdown before it can be deleted
         # to free space.
-        if size_bytes + growth_bytes > allowed_bytes and (adds_user_data or not _is_status_change(store, transaction)):
-            raise StoreFull(size_bytes, growth_bytes, allowed_bytes)
+        if size_bytes + growth_bytes > allowed_bytes:
+            may_exceed_quota = not adds_user_data and _is_status_change(store, transaction)
+            if not may_exceed_quota:
+                raise StoreFull(size_bytes, growth_bytes, allowed_bytes)
         self._reserved_bytes += growth_bytes
         return growth_bytes
 
@@ -175,9 +177,11 @@ def _adds_user_data(store: Store, transaction: Transaction) -> bool:
     A deploy is recognized by its write to a stack object. A key without an object kind is a user's own key.
     """
     for key, value in transaction.final_values().items():
+        if value is None:
+            continue  # a deletion
         kind = kind_of(key)
-        is_new = not store.size_bytes_of(key)
-        if value is not None and (kind is None or kind.prefix == STACKS or (kind.is_user_data and is_new)):
+        is_new = store.size_bytes_of(key) == 0
+        if kind is None or kind.prefix == STACKS or (kind.is_user_data and is_new):
             return True
     return False
 
@@ -185,8 +189,11 @@ def _adds_user_data(store: Store, transaction: Transaction) -> bool:
 def _is_status_change(store: Store, transaction: Transaction) -> bool:
     """Return whether a transaction creates no object, and grows none by more than `STATUS_CHANGE_BYTES`."""
     for key, value in transaction.final_values().items():
-        size_bytes = store.size_bytes_of(key)
-        if value is not None and (not size_bytes or object_size_bytes(key, value) > size_bytes + STATUS_CHANGE_BYTES):
+        if value is None:
+            continue  # a deletion
+        old_size_bytes = store.size_bytes_of(key)
+        is_new = old_size_bytes == 0
+        if is_new or object_size_bytes(key, value) > old_size_bytes + STATUS_CHANGE_BYTES:
             return False
     return True
 

@@ -245,7 +245,7 @@ class SnapshotLoader:
         self._store = Store()
         self._clients: list[ClientRow] = []
         self._header: SnapshotHeader | None = None
-        self._unpacker = msgpack.Unpacker(max_buffer_size=0, use_list=False)
+        self._unpacker = msgpack.Unpacker(max_buffer_size=0, use_list=False)  # 0 selects the largest buffer limit
         self._objects_left = 0
         self._clients_left = 0
 

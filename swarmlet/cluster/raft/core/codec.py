@@ -52,15 +52,16 @@ def encode_message(message: messages.Message) -> bytes:
     if isinstance(message, messages.AppendEntries):
         # Entry indices are consecutive, so only the first is sent.
         rows = [(entry.term, entry.kind, entry.data) for entry in message.entries]
-        values = (*values[:-1], (message.entries[0].index if rows else 0, rows))
+        first_index = message.entries[0].index if rows else 0
+        values = (*values[:-1], (first_index, rows))  # `entries` is the message's last field
     return encode((VERSION, MESSAGE_TYPE_NUMBERS[type(message)], *values))
 
 
 def decode_message(data: bytes) -> messages.Message:
     """Deserialize and validate a Raft message. Raises `InvalidRaftMessage`."""
     try:
-        kind, decoder = _DECODERS[data[2]]
-        _, _, *values = decoder.decode(data)
+        kind, decoder = _DECODERS[data[2]]  # the type number follows the array header and the version
+        _version, _type_number, *values = decoder.decode(data)
     except (MsgspecError, UnicodeDecodeError, IndexError, KeyError) as error:
         raise InvalidRaftMessage(f"{type(error).__name__}: {error}") from error
     if kind is messages.AppendEntries:
@@ -164,7 +165,7 @@ class VersionedMessageCodec:
         if len(data) < HEADER_BYTES:
             raise InvalidRaftMessage("it is too short")
         version = data[0]
-        self._peers[sender] = data[1]
+        self._peers[sender] = data[1]  # the newest version that the sender supports
         if version == NOTICE_VERSION:
             return None
         wire_format = self._formats.get(version)

@@ -108,8 +108,9 @@ class RestoredState(Struct, frozen=True):
 
 def bootstrap_state(node_id: NodeId) -> RestoredState:
     """Return the initial Raft state of a new cluster whose only voter is this node."""
-    first = Entry(1, 1, EntryKind.MEMBERSHIP, encode_membership(Membership(voters=frozenset({node_id}))))
-    return RestoredState(HardState(1, None), None, (first,))
+    membership = encode_membership(Membership(voters=frozenset({node_id})))
+    first = Entry(index=1, term=1, kind=EntryKind.MEMBERSHIP, data=membership)
+    return RestoredState(HardState(term=1, voted_for=None), snapshot=None, entries=(first,))
 
 
 encode = Encoder(order="deterministic").encode

@@ -75,11 +75,8 @@ class Follower:
             return StartElection(pre_vote=True)
         # This server may not campaign, so it only forgets the silent leader. A learner waits longer before that,
         # because learners get heartbeats less often.
-        if (
-            server.is_possible_voter
-            or server.time_since_leader_contact_s
-            >= server.settings.learner_leader_timeout_s * server.election_timeout_scale
-        ):
+        learner_timeout_s = server.settings.learner_leader_timeout_s * server.election_timeout_scale
+        if server.is_possible_voter or server.time_since_leader_contact_s >= learner_timeout_s:
             server.leader_id = None
         server.restart_election_timer()
         return None
@@ -114,7 +111,8 @@ class Follower:
         """Append the leader's entries and acknowledge them, or reject them if the logs do not match before them."""
         server = self._server
         log = self._server.log
-        # The logs are known to match up to the commit index, and that part may be compacted here.
+        # Skip the entries up to the commit index: they are known to match, and may already be compacted here. The
+        # consistency check is needed only if the append starts at or after that index.
         committed_count = max(0, server.commit_index - append.prev_index)
         entries = append.entries[committed_count:]
         prev_index = append.prev_index + min(committed_count, len(append.entries))
@@ -148,7 +146,7 @@ class Follower:
         )
 
     def _commit(self, index: int) -> None:
-        # After a lost tail, the leader believes this log to be longer than it is.
+        # Cap the index: if this server's disk has lost entries, the leader believes this log to be longer than it is.
         self._server.advance_commit_index(min(index, self._server.log.last_index))
 
     def _take_chunk(self, leader: NodeId, chunk: messages.InstallSnapshot) -> None:

@@ -82,10 +82,8 @@ class Leader:
     def tick(self) -> Transition | None:
         """Send heartbeats when due, and step down if the quorum is lost or the disk has stalled."""
         server = self._server
-        if (
-            self._rounds.time_without_quorum_s()
-            >= server.settings.election_timeout_min_s * server.election_timeout_scale
-        ):
+        quorum_timeout_s = server.settings.election_timeout_min_s * server.election_timeout_scale
+        if self._rounds.time_without_quorum_s() >= quorum_timeout_s:
             return StepDown(server.term, None)
         if server.disk_is_stalled:
             return self.step_down_to_successor()
@@ -150,7 +148,9 @@ class Leader:
         server = self._server
         self._commit()
         self._leave_joint()
-        if server.commit_index >= server.memberships.latest_index and not server.membership.is_voter(server.node_id):
+        # A leader that was removed or demoted keeps leading until that change is committed.
+        is_membership_committed = server.commit_index >= server.memberships.latest_index
+        if is_membership_committed and not server.membership.is_voter(server.node_id):
             self._replication.send_pending_updates()
             return self.step_down_to_successor()
         self._serve_reads()
@@ -200,7 +200,7 @@ class Leader:
         # An entry of an earlier term can be overwritten even after a majority has stored it (figure 8).
         if index < self._term_start_index or not server.advance_commit_index(index):
             return
-        own_first = max(before + 1, self._term_start_index)
+        own_first = max(before + 1, self._term_start_index)  # `_uncommitted_bytes` counts only this term's entries
         self._uncommitted_bytes -= sum(map(entry_size_bytes, server.log.slice(own_first, index)))
         self._replication.mark_all_followers_pending()
 
@@ -238,7 +238,7 @@ class Leader:
         if not after.voters:
             return RejectionReason.LAST_VOTER
         added = after.voters - membership.voters
-        if not added <= membership.learners:
+        if not added.issubset(membership.learners):  # only a learner can be promoted
             return RejectionReason.NOT_A_MEMBER
         if not all(map(self._has_caught_up, added)):
             return RejectionReason.LEARNER_BEHIND
@@ -284,9 +284,10 @@ class Leader:
             server.settings.learner_heartbeat_groups_max, ceil(len(learners) / server.settings.learners_a_turn)
         )
         self._heartbeat_count += 1
-        receivers = self._voters() | dict(
-            learners[self._heartbeat_count % group_count :: group_count] if learners else ()
-        )
+        receivers = self._voters()
+        if learners:
+            group_number = self._heartbeat_count % group_count
+            receivers.update(learners[group_number::group_count])
         self._report_unresponsive_follower(receivers)
         self._begin_round(receivers)
 
@@ -299,7 +300,9 @@ class Leader:
         newly_silent = silent - self._unresponsive_followers
         if len(newly_silent) == 1:
             self._server.outbox.queue_notification(FollowerUnresponsive(*newly_silent))
-        self._unresponsive_followers = self._unresponsive_followers - receivers.keys() | silent
+        # Followers that get no heartbeat in this round keep their earlier status.
+        unresponsive_non_receivers = self._unresponsive_followers - receivers.keys()
+        self._unresponsive_followers = unresponsive_non_receivers | silent
         for progress in receivers.values():
             progress.heartbeat_sent_at = self._server.now
 
@@ -325,9 +328,10 @@ class Leader:
     def _best_successor(self) -> NodeId | None:
         """Return the active voter with the longest log, excluding outgoing voters, which would step down too."""
         voters = self._server.membership.voters
-        active = [
+        candidates = [
             (progress.match_index, node)
             for node, progress in self.replication_progress().items()
-            if progress.recently_active
+            if progress.recently_active and node in voters
         ]
-        return max([(match_index, node) for match_index, node in active if node in voters], default=(0, None))[1]
+        _match_index, successor = max(candidates, default=(0, None))
+        return successor

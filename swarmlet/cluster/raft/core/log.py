@@ -83,7 +83,8 @@ class RaftLog:
         position = min(index, self.last_index) - self.base_index
         if position < 0:
             return None
-        count = bisect_right(self._entries, term, 0, position, key=attrgetter("term"))
+        # Terms never decrease along the log, so a binary search counts the entries with a term up to `term`.
+        count = bisect_right(self._entries, term, lo=0, hi=position, key=attrgetter("term"))
         if count == 0 and self.base_term > term:
             return None
         return self.base_index + count

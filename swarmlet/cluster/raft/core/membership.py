@@ -34,7 +34,7 @@ def apply_membership_change(membership: Membership, change: MembershipChange) ->
             voters = voters - {node}
             learners = learners - {node}
         case ChangeVoters(desired, removed):
-            # C_old,new. A demoted voter is already listed as a learner, but still votes in the outgoing set.
+            # Enter joint consensus. A demoted voter is already listed as a learner, but still votes as outgoing.
             learners = (learners | voters) - desired - removed
             if desired != voters:
                 voters, outgoing = desired, voters
@@ -114,8 +114,9 @@ def committed_index(membership: Membership, acked: Mapping[NodeId, int]) -> int:
     index = INFINITE_INDEX
     for voters in (membership.voters, membership.outgoing):
         if voters:
-            # With a majority of n, the n-th highest acknowledged index is on the disks of a majority.
-            index = min(index, sorted([acked.get(voter, 0) for voter in voters])[-majority(len(voters))])
+            # If a majority is n voters, then the n-th highest acknowledged index is on the disks of a majority.
+            ascending_indices = sorted([acked.get(voter, 0) for voter in voters])
+            index = min(index, ascending_indices[-majority(len(voters))])
     return index
 
 

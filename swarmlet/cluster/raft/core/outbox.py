@@ -75,7 +75,7 @@ class Outbox:
 
     def write_installed_snapshot(self, snapshot: Snapshot) -> None:
         """Stage a received snapshot that replaces the whole log."""
-        self.write_truncation(0)
+        self.write_truncation(from_index=0)
         self._staged = replace(self._staged, snapshot=snapshot)
 
     def write_compaction(self, snapshot: Snapshot | None, compact_to: int | None) -> None:

@@ -53,7 +53,9 @@ class Raft(RaftState):
         """The longest time until the next `Tick` is due. Any event may change it."""
         if self.applied_index < self.applicable_index:
             return 0.0
-        return min(max(self._role.next_tick_at - self.now, 0.0), self.step_gap_max_s / 2)
+        until_deadline_s = max(self._role.next_tick_at - self.now, 0.0)
+        # Tick well within the gap between steps that would count as a pause of this process.
+        return min(until_deadline_s, self.step_gap_max_s / 2)
 
     def applied_entries(self, after: int) -> tuple[Entry, ...] | None:
         """Return the applied entries after an index, or None if some of them are compacted."""
@@ -167,7 +169,8 @@ class Raft(RaftState):
             case StepDown(term, leader_id):
                 if term > self.term:
                     self.enter_term(term)
-                # Other roles keep their timer, or a candidate that cannot win could postpone every election.
+                # Only a former leader restarts its election timer. If every new term restarted the timer, a candidate
+                # that cannot win could keep all other servers from ever starting an election.
                 if isinstance(before, Leader):
                     self.restart_election_timer()
                 self._role = Follower(self, leader_id)

@@ -113,11 +113,9 @@ class FollowerProgress(Struct):
         self.match_index = max(self.match_index, match_index)
         while self._in_flight and self._in_flight[0].last_index <= self.match_index:
             self._in_flight_bytes -= self._in_flight.popleft().size_bytes
-        if (
-            self.sending is not ReplicationMode.REPLICATE
-            and match_index >= self.match_index
-            and not self._needs_snapshot
-        ):
+        # The match point is now known, so pipelining can begin, unless this response is outdated.
+        is_outdated = match_index < self.match_index
+        if self.sending is not ReplicationMode.REPLICATE and not is_outdated and not self._needs_snapshot:
             self._enter(ReplicationMode.REPLICATE)
         self.next_index = max(self.next_index, self.match_index + 1)
         return advanced
@@ -206,12 +204,15 @@ class LogReplicator:
         progress = self._followers[node]
         log = self._server.log
         self._pending.add(node)
+        # A rejection is current if it concerns an unacknowledged append or, while probing, the latest probe.
         if progress.sending is ReplicationMode.REPLICATE and response.prev_index > progress.match_index:
             progress.probe_from(progress.match_index + 1)
         elif progress.sending is ReplicationMode.PROBE and response.prev_index == progress.next_index - 1:
             # Use the follower's hint to skip the entries that cannot match, instead of going back one by one.
             hint = log.last_index_with_term_at_most(response.hint_index, response.hint_term)
-            match_bound = min(response.prev_index - 1, log.base_index - 1 if hint is None else hint)
+            if hint is None:
+                hint = log.base_index - 1  # the logs can match only in the compacted part, which leads to a snapshot
+            match_bound = min(response.prev_index - 1, hint)
             if response.prev_index == progress.match_index:
                 # The follower rejects a position that it had acknowledged, so its disk has lost the tail.
                 progress.match_index = max(match_bound, 0)
@@ -229,8 +230,9 @@ class LogReplicator:
             return
         progress.waiting = False
         self._pending.add(node)
-        nothing_fits = progress.next_index > server.log.last_index or not progress.can_send_append(server.settings)
-        if progress.match_index < server.log.last_index and nothing_fits:
+        # If the follower lags and no further append will be sent, an empty one reveals whether earlier ones were lost.
+        can_send_more = progress.next_index <= server.log.last_index and progress.can_send_append(server.settings)
+        if progress.match_index < server.log.last_index and not can_send_more:
             self._send_empty_append(node, progress)
 
     def handle_chunk_accepted(self, node: NodeId, response: messages.SnapshotChunkAccepted) -> None:
@@ -293,6 +295,7 @@ class LogReplicator:
 
     def _send_commit_index(self, node: NodeId, progress: FollowerProgress) -> None:
         server = self._server
+        # Beyond its match index, the follower may hold other entries, which it must not commit.
         commit_index = min(server.commit_index, progress.match_index)
         if commit_index > progress.commit_sent:
             progress.commit_sent = commit_index

@@ -44,6 +44,7 @@ class HeartbeatRounds:
 
     def last_confirmed_round(self) -> int:
         """Return the number of the last round that a quorum has acknowledged."""
+        # The quorum calculation for log indices works for round numbers too.
         confirmed = min(committed_index(self._server.membership, self._acked_rounds), self.current)
         while self._began[0].number < confirmed:
             self._began.popleft()

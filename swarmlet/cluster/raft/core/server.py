@@ -80,9 +80,9 @@ class RaftState:
         self.election_deadline = 0.0
         if restored.entries and restored.entries[-1].index < self.commit_index:
             # Entries left over from a lost tail are useless and must not precede new entries on disk.
-            self.outbox.write_compaction(None, self.commit_index)
+            self.outbox.write_compaction(snapshot=None, compact_to=self.commit_index)
+        # A sole voter keeps the deadline 0, and so campaigns at once.
         if self.membership.voters != {node_id}:
-            # A sole voter skips the timer and campaigns at once.
             self.restart_election_timer()
 
     def advance_clock(self, shell_now: float) -> None:
@@ -169,8 +169,10 @@ class RaftState:
         """
         settings = self.settings
         members = len(self.membership.voters) + len(self.membership.learners)
-        for_size = min(timeout_scale_factor(members), settings.election_scale_max)
-        return for_size + settings.election_round_trips * self.round_trip_s / settings.election_timeout_min_s
+        size_factor = min(timeout_scale_factor(members), settings.election_scale_max)
+        # Add a few round trips to the minimum timeout, expressed as a multiple of that timeout.
+        latency_allowance_s = settings.election_round_trips * self.round_trip_s
+        return size_factor + latency_allowance_s / settings.election_timeout_min_s
 
     @property
     def time_since_leader_contact_s(self) -> float:
@@ -254,7 +256,10 @@ class RaftState:
     def _check_lost_tail_recovered(self, lost: LostLogTail) -> None:
         """Clear `lost_tail` once the applied (so committed and persisted) log has caught up."""
         term = self.log.term_at(self.applied_index)
-        if self.applied_index < lost.last_index and (term is None or term <= lost.term):
+        # Either condition proves that this server again holds every committed entry that it had acknowledged.
+        has_reached_former_end = self.applied_index >= lost.last_index
+        has_entry_of_later_term = term is not None and term > lost.term
+        if not has_reached_former_end and not has_entry_of_later_term:
             return
         self.lost_tail = None
         if self.voted_for is None and self.leader_id is not None:

@@ -69,8 +69,10 @@ class RaftSettings(Struct, frozen=True):
 
     @property
     def learner_heartbeat_groups_max(self) -> int:
-        """The maximum number of learner groups that can receive heartbeats in turn, one interval short of a timeout."""
-        return max(1, int(self.election_timeout_min_s / self.heartbeat_interval_s) - 1)
+        """The maximum number of learner groups. Each heartbeat goes to one group, in rotation."""
+        # Every group must get its turn within an election timeout, with one heartbeat interval to spare.
+        heartbeats_per_timeout = int(self.election_timeout_min_s / self.heartbeat_interval_s)
+        return max(1, heartbeats_per_timeout - 1)
 
     @property
     def learner_leader_timeout_s(self) -> float:

@@ -69,7 +69,9 @@ def read_identity(path: Path) -> Identity | None:
         raise UnsupportedDirectoryFormat(path, format_version, DATA_DIRECTORY_FORMAT)
 
     fields = [content.get(name) for name in ("node_id", "name", "cluster")]
-    if format_version != DATA_DIRECTORY_FORMAT or not all(isinstance(field, str) and field for field in fields):
+    has_all_fields = all(isinstance(field, str) and field for field in fields)
+    # At this point, a format that differs is missing or is not a number.
+    if format_version != DATA_DIRECTORY_FORMAT or not has_all_fields:
         raise DirectoryDamaged(file, f"it is not an identity file of format {DATA_DIRECTORY_FORMAT}")
     node_id, name, cluster = (str(field) for field in fields)
     return Identity(NodeId(node_id), name, cluster)
@@ -135,9 +137,10 @@ class DataDirectory:
     def save_peers(self, peers: Mapping[NodeId, Address]) -> None:
         """Replace the saved peer addresses if they have changed."""
         limited_peers = dict(sorted(peers.items())[:PEERS_MAX])
-        if limited_peers != self._saved_peers and self._try_to_save(
-            PEERS_FILE, {node: list(address) for node, address in limited_peers.items()}
-        ):
+        if limited_peers == self._saved_peers:
+            return
+        content: dict[str, Any] = {node: list(address) for node, address in limited_peers.items()}
+        if self._try_to_save(PEERS_FILE, content):
             self._saved_peers = limited_peers
 
     def last_address(self) -> Address | None:

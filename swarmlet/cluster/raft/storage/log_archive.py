@@ -47,6 +47,7 @@ def finish_log_archiving(log_path: Path) -> None:
     if intent is None:
         return
     try:
+        # The intent file holds the archive's name under "kept". All its other fields describe the new log.
         archive = log_path.parent / ARCHIVE_DIRECTORY / str(intent.pop("kept"))
         new_progress = LogProgress(**{**intent, "lineage": LogLineage(*intent["lineage"])})
     except (KeyError, TypeError) as error:
@@ -58,9 +59,10 @@ def finish_log_archiving(log_path: Path) -> None:
         with closing(LogDatabase.open(log_path)) as database:
             database.load()
             if database.is_empty():
-                database.initialize(
-                    RestoredState(new_progress.hard_state, None, (), new_progress.lost_tail), new_progress.lineage
+                empty_log = RestoredState(
+                    new_progress.hard_state, snapshot=None, entries=(), lost_tail=new_progress.lost_tail
                 )
+                database.initialize(empty_log, new_progress.lineage)
         intent_path.unlink()
         sync_directory(log_path.parent)
     except OSError as error:

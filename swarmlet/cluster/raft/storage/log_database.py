@@ -135,9 +135,9 @@ class LogDatabase:
             snapshot = self._read_snapshot()
             entries = self._read_entries(snapshot)
 
-            loaded = _advance_progress(
-                LogProgress(), Persist(0, hard_state=hard_state, entries=entries, snapshot=snapshot)
-            )
+            # Summarize the data that was read, by treating all of it as one write to an empty log.
+            as_one_write = Persist(sequence=0, hard_state=hard_state, entries=entries, snapshot=snapshot)
+            loaded = _advance_progress(LogProgress(), as_one_write)
             progress_in_database = progress_in_database or LogProgress()
             self._check_complete(loaded, progress_in_database)
             return self._recover_state(loaded, progress_in_database, progress_in_file, snapshot, entries)
@@ -171,6 +171,7 @@ class LogDatabase:
         lost = in_database.lost_tail
         # Acknowledged entries are lost if the database lacks whole writes or the end of its log.
         if is_database_behind or loaded.last_index < in_database.last_index:
+            # Assume the worst: the furthest log end in either record, including the end of an earlier loss.
             lost = LostLogTail(
                 max(in_database.last_index, acknowledged.last_index, in_database.lost_index, acknowledged.lost_index),
                 max(in_database.term, acknowledged.term, in_database.lost_term, acknowledged.lost_term),
@@ -189,7 +190,7 @@ class LogDatabase:
         commit_index = min(in_database.commit_index, loaded.last_index)
         self._progress = loaded._replace(writes=acknowledged.writes, commit_index=commit_index)
         if self.lost_tail is not None:
-            self.write([Persist(sequence=0, hard_state=latest.hard_state)])
+            self.write([Persist(sequence=0, hard_state=latest.hard_state)])  # every write also saves `lost_tail`
         return RestoredState(latest.hard_state, snapshot, entries, self.lost_tail, commit_index)
 
     def is_empty(self) -> bool:
@@ -247,7 +248,8 @@ class LogDatabase:
         last_damaged_index = 0
         # Start over after each corrupt entry or gap, so that only the last unbroken sequence remains.
         for position, entry in self._read_log_rows(1, last_index):
-            if entry is None or (contiguous and contiguous[-1].index + 1 != position):
+            follows_gap = bool(contiguous) and contiguous[-1].index + 1 != position
+            if entry is None or follows_gap:
                 contiguous.clear()
                 last_damaged_index = position
             if entry is not None:
@@ -293,8 +295,9 @@ class LogDatabase:
     def check_free_space(self, size_bytes: int) -> None:
         """Raise `StorageFailed` if less than `size_bytes` is left under the log's size limit."""
         names = ("max_page_count", "page_count", "freelist_count")
-        page_limit, used, free = (self._connection.execute(f"PRAGMA {name}").fetchone()[0] for name in names)
-        if (page_limit - used + free) * PAGE_SIZE_BYTES < size_bytes:
+        page_limit, allocated, reusable = (self._connection.execute(f"PRAGMA {name}").fetchone()[0] for name in names)
+        available_pages = page_limit - allocated + reusable
+        if available_pages * PAGE_SIZE_BYTES < size_bytes:
             raise StorageFailed(self._path, DISK_FULL_MESSAGE)
 
     # Writing
@@ -308,7 +311,7 @@ class LogDatabase:
                 progress = _advance_progress(progress, persist)
 
             # Record the log's new end in the same transaction, so that the next start can detect missing data.
-            lost = self.lost_tail or LostLogTail(0, 0)
+            lost = self.lost_tail or LostLogTail(last_index=0, term=0)  # zeros mean that nothing is lost
             progress = progress._replace(
                 writes=progress.writes + 1, lost_index=lost.last_index, lost_term=lost.term, lineage=self.lineage
             )
@@ -405,7 +408,7 @@ class LogDatabase:
 
     def _drop_unused_entries(self) -> None:
         """Delete a batch of compacted entries. Any that a crash leaves behind are harmless."""
-        (first,) = self._connection.execute("SELECT min(position) FROM log").fetchone()
+        (first,) = self._connection.execute("SELECT min(position) FROM log").fetchone()  # None if the log is empty
         last = min(self._compacted_to, (first or 0) + ENTRIES_DROPPED_AT_ONCE - 1)
         self._connection.execute("DELETE FROM log WHERE position <= ?", (last,))
         self._has_unused_entries = first is not None and last < self._compacted_to
@@ -418,7 +421,7 @@ class LogDatabase:
             "(SELECT position FROM snapshot_piece WHERE position < ? ORDER BY position LIMIT ?)"
         )
         deleted_count = self._connection.execute(statement, (first, PIECES_DROPPED_AT_ONCE)).rowcount
-        self._has_unused_chunks = deleted_count == PIECES_DROPPED_AT_ONCE
+        self._has_unused_chunks = deleted_count == PIECES_DROPPED_AT_ONCE  # after a full batch, more may remain
 
     def _insert_entries(self, entries: Sequence[Entry]) -> None:
         """Insert entries with one statement, since each statement releases the GIL and may wait long for it."""

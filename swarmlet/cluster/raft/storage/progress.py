@@ -140,6 +140,7 @@ class ProgressFile:
         """Overwrite the older of the file's two progress records, and sync if the last sync was long enough ago."""
         record = encode(progress)
         slot = HEADER.pack(len(record), checksum(record)) + record
+        # The record always fits, because it holds only numbers and fixed-length IDs.
         assert len(slot) <= SLOT_BYTES, "a node's id has 16 characters"
         # Alternate between the two slots, so that a torn write leaves the previous record intact.
         slot_offset = (progress.writes % 2) * SLOT_BYTES

@@ -169,7 +169,9 @@ class RaftStorage:
     def _next_group(self) -> list[tuple[Persist, OnDone]] | None:
         """Wait for work and return the next batch of writes, empty for other work, or None when closed."""
         with self._work_available:
-            timeout_s = None if self._failure or self._database.progress_file.is_synced else SYNC_INTERVAL_S
+            # If the progress file has unsynced writes, wake up to sync it even if no work arrives.
+            needs_sync = self._failure is None and not self._database.progress_file.is_synced
+            timeout_s = SYNC_INTERVAL_S if needs_sync else None
             self._work_available.wait_for(lambda: self._queue or self._closing or self._has_background_work, timeout_s)
             if self._closing and not (self._queue or self._snapshot_chunk_queue):
                 return None
