@@ -169,6 +169,7 @@ class Term:
 
         If the store refuses the transaction, the error is not raised but recorded for `swarmlet status`.
         """
+        # The first key that the transaction writes identifies it among the recorded refusals.
         key = transaction.operations[0].key if transaction.operations else ""
         try:
             has_succeeded = await self.submit(transaction)
@@ -243,7 +244,8 @@ class DutyRunner:
     def problems(self) -> list[str]:
         """Return the duty's failure, its refused transactions, and the problems that its last step found."""
         refused = [refusal.message for refusal in islice(self._refusals.values(), REFUSALS_SHOWN_MAX)]
-        return [*([self.failure] if self.failure else ()), *refused, *self._step_problems]
+        failures = [self.failure] if self.failure else []
+        return [*failures, *refused, *self._step_problems]
 
     async def _wait_for_end_of_term(self, term_number: int) -> None:
         await wait_until(lambda: not self._consensus.leads_term(term_number), self._consensus.role_changed)
@@ -287,11 +289,12 @@ class DutyRunner:
                 until_wake_s = max(wake_at - term.now(), SHORTEST_WAIT_S)
                 wait_s = min(until_wake_s, seconds_until_next_interval(duty.interval_s))
                 await asyncio.sleep(min(wait_s, duty.pause_s))
-                await wait_for_event(woken, wait_s - duty.pause_s)
+                wait_after_pause_s = wait_s - duty.pause_s
+                await wait_for_event(woken, wait_after_pause_s)
 
     async def _run_round(self, term: Term, step: Step) -> float | None:
         """Run the step and commit its transactions. Return its wake-up time, or None if the duty has no work."""
-        await self._clocks.compare()
+        await self._clocks.compare()  # confirms the cluster time with a majority of voters
         # Do not `await` between these checks and the step. A step may use the leader's leases to decide which nodes
         # have been fenced off, and those leases are valid only while this node still leads.
         term.require_current()

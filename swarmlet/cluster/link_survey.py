@@ -45,10 +45,9 @@ TRY_LINKS = Rpc(
 
 def ring_neighbours(ring: Sequence[NodeId], position: int) -> list[NodeId]:
     """Return the nodes that a node tests connectivity to: its nearest neighbours in a ring of all nodes."""
-    return sorted(
-        {ring[(position + offset) % len(ring)] for offset in range(-NEIGHBOURS_PER_SIDE, NEIGHBOURS_PER_SIDE + 1)}
-        - {ring[position]}
-    )
+    offsets = range(-NEIGHBOURS_PER_SIDE, NEIGHBOURS_PER_SIDE + 1)
+    nearby_nodes = {ring[(position + offset) % len(ring)] for offset in offsets}
+    return sorted(nearby_nodes - {ring[position]})
 
 
 class ClusterProber:
@@ -114,11 +113,10 @@ class ClusterProber:
         started_at = time.monotonic()
         remote_time = await self._network.call(node, CLOCK, None, RESPONSE_TIMEOUT_S)
         one_way_s = (time.monotonic() - started_at) / 2
-        return (
-            NodeProbeResult(remote_time + one_way_s - time.time(), one_way_s)
-            if abs(remote_time) < CLOCK_S_MAX
-            else NodeProbeResult()
-        )
+        is_plausible = abs(remote_time) < CLOCK_S_MAX
+        if not is_plausible:
+            return NodeProbeResult()
+        return NodeProbeResult(ahead_s=remote_time + one_way_s - time.time(), uncertainty_s=one_way_s)
 
     async def _on_try_links(self, _sender: NodeId, request: IdList) -> dict[NodeId, ConnectivityResult]:
         """Test the links that a voter asks for, limited to the number of neighbours that a node can have."""
@@ -139,8 +137,9 @@ class ClusterProber:
         async with asyncio.TaskGroup() as group:
             agent = group.create_task(_is_port_reachable(node.route, may_refuse=False))
             # The data plane starts only when a service needs it. Until then, a refused connection is expected.
-            may_refuse = not node.connectivity.relay_processes
-            data_plane = group.create_task(_is_port_reachable(Address(host, port + 1), may_refuse=may_refuse))
+            is_data_plane_stopped = not node.connectivity.relay_processes
+            data_plane_address = Address(host, port + 1)
+            data_plane = group.create_task(_is_port_reachable(data_plane_address, may_refuse=is_data_plane_stopped))
             hears = await self._receives_udp(node.id)
         return ConnectivityResult(agent.result(), data_plane.result(), hears)
 

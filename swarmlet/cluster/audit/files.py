@@ -61,11 +61,12 @@ class AuditTrailFiles:
         # Choose the newest segment, or begin another if it is full.
         segment = max(self._segment_sizes, default=0)
         if self._segment_sizes.get(segment, 0) >= self._segment_bytes:
-            segment = self.last
+            segment = self.last  # a segment is named after the last record before it
         size_bytes = self._segment_sizes.setdefault(segment, 0)
 
         # Make room by deleting the oldest segments.
-        while len(self._segment_sizes) > 1 and sum(self._segment_sizes.values()) + len(lines) > self._size_bytes_max:
+        bytes_to_keep_max = self._size_bytes_max - len(lines)
+        while len(self._segment_sizes) > 1 and sum(self._segment_sizes.values()) > bytes_to_keep_max:
             oldest = min(self._segment_sizes)
             self._path(oldest).unlink(missing_ok=True)
             del self._segment_sizes[oldest]

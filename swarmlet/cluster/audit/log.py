@@ -46,7 +46,9 @@ class AuditLog:
         self.directory = data_dir / "audit"
         self.node = node
         self._files = {trail: AuditTrailFiles(self.directory, trail, size_bytes_max // len(TRAILS)) for trail in TRAILS}
-        self._sequence = max(time.time_ns() // 1_000, *(files.last for files in self._files.values()))
+        # Start at the time in microseconds, so that the numbers of records lost in a crash are not used again.
+        last_on_disk = max(files.last for files in self._files.values())
+        self._sequence = max(time.time_ns() // 1_000, last_on_disk)
         self._buffered: dict[AuditTrail, list[AuditRecord]] = {trail: [] for trail in TRAILS}
         self._dropped_counts = Counter[AuditTrail]()
         """The number of records per trail (category of records) that were dropped because the buffer was full."""
@@ -173,14 +175,15 @@ class AuditLog:
             on_disk = (record for record in files.read_forward(query.after) if record.sequence < disk_end_sequence)
             return chain(on_disk, in_memory)
 
-        merged = heapq.merge(*map(read_trail, TRAILS), key=attrgetter("sequence"), reverse=query.after is None)
+        is_newest_first = query.after is None
+        merged = heapq.merge(*map(read_trail, TRAILS), key=attrgetter("sequence"), reverse=is_newest_first)
         matches = list(islice(filter(query.matches, merged), query.limit))
         if query.after is None:
-            return AuditPage(matches[::-1], last_sequence)
+            return AuditPage(matches[::-1], last_sequence)  # a page lists the oldest record first
 
         # Tell the caller if rotation has deleted records after its cursor, and where the next page begins.
         last_deleted = max(files.last_deleted_sequence for files in self._files.values())
-        has_gap = 0 < query.after < last_deleted
+        has_gap = 0 < query.after < last_deleted  # cursor 0 asks for the oldest records that still exist
         is_page_full = matches and len(matches) == query.limit
         cursor = matches[-1].sequence if is_page_full else last_sequence
         return AuditPage(matches, cursor, has_gap)

@@ -57,7 +57,8 @@ class ApiCertificates:
     @property
     def root(self) -> str:
         """The signing root certificate in PEM, or an empty string if the cluster has no CA."""
-        return "".join(self._trust.roots[:1])
+        roots = self._trust.roots  # the signing root comes first
+        return roots[0] if roots else ""
 
     def load_ca(self) -> ClusterCa:
         """Return the signing CA. Raises `CaOperationRefused`, or `SecretUndecryptable` on a worker."""

@@ -67,8 +67,8 @@ class ClusterBootstrapper:
         key = NodeKey.load_or_create(directory.path)
         state = self._replica.state
         vault = Vault(key)
-        # Let the state decrypt encrypted text fields. After a restore, the data key rotation below rewrites existing
-        # objects, and without the keys it would replace their encrypted fields with placeholders.
+        # Give the state the keys for sensitive text fields; without them, such a field reads as a placeholder. After a
+        # restore, the key rotation below reads and rewrites existing objects, and must not store those placeholders.
         state.use_text_keys(partial(StateKeyring.load, vault))
 
         # Record this release's feature level, and register this node as the first voter.

@@ -100,8 +100,8 @@ class CaController:
 
         async def step() -> StepResult:
             nonlocal last_progress_at
-            # First find out what is due if no node is waited for.
-            change = plan_ca_maintenance(term.state, self._vault, (), term.now())
+            # First plan as if no node were live, so that an old root is retired even if nodes still use it.
+            change = plan_ca_maintenance(term.state, self._vault, live_nodes=(), now=term.now())
             if change is not None and time.monotonic() < last_progress_at + RETIREMENT_DELAY_MAX_S:
                 # Within the grace period, plan again and keep any root that a live node still uses.
                 change = plan_ca_maintenance(term.state, self._vault, self._find_live_members(observed()), term.now())
@@ -116,7 +116,7 @@ class CaController:
     def _find_live_members(self, observed: ObservedState) -> set[NodeId]:
         """Return the cluster members that gossip has not declared dead or departed."""
         live = (node for node in observed.nodes if observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT))
-        return {node for node in live if self._trust.current.role_of(node)}
+        return {node for node in live if self._trust.current.role_of(node) is not None}
 
     # Admin requests. Each raises `CaOperationRefused` or the errors of `Consensus.submit`. Dry runs store nothing.
 
@@ -141,8 +141,8 @@ class CaController:
     async def rotate_root(self, overlap_s: float, *, dry_run: bool = False) -> None:
         """Create a new root CA, keeping older roots trusted for `overlap_s`."""
         await self._catch_up()
-        # A certificate chain holds at most `CROSS_SIGNED_MAX` cross-signatures, which limits the number of active
-        # roots. A rotation without overlap makes the older roots due for retirement at once, and is allowed one more.
+        # Each older root needs a cross-signature in every certificate chain, and a chain holds `CROSS_SIGNED_MAX`.
+        # A rotation without overlap may exceed the limit by one, because it retires the older roots at once.
         roots_max = CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1
         if len(list_root_cas(self._state)) >= roots_max:
             raise CaOperationRefused(
@@ -185,11 +185,9 @@ class CaController:
         """Admit a joining node and return its certificate chain. Raises `JoinRefused` for a final refusal."""
 
         def plan_admission(state: ClusterState, now: float) -> Transaction | None:
-            return (
-                None
-                if self._is_already_admitted(request, now)
-                else joining.build_join_transaction(state, self._vault, request, now)
-            )
+            if self._is_already_admitted(request, now):
+                return None
+            return joining.build_join_transaction(state, self._vault, request, now)
 
         if not self._is_already_admitted(request, self._clocks.now()):
             if find_join_token(self._state, request.secret) is None:
@@ -220,7 +218,8 @@ class CaController:
             raise CaOperationRefused("that is the certificate of another node")
         in_use = CertificateInUse(node=sender, root=certificate.root, expires_at=certificate.expires_at)
         recorded = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
-        if recorded is not None and certificate.expires_at < recorded.value.expires_at <= now + CERTIFICATE_LIFETIME_S:
+        fresh_expiry = now + CERTIFICATE_LIFETIME_S  # a later recorded expiry can only come from a wrong clock
+        if recorded is not None and certificate.expires_at < recorded.value.expires_at <= fresh_expiry:
             # The node reports an older certificate than the recorded one, so give it a new certificate instead. If the
             # recorded expiry could decrease, a node could flood the Raft log by alternating between two certificates.
             return load_signing_ca(self._state, self._vault).sign_node(identity, now)

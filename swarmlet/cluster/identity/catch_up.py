@@ -96,7 +96,8 @@ class TrustBundleSync:
 
         Revisions are comparable only within one Raft log (lineage), so a requester with another log gets nothing.
         """
-        if request.lineage not in (NO_LINEAGE, self._lineage()) or request.revision >= self._trust.bundle.revision:
+        has_other_log = request.lineage not in (NO_LINEAGE, self._lineage())
+        if has_other_log or request.revision >= self._trust.bundle.revision:
             return _TrustResponse()
         # The `recovery` field holds the root CA's private key, so it must not leave this node.
         return _TrustResponse(self._trust.bundle.model_copy(update={"recovery": None}))

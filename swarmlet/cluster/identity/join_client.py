@@ -125,7 +125,8 @@ class JoinClient:
             # Only a voter can admit a node. A worker names voters to try instead.
             if certificate.role is not NodeRole.VOTER:
                 referred = [voter for voter in greeting.voters if voter not in self._addresses]
-                self._addresses += referred[: self._addresses_max - len(self._addresses)]
+                free_slots = self._addresses_max - len(self._addresses)
+                self._addresses += referred[:free_slots]
                 raise JoinUnanswered(f"{certificate.name} is not a voter")
 
             self.voters[certificate.node] = address
@@ -157,7 +158,8 @@ class JoinClient:
 def _port_advice(address: Address, *, speaks_tls: bool = False) -> str:
     """Return a hint if the address looks like the API port.
 
-    The port number alone is enough, because an API that listens on loopback never responds to other hosts.
+    The default API port gets the hint even if nothing answered there, since the API may listen only on loopback. Any
+    other port, except the default peer port, gets it if a TLS server of another protocol answered (`speaks_tls`).
     """
     if address.port == API_PORT or (speaks_tls and address.port != PEER_PORT):
         suggestion = (

@@ -96,26 +96,28 @@ class JoinServer:
 
     def _build_greeting(self) -> JoinGreeting:
         """Build the first message to a client, with which the client verifies that it has reached the right cluster."""
-        trust = self._trust
         trusted = self._trust.current
         # A worker admits nobody, so it refers the client to the voters.
-        is_voter = parse_node_certificate(trust.certificate).role is NodeRole.VOTER
-        candidates = () if is_voter else trusted.identities
-        voters = (self._address_of(node) for node in candidates if trusted.role_of(node) is NodeRole.VOTER)
+        voter_addresses: list[Address] = []
+        if parse_node_certificate(self._trust.certificate).role is not NodeRole.VOTER:
+            voters = (node for node in trusted.identities if trusted.role_of(node) is NodeRole.VOTER)
+            voter_addresses = [address for address in map(self._address_of, voters) if address]
         return JoinGreeting(
             cluster=self._cluster,
-            certificate=trust.certificate,
-            roots=trust.roots,
+            certificate=self._trust.certificate,
+            roots=self._trust.roots,
             now=time.time(),
             nonce=secrets.token_hex(NONCE_BYTES),
-            voters=tuple(filter(None, voters))[:REFERRALS_MAX],
+            voters=tuple(voter_addresses[:REFERRALS_MAX]),
         )
 
     async def _handle_request(self, request: JoinRequest, nonce: str, source: str) -> JoinResponse:
         """Admit a node or refuse it, and record the outcome in the audit log."""
         try:
             request.check(nonce)
-            certificate = self._sign_for_recovery(request) or await self._authority.admit_node(request)
+            certificate = self._sign_for_recovery(request)
+            if not certificate:  # the usual case: no CA recovery applies to this node
+                certificate = await self._authority.admit_node(request)
         except JoinRefused as error:
             self._audit.record("", "node.join", request.name, "denied", source=source, reason=str(error))
             return JoinResponse(problem=str(error), is_final=True, is_removed=isinstance(error, NodeRemoved))

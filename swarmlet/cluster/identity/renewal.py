@@ -104,7 +104,8 @@ class CertificateRenewer:
             if not self._is_bundle_confirmed:
                 bundle_before = self._trust.bundle
                 await self._consensus.read_barrier()
-                # A bundle that was replaced during the wait may be newer than the state that the barrier confirmed.
+                # The local state is now current, so it may override the bundle. The exception is a bundle that was
+                # replaced during the wait, which may be newer still; the next round then repeats the check.
                 self._is_bundle_confirmed = self._trust.bundle is bundle_before
                 self._trust.update_from_state(self._consensus.replica.state, is_certain=self._is_bundle_confirmed)
             if self._needs_renewal_request():
@@ -140,8 +141,9 @@ class CertificateRenewer:
     async def _request_renewal(self, leader: NodeId) -> None:
         """Send the current certificate to the leader, and install the new certificate if the leader issues one."""
         request = RenewalRequest(keys=self._key.public, certificate=self._trust.certificate)
-        if certificate := await self._network.call(leader, RENEW, request):
-            self._install_certificate(certificate)
+        new_certificate = await self._network.call(leader, RENEW, request)
+        if new_certificate:  # empty if the leader only recorded the current certificate
+            self._install_certificate(new_certificate)
 
     async def _rejoin(self, certificate: NodeCertificate) -> None:
         """Fetch a current trust bundle and certificate through the join protocol, using this node's key as proof."""
@@ -155,8 +157,9 @@ class CertificateRenewer:
             self._refusal = ""
             self._is_bundle_confirmed = False
             self._trust.adopt_newer_bundle(bundle)
-            current_root = parse_node_certificate(bundle.certificate).root
-            if is_renewal_due(certificate, bundle.trusted_nodes, current_root, time.time()):
+            # The response always has a fresh certificate. Use it only if this node's present one is due for renewal.
+            signing_root_id = parse_node_certificate(bundle.certificate).root
+            if is_renewal_due(certificate, bundle.trusted_nodes, signing_root_id, time.time()):
                 self._install_certificate(bundle.certificate)
         except NodeRemoved:
             # After a CA rotation, peers reject a removed node's certificate in the TLS handshake. The join protocol is

@@ -76,7 +76,9 @@ class TrustStore:
         new = old.updated_from_state(state)
         if not new.roots:
             return  # the first snapshot has not arrived
-        if is_behind or (new.identities, new.roots) != (old.identities, old.roots):
+        has_trust_changed = (new.identities, new.roots) != (old.identities, old.roots)
+        # A confirmed state with a lower revision must reset the bundle's revision, or later states would be ignored.
+        if is_behind or has_trust_changed:
             self.replace_bundle(new)
 
     async def run(self, replica: ClusterStateReplica) -> None:

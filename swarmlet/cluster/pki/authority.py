@@ -170,7 +170,8 @@ def verify_node_certificate(chain: str, roots: Sequence[str]) -> NodeCertificate
     The caller checks the validity period (`is_valid_at`), so that it can report a wrong clock.
     """
     try:
-        certificates = x509.load_pem_x509_certificates(chain.encode())[: 1 + CROSS_SIGNED_MAX]
+        chain_length_max = 1 + CROSS_SIGNED_MAX  # the node's certificate, then the cross-signed roots
+        certificates = x509.load_pem_x509_certificates(chain.encode())[:chain_length_max]
         root_certificates = (x509.load_pem_x509_certificate(pem.encode()) for pem in roots)
         trusted = {root.subject: root for root in root_certificates}
 
@@ -213,7 +214,9 @@ def split_node_chain(chain: str) -> tuple[str, str]:
     Without that last certificate, the second result is empty.
     """
     agent_certificate, *others = x509.load_pem_x509_certificates(chain.encode())
-    if not others or x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, RELAY_ROLE) not in others[-1].subject:
+    relay_role = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, RELAY_ROLE)
+    ends_with_relay_certificate = bool(others) and relay_role in others[-1].subject
+    if not ends_with_relay_certificate:
         return chain, ""
     cross_signed = "".join(map(_pem, others[:-1]))
     return _pem(agent_certificate) + cross_signed, _pem(others[-1]) + cross_signed

@@ -55,13 +55,15 @@ class ReplayWindow:
         ahead = counter - self._highest
         if ahead > 0:
             # The counter is the newest so far. Slide the window forward and set bit 0 for it.
-            self._seen = ((self._seen << ahead) | 1) & WINDOW_MASK if ahead < WINDOW_SIZE else 1
+            still_in_window = (self._seen << ahead) & WINDOW_MASK if ahead < WINDOW_SIZE else 0
+            self._seen = still_in_window | 1
             self._highest = counter
             return True
         # Reject a counter that is older than the window, or whose bit is already set.
-        if -ahead >= WINDOW_SIZE or (self._seen >> -ahead) & 1:
+        behind = -ahead
+        if behind >= WINDOW_SIZE or (self._seen >> behind) & 1:
             return False
-        self._seen |= 1 << -ahead
+        self._seen |= 1 << behind
         return True
 
 

@@ -99,6 +99,7 @@ def _host_names(certificate: x509.Certificate) -> tuple[str, ...]:
 
 def _sort_chain(leaf: x509.Certificate, certificates: list[x509.Certificate]) -> list[x509.Certificate]:
     """Sort certificates from leaf to issuer, omitting the root, which clients already have."""
+    # Roots are self-signed, so comparing subject and issuer leaves them out.
     unplaced_by_subject = {
         certificate.subject: certificate for certificate in certificates if certificate.subject != certificate.issuer
     }

@@ -106,7 +106,8 @@ def list_valid_tokens(state: ClusterState, now: float) -> set[str]:
     """Return the ids of the join tokens that a host could still use."""
     trusted = TrustedNodes.from_state(state)
     tokens = state.tables[JOIN_TOKENS].objects
-    return {id_ for id_, token in tokens.items() if not token_rejection_reason(token.value, state, trusted, now)}
+    rejections = {id_: token_rejection_reason(token.value, state, trusted, now) for id_, token in tokens.items()}
+    return {id_ for id_, rejection in rejections.items() if not rejection}
 
 
 def _hash_secret(secret: str) -> str:

@@ -150,11 +150,10 @@ def validate_public_keys(keys: PublicKeys, relay_key: str) -> None:
         # Encrypting an empty message tests the wrapping key.
         wrap_for_node(keys, SIGNATURE_PURPOSE, b"")
         # Keys are compared as strings, so each must have only one spelling: the base64 of at most a compressed point.
-        if any(
-            b64encode(b64decode(encoded)[:COMPRESSED_POINT_BYTES]).decode() != encoded
-            for encoded in (*dict(keys).values(), relay_key)
-        ):
-            raise ValueError("the key is not canonically encoded")
+        for encoded in (*dict(keys).values(), relay_key):
+            canonical = b64encode(b64decode(encoded)[:COMPRESSED_POINT_BYTES]).decode()
+            if canonical != encoded:
+                raise ValueError("the key is not canonically encoded")
     except ValueError as error:
         raise JoinRefused("the node's keys are malformed") from error
 
@@ -186,6 +185,7 @@ def build_join_transaction(state: ClusterState, vault: Vault, request: JoinReque
 
     if member is None and request.has_log:
         raise JoinRefused(f"node {request.name} has a Raft log but is not a member of this cluster: {REJOIN_HINT}")
+    # A member needs a token only if its certificate has expired, so that is the cause to report.
     if member is not None and not request.secret:
         raise JoinRefused(
             "this node's certificate has expired: stop its agent and run `swarmlet join` with a new token"
@@ -226,7 +226,8 @@ def build_node_registration(state: ClusterState, vault: Vault, new: NodeIdentity
             raise JoinRefused(
                 f"the name {new.name} is taken: choose another one, or run `swarmlet node rm {new.name}` first"
             )
-        if not set(other.keys).isdisjoint(new.keys):
+        shares_key = not set(other.keys).isdisjoint(new.keys)
+        if shares_key:
             raise JoinRefused(f"the keys of {new.name} are those of another node: {REJOIN_HINT}")
 
     # Every registration also writes one shared lock object. Two concurrent joins therefore conflict, and cannot both

@@ -54,4 +54,5 @@ class PeerAuthorizer(NamedTuple):
         """Return why a key is rejected for an entry of `keys`, or None if it is allowed."""
         if node in self.keys:
             return None if signing_key == self.keys[node] else PeerRejection.OTHER_KEY
-        return None if self.accepts_unknown and signing_key else PeerRejection.UNKNOWN
+        has_supported_key = bool(signing_key)  # the key is empty unless it is a P-256 key
+        return None if self.accepts_unknown and has_supported_key else PeerRejection.UNKNOWN

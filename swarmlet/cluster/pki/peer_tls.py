@@ -64,16 +64,16 @@ class PeerTlsContexts:
         """Return why a peer is rejected for its negotiated protocol, or None if it is allowed."""
         if peer.role != RELAY_ROLE:
             return self.gate.check_agent(peer.node, peer.signing_key)
-        return (
-            PeerRejection.RELAYS_ONLY
-            if peer.protocol == ALPN_RPC
-            else self.gate.check_relay(peer.node, peer.signing_key)
-        )
+        # The peer presented a data plane's certificate, which may relay traffic but must not make RPCs.
+        if peer.protocol == ALPN_RPC:
+            return PeerRejection.RELAYS_ONLY
+        return self.gate.check_relay(peer.node, peer.signing_key)
 
     def check_rpc_peer(self, peer: AuthenticatedPeer) -> PeerRejection | None:
         """Return why a peer is rejected for RPC, or None if it is allowed.
 
-        The negotiated protocol is ignored, because older OpenSSL versions accept one that the client did not offer.
+        The check assumes RPC whichever protocol was negotiated. Older OpenSSL versions let a server select a protocol
+        that the client did not offer, so a data plane could otherwise pass by selecting the relay protocol.
         """
         return self.check_peer(peer._replace(protocol=ALPN_RPC))
 

@@ -37,8 +37,8 @@ class StateKeyring:
     def load(cls, vault: Vault, state: ClusterState) -> "StateKeyring":
         """Build a keyring from the stored state keys that a vault can decrypt."""
         keys = [stored.value for stored in state.tables[STATE_KEYS].objects.values()]
-        # The first key encrypts, so put the keys first that no former voter knows. Those are still encrypted with their
-        # original data key, since a data key is rotated when a voter leaves.
+        # The first key encrypts new texts, so sort last any key that a former voter may know. Such a key is recognized
+        # by its re-encryption: when a voter leaves, all state keys are re-encrypted with a new data key.
         keys.sort(key=lambda key: (key.secret.by != key.first_encrypted_by, key.id))
         readable_keys = [key for key in keys if not vault.is_data_key_missing(state, key.secret)]
         return cls({key.id: vault.decrypt(state, key.secret) for key in readable_keys})
@@ -56,7 +56,7 @@ class StateKeyring:
         """
         if not self._ciphers:
             raise NoDataKey
-        id_, cipher = next(iter(self._ciphers.items()))
+        id_, cipher = next(iter(self._ciphers.items()))  # the keyring lists the preferred key first
         return id_ + cipher.encrypt(text.encode(errors="replace"), [place.encode(errors="replace")])
 
     def decrypt(self, place: str, ciphertext: bytes) -> str | None:

@@ -98,9 +98,9 @@ class Vault:
 
     def find_lost_data_keys(self, state: ClusterState) -> set[DataKeyId]:
         """Return the IDs of the data keys that no node can unwrap. This also works on a worker."""
-        public_keys = _current_holders(state)._replace(people=()).public_keys
+        voter_keys = {node.wrapping for node in _current_holders(state).nodes}
         keys_without_holder = (
-            id_ for id_, stored in _stored_data_keys(state).items() if public_keys.isdisjoint(stored.value.holders)
+            id_ for id_, stored in _stored_data_keys(state).items() if voter_keys.isdisjoint(stored.value.holders)
         )
         return {id_ for id_ in keys_without_holder if self._get_key(state, id_) is None}
 
@@ -126,9 +126,9 @@ class Vault:
         usable_keys = self._usable_keys(state)
         holders = _current_holders(state)
         # Reuse the best key if it was only ever wrapped for current holders.
-        if usable_keys and usable_keys[0].holders <= holders.public_keys:
+        if usable_keys and usable_keys[0].holders.issubset(holders.public_keys):
             stored = usable_keys[0]
-            key = self._plaintext_keys[usable_keys[0].id]
+            key = self._plaintext_keys[stored.id]
         else:
             stored, key = _generate_data_key()
         key_write = build_write(holders.wrap_key(stored, key), _stored_data_keys(state).get(stored.id))
@@ -208,7 +208,7 @@ class Vault:
 
         # Create a new data key if this vault has none, or if even its best key was wrapped for a party that is no
         # longer a voter or backup recipient.
-        if not usable_keys or not usable_keys[0].holders <= holders.public_keys:
+        if not usable_keys or not usable_keys[0].holders.issubset(holders.public_keys):
             return self._plan_new_data_key(state)
 
         # Otherwise share the keys with new holders, and then phase out all keys but the best.
@@ -246,7 +246,8 @@ class Vault:
             stored.value for id_, stored in _stored_data_keys(state).items() if self._get_key(state, id_) is not None
         ]
         public_keys = _current_holders(state).public_keys
-        return sorted(available, key=lambda data_key: (not data_key.holders <= public_keys, data_key.id))
+        exposed_ids = {data_key.id for data_key in available if not data_key.holders.issubset(public_keys)}
+        return sorted(available, key=lambda data_key: (data_key.id in exposed_ids, data_key.id))
 
     def _plan_new_data_key(self, state: ClusterState) -> Transaction:
         """Build the transaction that stores a new data key, wrapped for all current holders. Raises `NoDataKey`."""
@@ -264,7 +265,8 @@ class Vault:
         """Build the transaction that wraps each usable data key for the holders that lack it, or return None."""
         transactions = []
         for data_key in self._usable_keys(state):
-            if not holders.public_keys <= data_key.holders:
+            holders_without_key = holders.public_keys - data_key.holders
+            if holders_without_key:
                 wrapped = holders.wrap_key(data_key, self._plaintext_keys[data_key.id])
                 transactions.append(
                     build_write(wrapped, _stored_data_keys(state)[data_key.id], "wrap the data key for all holders")
@@ -274,12 +276,10 @@ class Vault:
     def _get_key(self, state: ClusterState, id_: DataKeyId) -> bytes | None:
         """Return a data key's plaintext, which is cached after the first use, or None if it cannot be unwrapped."""
         stored = _stored_data_keys(state).get(id_)
-        if (
-            stored is not None
-            and id_ not in self._plaintext_keys
-            and (key := self._unwrap_key(stored.value)) is not None
-        ):
-            self._plaintext_keys[id_] = key
+        if stored is not None and id_ not in self._plaintext_keys:
+            key = self._unwrap_key(stored.value)
+            if key is not None:
+                self._plaintext_keys[id_] = key
         return self._plaintext_keys.get(id_)
 
     def _unwrap_key(self, stored: DataKey) -> bytes | None:
@@ -317,7 +317,7 @@ def _stored_data_keys(state: ClusterState) -> DataKeys:
 def has_former_holder(state: ClusterState, ciphertext: Ciphertext) -> bool:
     """Return whether a former voter or backup recipient knows the data key of a ciphertext."""
     stored = _stored_data_keys(state).get(ciphertext.by)
-    return stored is not None and not stored.value.holders <= _current_holders(state).public_keys
+    return stored is not None and not stored.value.holders.issubset(_current_holders(state).public_keys)
 
 
 class EncryptedField(NamedTuple):
@@ -331,7 +331,9 @@ class EncryptedField(NamedTuple):
 def iter_encrypted_fields(state: ClusterState) -> Iterator[EncryptedField]:
     """Yield every field in the cluster state that is encrypted with a data key."""
     for kind in KINDS.values():
-        # `kind.encrypted` is the name of the kind's encrypted field, if it has one.
-        for stored in state.tables[kind.prefix].objects.values() if kind.encrypted else ():
-            if (encrypted := getattr(stored.value, kind.encrypted)) is not None:
-                yield EncryptedField(stored, kind.encrypted, encrypted)
+        field_name = kind.encrypted
+        if not field_name:
+            continue  # objects of this kind have no encrypted field
+        for stored in state.tables[kind.prefix].objects.values():
+            if (ciphertext := getattr(stored.value, field_name)) is not None:
+                yield EncryptedField(stored, field_name, ciphertext)

@@ -41,9 +41,10 @@ def find_public_address(
     reached: set[Address] = set()
     for report in reports:
         reached.update(report.reached)
-    # If a voter reached no address, and the addresses that work for others are of no use from its network, this node
-    # can't be dialled from there.
-    if any(not report.reached and not _should_reach(report.source, reached) for report in reports):
+    # A voter that reached no address is ignored if it should be able to use an address that worked for another voter.
+    # Otherwise this node cannot be dialled from that voter's network.
+    empty_reports = (report for report in reports if not report.reached)
+    if any(not _should_reach(report.source, reached) for report in empty_reports):
         return NO_ADDRESS
 
     # Find the voters that could not reach the configured address, but reached this node at the source address of its
@@ -52,9 +53,9 @@ def find_public_address(
     working_sources = [report.source for report in failed_reports if report.source in report.reached]
     # Never replace a public address with a private one. Only nodes in the same network could use it, and they find it
     # among this node's other addresses.
-    usable = [
-        address for address in working_sources if address and (_is_private(configured) or not _is_private(address))
-    ]
+    usable = [address for address in working_sources if address]
+    if usable and not _is_private(configured):
+        usable = [address for address in usable if not _is_private(address)]
     if usable:
         # Prefer a public address.
         return min(usable, key=lambda address: (_is_private(address), address))
@@ -69,8 +70,9 @@ def _should_reach(source: Address | None, reached: Set[Address]) -> bool:
     the same private network.
     """
     if source is None:
-        return not all(map(_is_private, reached))
-    same_family = (address for address in reached if (":" in address.host) == (":" in source.host))
+        return any(not _is_private(address) for address in reached)
+    uses_ipv6 = ":" in source.host
+    same_family = (address for address in reached if (":" in address.host) == uses_ipv6)
     return any(_is_private(source) or not _is_private(address) for address in same_family)
 
 
@@ -80,8 +82,11 @@ def _is_private(address: Address) -> bool:
 
 def list_candidates(node: ObservedNode, seed: Address | None) -> tuple[Address, ...]:
     """Return a peer's addresses, private ones first. `seed` is a `join` address at which it has responded."""
-    addresses = dict.fromkeys((node.address, *node.connectivity.other_addresses, *([seed] if seed else [])))
-    return tuple(sorted(addresses, key=lambda address: not is_private_address(address.host)))
+    addresses = [node.address, *node.connectivity.other_addresses]
+    if seed:
+        addresses.append(seed)
+    distinct_addresses = dict.fromkeys(addresses)
+    return tuple(sorted(distinct_addresses, key=lambda address: not is_private_address(address.host)))
 
 
 class PeerRoute(Struct):
@@ -92,6 +97,7 @@ class PeerRoute(Struct):
     verified: Address | None = None
     """The best address at which the peer was last reached."""
     checked_at: float = -inf
+    """The time of the last check, or `-inf` if a check is due at once."""
     failures: int = 0
     """Consecutive checks in which no address worked."""
     is_doubted: bool = False
@@ -99,7 +105,7 @@ class PeerRoute(Struct):
 
     def update(self, candidates: tuple[Address, ...], liveness: Liveness) -> None:
         """Apply the peer's addresses and liveness from gossip. A check is due at once if they changed or it is back."""
-        has_returned = liveness is Liveness.ALIVE and self.liveness is not Liveness.ALIVE and self.failures
+        has_returned = liveness is Liveness.ALIVE and self.liveness is not Liveness.ALIVE and self.failures > 0
         if candidates != self.candidates or has_returned:
             self.checked_at = -inf
         if self.verified not in candidates:

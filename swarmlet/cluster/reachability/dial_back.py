@@ -45,7 +45,8 @@ class DialBackRpc:
         claimed = request.addresses
         # Also try the address that the caller's newest connection came from, which may be its NAT's public address.
         hosts = self._network.inbound.list_source_hosts(sender)
-        source = Address(hosts[-1], claimed[0].port) if hosts else None
+        peer_port = claimed[0].port
+        source = Address(hosts[-1], peer_port) if hosts else None
         distinct_addresses = dict.fromkeys((*claimed, source))
         candidates = [address for address in distinct_addresses if address and is_peer_address(address)]
 

@@ -90,7 +90,8 @@ class RouteFinder:
                 due_peers.append(peer_id)
 
             # If this node accepts no connections, it opens one connection to each dialable peer, for the peer to use.
-            if membership.is_outbound_only and address.host and not node.connectivity.is_outbound_only:
+            is_peer_dialable = bool(address.host) and not node.connectivity.is_outbound_only
+            if membership.is_outbound_only and is_peer_dialable:
                 offer_counts[peer_id] = 1
 
         self._network.offered_links.maintain(offer_counts)
@@ -98,8 +99,11 @@ class RouteFinder:
 
     def _may_be_indirect(self, node: ObservedNode) -> bool:
         """Return whether a peer may be reached without dialling it: over its own connection or through a gateway."""
-        # The Raft voters are the gateways. Routing to a voter through another would only delay recovery from an outage.
-        return node.connectivity.is_outbound_only or (self._membership.is_outbound_only and not self._is_voter(node.id))
+        if node.connectivity.is_outbound_only:
+            return True
+        # A node that accepts no connections may use a gateway, which is a Raft voter, to reach workers. It always dials
+        # voters directly, because a detour through another voter would only delay recovery from an outage.
+        return self._membership.is_outbound_only and not self._is_voter(node.id)
 
     def _on_ping_unanswered(self, node: NodeId) -> None:
         """Mark a peer's addresses for another check, because the peer did not answer a ping."""

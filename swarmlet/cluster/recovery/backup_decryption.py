@@ -13,7 +13,13 @@ from swarmlet.cluster.pki.age import IDENTITY_PREFIX, unwrap_with_age_identity
 from swarmlet.cluster.pki.envelope import BadEnvelope
 from swarmlet.cluster.pki.node_key import NODE_KEY_FILE, NodeKey
 from swarmlet.cluster.pki.text_keys import StateKeyring
-from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault, get_backup_recipients, iter_encrypted_fields
+from swarmlet.cluster.pki.vault import (
+    EncryptedField,
+    SecretUndecryptable,
+    Vault,
+    get_backup_recipients,
+    iter_encrypted_fields,
+)
 from swarmlet.cluster.recovery.backup_file import BackupHeader, BadBackup, Take, read_backup
 from swarmlet.cluster.store import Store, UnreadableSnapshot
 from swarmlet.errors import ActionFailed
@@ -47,13 +53,12 @@ def verify_backup(file: Path, key_file: Path | None, take_images: Take = len) ->
     if key_file is not None:
         # Decrypt every field, except fields that are allowed to have lost their key.
         vault = load_vault_from_key_file(state, key_file)
-        encrypted_fields = [
-            entry
-            for entry in encrypted_fields
-            if not (
-                _may_be_undecryptable(state, entry.stored.value) and vault.is_data_key_missing(state, entry.ciphertext)
-            )
-        ]
+
+        def is_accepted_loss(entry: EncryptedField) -> bool:
+            may_be_lost = _may_be_undecryptable(state, entry.stored.value)
+            return may_be_lost and vault.is_data_key_missing(state, entry.ciphertext)
+
+        encrypted_fields = [entry for entry in encrypted_fields if not is_accepted_loss(entry)]
         for entry in encrypted_fields:
             try:
                 vault.decrypt(state, entry.ciphertext)

@@ -126,7 +126,7 @@ def save_backup(path: Path, parts: Iterable[bytes], take_images: Take = len) -> 
         file.flush()
         # Read the file back and verify it before it replaces an earlier backup at `path`.
         with temporary_path.open("rb") as written:
-            return _read_verified(written, len, take_images)
+            return _read_verified(written, take_state=len, take_images=take_images)  # `len` discards the state chunks
 
 
 def _read_verified(file: BinaryIO, take_state: Take, take_images: Take) -> BackupHeader:

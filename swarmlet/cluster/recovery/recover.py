@@ -258,7 +258,9 @@ def restore_backup(
     state = build_state_from_store(store)
     vault = load_vault_from_key_file(state, key_file) if key_file is not None else load_vault_from_header(head)
     has_secrets = state.tables[SECRETS].objects or state.tables[STACK_VARIABLES].objects
-    needs_key = has_secrets or (state.tables[STATE_KEYS].objects and get_backup_recipients(state))
+    # State keys encrypt the specs. The backup's header has them in plaintext, unless the cluster has backup recipients.
+    has_encrypted_state_keys = state.tables[STATE_KEYS].objects and get_backup_recipients(state)
+    needs_key = has_secrets or has_encrypted_state_keys
     if vault is None and needs_key and not without_secrets:
         raise RecoveryRefused(
             "the backup has encrypted values: give --identity with a recipient's age key or a voter's "
@@ -292,7 +294,8 @@ def restore_backup(
                 index += 1
                 state.use_text_keys(partial(load_text_keys, head, vault))
                 amendment = amend(state, directory.node_id)
-                # Without keys, the encrypted text fields are lost and the amendment holds only their placeholders.
+                # Encrypt the amendment's sensitive text fields. If the backup's keys are unavailable, those fields were
+                # read as placeholders, so there is nothing to protect.
                 if state.text_keys.ids:
                     amendment = TransactionTexts(amendment).encrypt(state.text_keys)
                 store.apply(index, amendment)
@@ -320,7 +323,7 @@ def restore_backup(
 def _check_restorable(config: NodeLocation) -> None:
     """Check that a restore is possible, without creating a directory, identity or log."""
     if check_owner(config.data_dir, config.cluster, config.name) is None:
-        return
+        return  # no node has used this data directory yet
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         if strict_paths.exists(directory.raft_log):
             with closing(LogDatabase.open(directory.raft_log)) as database:
