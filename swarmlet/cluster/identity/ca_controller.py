@@ -142,7 +142,7 @@ class CaController:
         """Create a new root CA, keeping older roots trusted for `overlap_s`."""
         await self._catch_up()
         # Each older root needs a cross-signature in every certificate chain, and a chain holds `CROSS_SIGNED_MAX`.
-        # A rotation without overlap may exceed the limit by one, because it retires the older roots at once.
+        # A rotation without overlap makes the older roots due for retirement at once, and is allowed one more root.
         roots_max = CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1
         if len(list_root_cas(self._state)) >= roots_max:
             raise CaOperationRefused(

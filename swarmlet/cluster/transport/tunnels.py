@@ -116,7 +116,7 @@ class Tunnels:
             entrance = _Entrance()
             tunnel_task = self._scope.spawn(self._run_tunnel(gateway, target, entrance))
             try:
-                # Allow for two connection setups: to the gateway, and from there to the target.
+                # The wait covers both hops: to the gateway, and from there to the target.
                 await asyncio.wait([entrance.address], timeout=2 * CONNECT_TIMEOUT_S)
             finally:
                 if not entrance.address.done():
