@@ -23,8 +23,8 @@ def main() -> None:
     """Read the start parameters from stdin, drop privileges and run the main or a worker process."""
     start = StartupState.unpack(sys.stdin.buffer.read())
 
-    is_worker = start.helps is not None
-    has_service_discovery = bool(start.setup.virtual)
+    is_worker = start.helps is not None  # only a worker is told which main process it serves
+    has_service_discovery = bool(start.setup.virtual)  # the range of service IPs, or empty
     # Opening the raw socket needs a capability that is dropped below. A successor process inherits the socket.
     if has_service_discovery and not is_worker and not any(row[:2] == RAW_SOCKET for row in start.listeners):
         with suppress(OSError):  # `HandshakeGate` tries again and logs the error
@@ -32,7 +32,7 @@ def main() -> None:
 
     directory = drop_privileges(Path(sys.argv[1]))
     interpreter.forbid_core_dumps()
-    is_successor = start.ready >= 0
+    is_successor = start.ready >= 0  # a descriptor for signalling readiness to the predecessor, or -1
     if is_successor:
         # The descriptor limit is inherited from the predecessor, and an agent without CAP_SYS_RESOURCE cannot raise it.
         limit = min(start.setup.descriptors, resource.getrlimit(resource.RLIMIT_NOFILE)[1])

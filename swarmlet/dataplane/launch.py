@@ -39,7 +39,7 @@ def build_environment() -> dict[str, str]:
     The agent's other variables may hold credentials. They are inherited only with `LD_PRELOAD`, since a preloaded
     library may need any of them.
     """
-    prefixes = "" if "LD_PRELOAD" in os.environ else INHERITED_ENV_PREFIXES
+    prefixes = "" if "LD_PRELOAD" in os.environ else INHERITED_ENV_PREFIXES  # every name starts with ""
     inherited_variables = {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
     return {**inherited_variables, "PYTHONPATH": str(Path(swarmlet.__file__).parents[1])}
 
@@ -70,6 +70,7 @@ def prepare_handover(pid: int) -> bool:
         if not can_read_installation(pid):
             os.kill(pid, signal.SIGTERM)
             return False
+        # The successor inherits its descriptor limit from this process, so give it the agent's current limit.
         resource.prlimit(pid, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
     return True
 

@@ -81,6 +81,7 @@ class DataPlane:
     def __init__(self, start: StartupState, hooks: DataPlaneHooks) -> None:
         self.hooks = hooks
         self._setup = start.setup
+        is_main_process = start.helps is None  # only a worker gets sockets to a main process
         self._shared_udp_ports = frozenset(Address(*address) for address in start.shared)
         host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         memory_bytes_max = compute_bytes_max(host_bytes, start.setup.cores)
@@ -108,7 +109,7 @@ class DataPlane:
             self._budget,
             hooks=peer_hooks,
         )
-        self._network.set_peer_authorizer(PeerAuthorizer(*start.gate))
+        self._network.set_peer_authorizer(PeerAuthorizer(*start.gate))  # which peers may connect
         self._node_connector = NodeConnector(
             start.setup.node,
             self._serving_nodes,
@@ -125,11 +126,12 @@ class DataPlane:
         self._relay_problem = ""
         node = start.setup.node
         host = start.setup.listen_host
-        published = self._budget.published
+        descriptor_quota = self._budget.published
         # The listener for DNS and service IPs is not in the routing table. It is removed from `inherited`, because the
         # proxy closes the inherited sockets that it has no route for.
         dns_address = Address(ALL_ADDRESSES, self._redirect_port)
-        self._dns_listener = inherited.pop(dns_address, None) if start.setup.virtual else None
+        has_service_discovery = bool(start.setup.virtual)  # the service IP range
+        self._dns_listener = inherited.pop(dns_address, None) if has_service_discovery else None
         handshake_sockets = {key: inherited.pop(key) for key in (RAW_SOCKET, LOG_SOCKET) if key in inherited}
 
         # The proxy for this node's clients, and the relay server for those of other nodes.
@@ -150,10 +152,10 @@ class DataPlane:
             node,
             host,
             self._node_connector.open_relay,
-            published,
+            descriptor_quota,
             inherited,
             hooks=proxy_hooks,
-            listens=start.helps is None,
+            listens=is_main_process,
             shared=self._shared_udp_ports,
             memory=self._budget.memory,
         )
@@ -169,12 +171,12 @@ class DataPlane:
         self._network.on_relay(self._relay_server)
 
         # DNS, service IPs and the firewall belong to the main process, not to its workers.
-        service_ip_range = start.setup.virtual if start.helps is None else ""
+        service_ip_range = start.setup.virtual if is_main_process else ""
         self._task_network = (
             self._create_task_network(service_ip_range, handshake_sockets) if service_ip_range else None
         )
         self.notes = self._task_network.notes if self._task_network is not None else TaskNetworkLog()
-        self._may_have_stale_rules = self._task_network is None and start.helps is None
+        self._may_have_stale_rules = self._task_network is None and is_main_process
         """True if service discovery is off, so that nftables rules from an earlier configuration must be removed."""
 
         self._ingress: Ingress | None = None
@@ -188,7 +190,7 @@ class DataPlane:
             try:
                 self._relay_listener = open_listener(self._setup.relays)
             except CannotListen as error:
-                # Fall back to any port, since outgoing relays use the same network.
+                # Bind any free port instead. The peer network must start, because outgoing relays use it too.
                 self._relay_problem = f"other nodes cannot reach this node's tasks: {error}"
                 self._relay_listener = open_listener(Address(self._setup.relays.host, 0))
         await self._network.start(self._relay_listener)
@@ -232,7 +234,8 @@ class DataPlane:
             case ControlKind.CANARY_COUNTS_REQUEST if self._ingress is not None:
                 self.hooks.on_canary_counts(self._ingress.canaries.poll(fields[0]))
             case ControlKind.SERVICES:
-                self._update_services(StateVersion(*fields[0]), *fields[1:])
+                version, *other_fields = fields
+                self._update_services(StateVersion(*version), *other_fields)
             case ControlKind.LOCAL_TASKS:
                 self._update_clients(*fields)
             case ControlKind.NODES if self._task_network is not None:
@@ -487,15 +490,17 @@ class DataPlane:
         for route in self._table.routes.values():
             for endpoint in route.endpoints:
                 is_last_resort = endpoint.is_far or endpoint.is_unconfirmed
-                if endpoint.distance_ms and not is_last_resort:
+                is_distant = endpoint.distance_ms > 0  # nearby nodes have no recorded distance
+                if is_distant and not is_last_resort:
                     counts[endpoint.node] += 1
         return [node for node, _ in counts.most_common()]
 
     def _serving_nodes(self) -> set[NodeId]:
         """Return the nodes that have serving tasks."""
-        if self._serving_nodes_cache[0] is not self._table.routes:
-            nodes: set[NodeId] = set()
+        cached_routes, nodes = self._serving_nodes_cache
+        if cached_routes is not self._table.routes:  # each table update creates a new object
+            nodes = set()
             for route in self._table.routes.values():
                 nodes.update(endpoint.node for endpoint in route.endpoints if not endpoint.is_unconfirmed)
             self._serving_nodes_cache = self._table.routes, nodes
-        return self._serving_nodes_cache[1]
+        return nodes

@@ -79,11 +79,12 @@ class DataPlaneProcess:
     async def run(cls, directory: Path, start: StartupState) -> None:
         """Serve traffic until the process has drained."""
         # Only a successor has a `ready` descriptor, through which it tells its predecessor to start draining.
-        if start.ready < 0 and await _has_running_process(directory):
+        is_successor = start.ready >= 0
+        if not is_successor and await _has_running_process(directory):
             return  # a killed agent started another process just before this one
         process = cls(directory, start)
         await process._open(start)
-        if start.ready >= 0:
+        if is_successor:
             os.write(start.ready, b"1")
             os.close(start.ready)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, process._drain)
@@ -142,7 +143,7 @@ class DataPlaneProcess:
         """Stop accepting clients. The agent then connects to a successor or starts a new process."""
         self._lifecycle.start_draining(time.monotonic())
         if self._server is None:
-            return
+            return  # already draining
         if self._owns_control_socket():
             with suppress(OSError):
                 (self._directory / SOCKET_NAME).unlink()
@@ -191,7 +192,8 @@ class DataPlaneProcess:
         elif kind == ControlKind.PORT_STATS_REQUEST:
             self._workers.collect_ports(lambda ports: write_message(agent, ControlKind.PORT_STATS, ports))
         elif kind == ControlKind.CALL_LOG_REQUEST:
-            write_message(agent, ControlKind.CALL_LOG, fields[0], self._plane.notes.records_since(*fields[1:]))
+            request_number, *query = fields
+            write_message(agent, ControlKind.CALL_LOG, request_number, self._plane.notes.records_since(*query))
         elif self._plane.apply_message(kind, fields):
             self._workers.broadcast(kind, fields)
             if kind == ControlKind.AUTHORIZED_PEERS:
@@ -204,7 +206,7 @@ class DataPlaneProcess:
     def _start_successor(self, setup: DataPlaneConfig, argv: Sequence[str], environment: dict[str, str]) -> None:
         """Start the process that replaces this one, and pass it the listening sockets and current configuration."""
         if self._successor is not None and self._successor.poll() is None:
-            return
+            return  # a successor is already starting
         ready_reader, ready_writer = os.pipe()
         listening = {
             **self._plane.proxy.listening_sockets(),
@@ -243,9 +245,8 @@ class DataPlaneProcess:
         report = self._workers.merge_reports(self._plane.report())
         if self._agent is not None and time.monotonic() >= self._last_heartbeat_at + HEARTBEAT_INTERVAL_S:
             self._last_heartbeat_at = time.monotonic()
-            if (
-                metrics := self._workers.merge_ingress_metrics(self._plane.ingress_metrics())
-            ) != self._last_sent_metrics:
+            metrics = self._workers.merge_ingress_metrics(self._plane.ingress_metrics())
+            if metrics != self._last_sent_metrics:
                 self._last_sent_metrics = metrics
                 write_message(self._agent, ControlKind.INGRESS_METRICS, metrics)
             write_message(self._agent, ControlKind.HEARTBEAT)  # last, since it confirms that the metrics are current

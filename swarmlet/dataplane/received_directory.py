@@ -37,7 +37,8 @@ class ReceivedServiceDirectory:
     def set_clients(self, clients: dict[str, ServiceId], is_complete: bool, subnet: str) -> None:
         """Replace the local tasks, or add to them if the mapping is incomplete."""
         # A newly started agent may not know the subnet yet, so only a complete update can clear it.
-        self.subnet = subnet or ("" if is_complete else self.subnet)
+        if subnet or is_complete:
+            self.subnet = subnet
         self.has_all_clients |= is_complete
         self.clients = clients if is_complete else {**self.clients, **clients}
         self._rebuild()
@@ -56,7 +57,12 @@ class ReceivedServiceDirectory:
             return ()
         services = tuple(trim_default_fields(service) for service in self._services)
         # These are the payloads of the control messages SERVICES, LOCAL_TASKS and NODES.
-        return (self._version, False, services), (self.clients, self.has_all_clients, self.subnet), (self._nodes,)
+        is_up_to_date = False
+        return (
+            (self._version, is_up_to_date, services),
+            (self.clients, self.has_all_clients, self.subnet),
+            (self._nodes,),
+        )
 
     def _rebuild(self) -> None:
         self.directory = ServiceDirectory(self._services, self.clients, self._nodes, self._ranges)

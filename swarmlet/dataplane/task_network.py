@@ -159,7 +159,8 @@ class TaskNetwork:
         self._applied_rules = self._desired_rules()
         if self._applied_rules.tasks and not had_tasks:
             self._next_firewall_check_at = 0.0  # the container engine has written its rules by now
-        if await asyncio.to_thread(self._rules.reconcile, self._applied_rules):
+        were_rules_restored = await asyncio.to_thread(self._rules.reconcile, self._applied_rules)
+        if were_rules_restored:
             self._repair_count += 1
             self._next_firewall_check_at = 0.0  # the firewall may have been reloaded
             log.warning(RULES_RESTORED_EVENT, hint="another program changed the rules for tasks and service IPs")
@@ -222,7 +223,7 @@ class TaskNetwork:
 
     @property
     def counters(self) -> dict[str, int]:
-        """Counts of repaired rules and flushed flows, by metric name."""
+        """How often the rules had to be restored, by metric name."""
         return {"rules_restored": self._repair_count}
 
     def _listen(self, listener: socket.socket) -> None:

@@ -57,7 +57,7 @@ class _Worker:
         self.control = control
         self.clients = clients
         """The Unix socket over which the descriptors of accepted clients are passed to the worker."""
-        self.report: DataPlaneReport = {}, (), [], ()
+        self.report: DataPlaneReport = {}, (), [], ()  # no counters and no problems yet
         self.port_stats: list[PortStats] = []
         self.route_metrics: list[RouteMetrics] = []
 
@@ -191,7 +191,8 @@ class WorkerPool:
         match kind:
             case ControlKind.SETUP:
                 self._ready.append(worker)
-                log.info("data_plane_worker_started", pid=fields[1])
+                pid = fields[1]  # after the worker's configuration
+                log.info("data_plane_worker_started", pid=pid)
             case ControlKind.REPORT:
                 worker.report = fields  # type: ignore[assignment]
             case ControlKind.INGRESS_METRICS:
@@ -228,7 +229,7 @@ async def run_worker(directory: Path, start: StartupState) -> None:
 
     loop = asyncio.get_running_loop()
     # For a worker, the main process plays the agent's role. The worker drains as soon as that connection ends.
-    lifecycle = DataPlaneLifecycle(0.0, time.monotonic())
+    lifecycle = DataPlaneLifecycle(agent_timeout_s=0.0, now=time.monotonic())
     loop.add_signal_handler(signal.SIGTERM, main_process.close)
     loop.add_reader(clients, _receive_clients, clients, plane)
     write_message(main_process, ControlKind.SETUP, start.setup, os.getpid())

@@ -42,10 +42,12 @@ def scan_dns_records(message: bytes) -> DnsRecordLayout | None:
             ttls_s.append(ttl_s)
     except (IndexError, struct.error):
         return None
-    return DnsRecordLayout(ends[: 1 + answers], ttls_s) if offset <= len(message) else None
+    question_and_answer_ends = ends[: 1 + answers]
+    return DnsRecordLayout(question_and_answer_ends, ttls_s) if offset <= len(message) else None
 
 
 def _skip_name(message: bytes, offset: int) -> int:
+    """Return the offset after a name: length-prefixed labels that end in a zero byte or a compression pointer."""
     while 0 < message[offset] < POINTER:
         offset += 1 + message[offset]
     return offset + (POINTER_BYTES if message[offset] else 1)

@@ -149,6 +149,7 @@ def _split_port_name(
     service = directory.resolve_service(service_name, client) if name.startswith("_") else None
     if service is None:
         return 0, None
+    # Each port can be named by its number, or by the name that the service gives it.
     port_by_name = {}
     for port in service.ports:
         for protocol in (TCP, UDP):
@@ -168,6 +169,7 @@ def _reverse_lookup(
     if service is None:
         for published, route in routes.items():
             slot = next((endpoint.slot for endpoint in route.endpoints if endpoint.own_address == address), 0)
+            # Slots start at 1. The `ANY_PORT` route is the one that is keyed by the service IP.
             if slot and published.port == ANY_PORT:
                 service = directory.service_by_ip(published.host_address)
                 slot_prefix = f"{slot}."
@@ -245,7 +247,8 @@ def truncate_for_udp(reply: bytes, query: bytes) -> bytes:
     # Rewrite the header's counts, keeping the two-byte ID. Compression pointers only point backwards, so the remaining
     # records stay valid.
     flags, questions, *_ = HEADER.unpack_from(reply)
-    header = reply[:2] + HEADER.pack(flags | IS_TRUNCATED, questions, len(ends) - 1, 0, len(empty_reply.ar))[2:]
+    answer_count = len(ends) - 1  # the first offset is the end of the questions
+    header = reply[:2] + HEADER.pack(flags | IS_TRUNCATED, questions, answer_count, 0, len(empty_reply.ar))[2:]
     return header + reply[HEADER.size : ends[-1]] + bytes(opt_record)
 
 

@@ -259,6 +259,7 @@ class DnsServer:
         elif not self._slots.has_room(stack) or self._pending_query_counts[task_ip] >= PENDING_PER_TASK_MAX:
             self.refused += 1
         elif result is not QueryAction.IGNORE:
+            # The client is not known yet, or the response must wait for an upstream server or for a waking service.
             self._pending_query_counts[task_ip] += 1
             self._slots.take(stack)
             answering = self._scope.spawn(self._answer_later(query, source))
@@ -355,6 +356,7 @@ class DnsServer:
             and is_caller_allowed(discovery.allowed_callers(service), task_ip, client)
         ):
             self._wake(service.id)
+            # A service IP can be returned at once, but a list of tasks must wait until the first task runs.
             return service if lists_tasks else result
 
         # Cache the response, without the two-byte message ID. A TCP connection may outlive its task, so check that the

@@ -82,7 +82,7 @@ class UpstreamResolver:
         """
         # The key omits the message ID, which differs between otherwise identical queries.
         key = " ".join(servers).encode() + bytes([by_stream]) + query[ID_BYTES:]
-        expires_at, answer = self._cache.get(key, (0.0, b""))
+        expires_at, answer = self._cache.get(key, (0.0, b""))  # a missing entry counts as expired
         if expires_at < time.monotonic():
             pending = self._pending_queries.get(key)
             if pending is None:
@@ -123,6 +123,7 @@ class UpstreamResolver:
             # The server counts as unresponsive until it responds, since this attempt is cancelled if another succeeds.
             unresponsive_servers.append(server)
             try:
+                # One more period is allowed for a late response after the last UDP attempt.
                 async with asyncio.timeout((UDP_ATTEMPTS + 1) * QUERY_TIMEOUT_S):
                     # A random ID keeps the querying task from forging a response and poisoning the cache.
                     answer = await send_query(os.urandom(ID_BYTES) + query[ID_BYTES:], server, self._port)

@@ -114,7 +114,8 @@ class Conntrack:
             entry = next(self._request(GET, 0, pack_attribute(TUPLE_REPLY | NESTED, reply_tuple)))
         except FileNotFoundError:
             return None
-        return _parse_tuple(entry[TUPLE_ORIG])[1]
+        _, original_destination = _parse_tuple(entry[TUPLE_ORIG])
+        return original_destination
 
     def list_flows(self, protocol: str, *, with_answered: bool = True) -> list[ConntrackEntry]:
         """List the tracked flows of a protocol.
@@ -124,6 +125,7 @@ class Conntrack:
         conditions = pack_attribute(TUPLE_ORIG | NESTED, _pack_protocol(protocol))
         conditions += pack_attribute(FILTER | NESTED, pack_attribute(ORIG_FLAGS, BY_PROTOCOL))
         if not with_answered:
+            # Select the flows whose status, masked with SEEN_REPLY, is zero.
             conditions += pack_attribute(STATUS, bytes(4)) + pack_attribute(STATUS_MASK, SEEN_REPLY.to_bytes(4))
 
         # The protocol is checked again, because older kernels ignore the filter.
@@ -167,7 +169,7 @@ class Conntrack:
 def _parse_entry(protocol: str, entry: dict[int, bytes]) -> ConntrackEntry:
     """Decode a conntrack entry from its netlink attributes."""
     client, destination = _parse_tuple(entry[TUPLE_ORIG])
-    translated, _ = _parse_tuple(entry[TUPLE_REPLY])
+    translated, _ = _parse_tuple(entry[TUPLE_REPLY])  # replies come from the destination after NAT
     is_answered = bool(int.from_bytes(entry[STATUS]) & SEEN_REPLY)
     key = pack_attribute(TUPLE_ORIG | NESTED, entry[TUPLE_ORIG]) + pack_attribute(ID, entry[ID])
     return ConntrackEntry(protocol, client, destination, translated, is_answered, key)
@@ -192,7 +194,7 @@ def _pack_protocol(name: str, ports: bytes = b"") -> bytes:
 def pack_attribute(kind: int, data: bytes) -> bytes:
     """Encode a netlink attribute."""
     length = ATTRIBUTE.size + len(data)
-    return ATTRIBUTE.pack(length, kind) + data + bytes(-length % 4)
+    return ATTRIBUTE.pack(length, kind) + data + bytes(-length % 4)  # padded to a multiple of four bytes
 
 
 def parse_netlink_attributes(packed: bytes) -> dict[int, bytes]:

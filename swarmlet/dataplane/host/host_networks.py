@@ -25,7 +25,8 @@ def find_overlapping_network(service_ip_range: str, routes: str) -> str:
     Routes of /8 or wider are ignored, since they do not show that an address is in use.
     """
     for interface, network in _networks(routes):
-        is_in_use = network.prefixlen > CATCH_ALL_BITS and interface[:3] != TASK_BRIDGE_PREFIX
+        is_own_bridge = interface[:3] == TASK_BRIDGE_PREFIX
+        is_in_use = network.prefixlen > CATCH_ALL_BITS and not is_own_bridge
         if is_in_use and network.overlaps(IPv4Network(service_ip_range)):
             return str(network)
     return ""

@@ -46,12 +46,14 @@ def drop_privileges(directory: Path) -> Path:
     prctl(PR_SET_NO_NEW_PRIVS, 1)
     if os.geteuid() == DATA_PLANE_UID:
         return WORKING_DIRECTORY  # a worker or successor that has already dropped privileges
-    if os.geteuid() != 0 or not _user_exists():
+    can_switch_user = os.geteuid() == 0 and _user_exists()
+    if not can_switch_user:
         return directory
     _make_own_directory(directory)
     os.chdir(directory / DIRECTORY_NAME)
     read_capabilities = () if _is_world_readable() else (CAP_DAC_READ_SEARCH,)
-    _become_user({CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, *read_capabilities} & _capabilities("CapPrm"))
+    permitted_capabilities = _capabilities("CapPrm")
+    _become_user({CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, *read_capabilities} & permitted_capabilities)
     return WORKING_DIRECTORY
 
 
@@ -77,7 +79,7 @@ def can_read_installation(pid: int) -> bool:
 def _user_exists() -> bool:
     """Return whether the UID is mapped. A user namespace may contain only root (user_namespaces(7))."""
     mapping = Path("/proc/self/uid_map")
-    if not mapping.exists():
+    if not mapping.exists():  # the kernel has no user namespaces
         return True
     ranges = (map(int, line.split()) for line in mapping.read_text().splitlines())
     return any(first <= DATA_PLANE_UID < first + count for first, _, count in ranges)
@@ -109,6 +111,7 @@ def _make_own_directory(data_directory: Path) -> None:
 
 def _become_user(capabilities: Collection[int]) -> None:
     """Switch to the data plane's user and group, keeping only the given capabilities."""
+    # Shrink the bounding set, so that the other capabilities can never be regained.
     for capability in _capabilities("CapBnd").difference(capabilities):
         prctl(PR_CAPBSET_DROP, capability)
     prctl(PR_SET_KEEPCAPS, 1)

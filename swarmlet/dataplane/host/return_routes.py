@@ -90,7 +90,8 @@ def has_return_route(family: socket.AddressFamily = socket.AF_INET) -> bool:
 
     # Ask the kernel how it would route a marked packet to an address that no host has.
     destination = socket.inet_pton(family, PROBE_ADDRESSES[family])
-    body = ROUTE.pack(family, 8 * len(destination), 0, 0, 0, 0, 0, 0, 0)
+    prefix_bits = 8 * len(destination)
+    body = ROUTE.pack(family, prefix_bits, 0, 0, 0, 0, 0, 0, 0)
     body += pack_attribute(DESTINATION_KIND, destination) + pack_attribute(MARK_KIND, struct.pack("I", MARK))
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
         netlink.settimeout(TIMEOUT_S)

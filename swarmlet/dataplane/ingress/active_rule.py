@@ -28,7 +28,7 @@ class ActiveRule:
         # Auth services identify the user to the backend in these headers, so a client's own values are removed.
         removed_headers: list[tuple[str, str]] = []
         for auth in rule.auth_services:
-            removed_headers += [(name, "") for name in auth.response_headers]
+            removed_headers += [(name, "") for name in auth.response_headers]  # an empty value removes the header
         self._auth_header_removal = HeaderEdits(removed_headers)
 
         self._request_edits = HeaderEdits(rule.request_headers)
@@ -37,7 +37,7 @@ class ActiveRule:
         self.metrics = RouteCounters()
 
     def exceeds_body_limit(self, body_bytes: int) -> bool:
-        """Return whether a request body of this size exceeds the rule's limit."""
+        """Return whether a request body of this size exceeds the rule's limit. A limit of 0 means none."""
         return 0 < self.rule.body_bytes_max < body_bytes
 
     def edit_request(self, request: RequestHead, forwarded: ForwardingInfo, auth_fields: Fields) -> None:
@@ -71,7 +71,8 @@ class ActiveRule:
             head.fields = self._response_edits.apply(head.fields)
         if self.rule.is_sticky:
             token = cookies.sticky_token(task)
-            if token not in cookies.parse_sticky_tokens(request.get(b"cookie")):
+            is_pinned_to_task = token in cookies.parse_sticky_tokens(request.get(b"cookie"))
+            if not is_pinned_to_task:
                 cookie = cookies.format_set_cookie(task, self.rule.path, is_secure=client.is_secure)
                 head.fields.append((b"Set-Cookie", cookie))
         return start_compression(request, head, self._budgets.compression) if self.rule.compresses else None

@@ -40,4 +40,5 @@ class CanaryCounter:
         is_slow = 0 < self._limits_s[task] < took_s
         if is_slow or status != CLIENT_CLOSED:
             requests, errors, slow = self._counts.get(task, (0, 0, 0))
-            self._counts[task] = requests + 1, errors + (status >= SERVER_ERROR), slow + is_slow
+            is_error = status >= SERVER_ERROR
+            self._counts[task] = requests + 1, errors + is_error, slow + is_slow

@@ -61,6 +61,7 @@ class Certificates:
         None removes a host's certificate. With `is_whole`, hosts that are not listed are removed too.
         """
         if is_whole:
+            # Mark every known host for removal, unless the update lists it.
             changes = {**dict.fromkeys(self.by_host), **changes}
         for host, certificate in changes.items():
             self._contexts.pop(host, None)

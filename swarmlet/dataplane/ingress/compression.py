@@ -11,6 +11,7 @@ BODY_BYTES_MIN = 1_024
 COMPRESSIBLE_TYPE = re.compile(
     rb"text/(?!event-stream)|application/(x-)?(javascript|json|ndjson|xml|wasm)\b|(?!application/grpc)[^;]*\+(json|xml)"
 )
+# Matches an Accept-Encoding header that lists gzip, unless it refuses gzip with `q=0`.
 ACCEPTS_GZIP = re.compile(rb"(?:^|,) ?gzip(?! ?; ?q=0(?:\.0{0,3})? ?(?:,|$)) ?(?:[,;]|$)")
 GZIP_WINDOW_BITS = 16 + 14
 """zlib's `wbits`: 16 selects the gzip format, and 14 a window of 16 kB."""
@@ -56,7 +57,7 @@ def start_compression(request: RequestHead, head: ResponseHead, budget: CpuBudge
     # Leave a response alone if it is small, of an unsuitable type, already encoded, partial or must not be changed.
     if (
         not has_body(request.method, head.status)
-        or 0 <= head.body_bytes < BODY_BYTES_MIN
+        or 0 <= head.body_bytes < BODY_BYTES_MIN  # an unknown length is negative
         or not COMPRESSIBLE_TYPE.match(headers.get(b"content-type", b""))
         or b"content-encoding" in headers
         or b"content-range" in headers
@@ -64,6 +65,7 @@ def start_compression(request: RequestHead, head: ResponseHead, budget: CpuBudge
     ):
         return None
 
+    # Caches must know that the encoding depends on the client, even if this client gets no compression.
     head.fields.append((b"Vary", b"Accept-Encoding"))
     if not ACCEPTS_GZIP.search(request.get(b"accept-encoding").lower()) or budget.is_exhausted(time.monotonic()):
         return None
@@ -73,7 +75,7 @@ def start_compression(request: RequestHead, head: ResponseHead, budget: CpuBudge
     fields = []
     for name, value in head.fields:
         lowered = name.lower()
-        if lowered == b"etag" and value[:1] == b'"':
+        if lowered == b"etag" and value[:1] == b'"':  # a weak tag starts with `W/`
             fields.append((name, value.rstrip().removesuffix(b'"') + ETAG_END))
         elif lowered != b"accept-ranges":
             fields.append((name, value))

@@ -16,7 +16,7 @@ class CpuBudget:
         return self._full_at > now + BURST_S
 
     def charge(self, cpu_s: float, now: float) -> None:
-        """Record work that has been done."""
+        """Record work that has been done. The budget refills by `core_fraction` CPU seconds per second."""
         self._full_at = max(self._full_at, now) + cpu_s / self._core_fraction
 
 
@@ -24,5 +24,5 @@ class StackBudgets:
     """The CPU budgets of one stack."""
 
     def __init__(self) -> None:
-        self.patterns = CpuBudget(0.1)
-        self.compression = CpuBudget(0.25)
+        self.patterns = CpuBudget(core_fraction=0.1)
+        self.compression = CpuBudget(core_fraction=0.25)

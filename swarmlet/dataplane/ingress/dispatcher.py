@@ -23,6 +23,7 @@ class RuleDispatcher:
     ) -> None:
         """Activate a rule. `pools` has one pool for each of `rule.all_backends`."""
         self.rule = rule
+        # `all_backends` lists the rule's own backends first, and then its auth services.
         self._pools = pools[: len(rule.backends)]
         self.active = ActiveRule(rule, internal_networks, budgets)
 

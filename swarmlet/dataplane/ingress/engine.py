@@ -119,11 +119,11 @@ class Ingress:
     @property
     def handover_state(self) -> tuple[Any, ...]:
         """The current rules as arguments for `update_rules`, for handover to a successor process."""
-        return (
-            (self._version, False, tuple(map(trim_default_fields, self._dispatchers)))
-            if self._version is not None
-            else ()
-        )
+        if self._version is None:
+            return ()
+        is_up_to_date = False
+        packed_rules = tuple(map(trim_default_fields, self._dispatchers))
+        return self._version, is_up_to_date, packed_rules
 
     def _build_dispatcher(self, rule: Rule) -> RuleDispatcher:
         pools = [self._pools[backend_route_key(target.service, target.port)] for target in rule.all_backends]
@@ -135,6 +135,7 @@ class Ingress:
         """Update the backend pools from the routing table, ignoring unrelated routes."""
         previous_routes, self._routes = self._routes, routes
         for published, pool in self._pools.items():
+            # An unchanged route is still the same object.
             if (route := routes.get(published, NO_ROUTE)) is not previous_routes.get(published):
                 pool.update(route)
 
@@ -159,7 +160,7 @@ class Ingress:
     def _match_rule(self, request: RequestHead, client: ClientInfo) -> RuleDispatcher:
         """Return the ingress rule that matches a request.
 
-        Raises `IngressGeneratedResponse` for an ACME challenge, a redirect to HTTPS, or unless one rule matches.
+        Raises `IngressGeneratedResponse` for an ACME challenge or a redirect to HTTPS, and if no rule clearly matches.
         """
         if (challenge_response := self.certificates.challenges.http01_response(request.path, request.host)) is not None:
             raise IngressGeneratedResponse(200, "", body=challenge_response)
@@ -222,7 +223,7 @@ class Ingress:
         return [
             RouteMetrics(rule.host, rule.path, rule.service, *dispatcher.active.metrics.snapshot)
             for rule, dispatcher in self._dispatchers.items()
-            if dispatcher.active.metrics.seconds
+            if dispatcher.active.metrics.seconds > 0  # the total latency, which is 0 until the first request
         ]
 
     def tick(self) -> None:

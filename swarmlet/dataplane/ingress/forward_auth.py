@@ -40,7 +40,8 @@ class ForwardAuthClient:
         self._original_hosts = [host.encode() for host in original_hosts]
         self._service = auth.service
         self._dispatcher = dispatcher
-        self._authority = f"{auth.service.partition('.')[2]}:{auth.port}".encode()
+        _stack, _, service_name = auth.service.partition(".")
+        self._authority = f"{service_name}:{auth.port}".encode()
         path, question_mark, query = auth.target.encode().partition(b"?")
         self._path = path
         self._query = question_mark + query
@@ -76,7 +77,7 @@ class ForwardAuthClient:
             reason = RESPONSE_TIMED_OUT.format(service=self._service, limit=f"{TIMEOUT_S:g}")
             raise IngressGeneratedResponse(504, reason) from None
         finally:
-            subrequest.client_lost(None)
+            subrequest.client_lost(None)  # aborts the subrequest unless it has finished
 
         if len(response.body) > BODY_BYTES_MAX:
             raise IngressGeneratedResponse(502, f"the response of {self._service} exceeds {BODY_BYTES_MAX} bytes")
@@ -97,6 +98,7 @@ class ForwardAuthClient:
             if normalize_header_name(field[0]) not in ORIGINAL_REQUEST_HEADERS:
                 fields.append(field)
 
+        # The port with its colon, or empty. The host may have been sent with a trailing dot.
         port = original.authority[len(original.host) :].lstrip(b".")
         fields += (
             (b"X-Forwarded-Method", original.method),

@@ -55,7 +55,8 @@ def resolve_forwarding(
     """Determine a request's client, ID and forwarding headers. `peer` is the directly connected party."""
     if trusted_proxies and is_in_networks(trusted_proxies, peer.address):
         return _resolve_via_proxy(peer, authority, control_headers, trusted_proxies)
-    if control_headers and not CLIENT_ADDRESS_HEADERS.isdisjoint(control_headers):
+    names_another_client = control_headers and not CLIENT_ADDRESS_HEADERS.isdisjoint(control_headers)
+    if names_another_client:
         peer = peer._replace(is_behind_untrusted_proxy=True)
     request_id = f"{_REQUEST_ID_PREFIX}{next(_request_numbers):08x}"
     return ForwardingInfo(
@@ -135,8 +136,9 @@ def _original_client(chain: list[str], trusted_proxies: Networks) -> str:
 
 def _parse_forwarded_for(header: str) -> list[str]:
     """Return the addresses in X-Forwarded-For that follow its last invalid entry. Earlier entries are unreliable."""
-    addresses = list(takewhile(bool, (_parse_address(entry.strip()) for entry in reversed(header.split(",")))))
-    return addresses[::-1]
+    last_to_first = (_parse_address(entry.strip()) for entry in reversed(header.split(",")))
+    valid_addresses = list(takewhile(bool, last_to_first))  # an invalid entry is parsed as ""
+    return valid_addresses[::-1]
 
 
 def _parse_address(entry: str) -> str:

@@ -17,7 +17,7 @@ class PassthroughRules:
 
     def __init__(self) -> None:
         self._hosts: dict[str, RuleDispatcher | None] = {}
-        """The TLS passthrough rule, if any, of every host. Empty if no host has one."""
+        """The passthrough rule by host, or None for an ordinary host. Empty if no host has a passthrough rule."""
 
     def __bool__(self) -> bool:
         """Return whether TLS connections must be routed by their server name first."""
@@ -28,6 +28,7 @@ class PassthroughRules:
         passthrough = {dispatcher.rule.host: dispatcher for dispatcher in rules if dispatcher.rule.is_passthrough}
         self._hosts = {}
         if passthrough:
+            # Ordinary hosts are listed too, so that a wildcard passthrough rule does not capture them.
             self._hosts = {dispatcher.rule.host: passthrough.get(dispatcher.rule.host) for dispatcher in rules}
 
     def find(self, server_name: str) -> RuleDispatcher | None:
@@ -61,7 +62,8 @@ class ServerNameReader:
         hello = b""
         while True:
             previous_hello, hello = hello, accepted.recv(HELLO_BYTES_MAX, socket.MSG_PEEK)
-            if not 0 < len(hello) < HELLO_BYTES_MAX:
+            has_disconnected = not hello
+            if has_disconnected or len(hello) >= HELLO_BYTES_MAX:
                 return self._parse(hello) or ""
             if hello != previous_hello and (name := self._parse(hello)) is not None:
                 return name

@@ -47,6 +47,7 @@ def redirect_by_pattern(rule: Rule, request: RequestHead, client: ClientInfo, bu
 def rewrite_path(rule: Rule, path: bytes, budget: CpuBudget) -> bytes:
     """Return the path after the rule's rewrites. Raises `IngressGeneratedResponse`."""
     for pattern, replacement in rule.rewrites:
+        # Servers decode and normalize paths differently. The first interpretation that matches is rewritten.
         for reading in list_path_readings(path):
             if (rewritten := _substitute(pattern, replacement, reading, budget)) is not None:
                 path = check_derived_path(rewritten.replace(b"?", b"%3F").replace(b"#", b"%23"))
@@ -59,8 +60,10 @@ def _list_urls(request: RequestHead, client: ClientInfo, host: bytes) -> list[by
     scheme = b"https://" if client.is_secure else b"http://"
     authority = request.authority if host == request.host else host + request.authority[len(request.host) :]
     # The canonical form keeps `/./admin` or `HOST.:80` from evading a pattern.
-    canonical = host + list_path_readings(request.path)[-1] + decode_unreserved(request.query)
-    return [scheme + rest for rest in dict.fromkeys((authority + request.path + request.query, canonical))]
+    normalized_path = list_path_readings(request.path)[-1]
+    canonical = host + normalized_path + decode_unreserved(request.query)
+    as_sent = authority + request.path + request.query
+    return [scheme + rest for rest in dict.fromkeys((as_sent, canonical))]
 
 
 def _find_redirect(rule: Rule, urls: list[bytes], budget: CpuBudget) -> tuple[bytes, bool] | None:
@@ -71,7 +74,8 @@ def _find_redirect(rule: Rule, urls: list[bytes], budget: CpuBudget) -> tuple[by
             if location is None:
                 continue
             # A pattern that maps the URL to itself would cause a redirect loop, so the next pattern is tried.
-            if location in (url, urls[0]):
+            url_as_sent = urls[0]
+            if location in (url, url_as_sent):
                 break
             return location, is_permanent
     return None

@@ -64,8 +64,9 @@ class RequestPolicies:
             self._rate_limiter is not None
             and (wait_s := self._rate_limiter.acquire_or_get_delay_s(client.address, now)) > 0
         ):
-            raise IngressGeneratedResponse(429, "too many requests", (b"Retry-After", b"%d" % (wait_s + 1)))
-        if 0 < rule.body_bytes_max < request.body_bytes:
+            retry_after = b"%d" % (wait_s + 1)  # rounded up to whole seconds
+            raise IngressGeneratedResponse(429, "too many requests", (b"Retry-After", retry_after))
+        if 0 < rule.body_bytes_max < request.body_bytes:  # a limit of 0 means none
             raise body_too_large_reply(rule)
         if rule.regex_redirects:
             redirect_by_pattern(rule, request, client, self._budget)
@@ -90,6 +91,7 @@ class RateLimiter:
 
     def __init__(self, rate: RateLimit) -> None:
         self._interval_s = 1 / rate.requests_per_s
+        # A request is admitted while one token is left, that is, while at most `burst - 1` are missing.
         self._burst_tolerance_s = max(rate.burst - 1, 0) * self._interval_s
         self._full_at: dict[str, float] = {}
 
@@ -125,14 +127,15 @@ def order_backends_for_client(backends: Sequence[T], shares: Sequence[int], clie
 
 
 class HeaderEdits:
-    """A set of headers to replace or remove."""
+    """A set of headers to replace, or to remove if their new value is empty."""
 
     def __init__(self, desired: Iterable[tuple[str, str]]) -> None:
         """Prepare the edits, ignoring framing and hop-by-hop headers, which cannot be changed."""
         edits = {name.lower().encode("latin-1"): (name, value) for name, value in desired}
         for protected in HOP_BY_HOP_HEADERS | FRAMING_HEADERS:
             edits.pop(protected, None)
-        self.host = edits.pop(b"host", ("", ""))[1].encode("latin-1")
+        _, host = edits.pop(b"host", ("", ""))
+        self.host = host.encode("latin-1")
         """The replacement for a request's Host header."""
         self._names = {normalize_header_name(name) for name in edits}
         self._added = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in edits.values() if value]

@@ -145,15 +145,15 @@ class UpstreamPool:
             select_endpoint = self._endpoints.balancer.select_endpoint
             client = exchange.client.address
             # An endpoint that has already been tried is still better than none.
-            load = select_endpoint(now, tried, client, has_waited=False) or select_endpoint(
-                now, (), client, has_waited=False
-            )
+            load = select_endpoint(now, tried, client, has_waited=False)
+            if load is None:
+                load = select_endpoint(now, (), client, has_waited=False)
         idle_connection = self._take_idle(load, exchange, now) if load is not None else None
         if idle_connection is None:
             exchange.spawn_connect(self._connect(exchange, tried, load))
             return
         if self.route.scales_to_zero:
-            self._resources.tasks.on_use(self.route.service)
+            self._resources.tasks.on_use(self.route.service)  # keeps the service from being scaled to zero
         self._send(exchange, idle_connection)
 
     def _send(self, exchange: HttpExchange, connection: TaskConnection) -> None:
@@ -172,6 +172,7 @@ class UpstreamPool:
         limit_s = POOL_IDLE_TIMEOUT_S if is_repeatable else NON_IDEMPOTENT_IDLE_MAX_S
         idle = self._idle.get((load, _connection_class(exchange)), [])
 
+        # The list is sorted by last use, so the search runs backwards until it meets an expired connection.
         position = len(idle)
         tls = exchange.task_tls
         while position and idle[position - 1].idle_since + limit_s >= now:
@@ -207,6 +208,7 @@ class UpstreamPool:
             exchange.client.address, attempt, lambda: not exchange.is_finished, passed_over=tried, first=first
         )
         if exchange.is_finished:
+            # The client has left while the connection was opened, so another request may use it.
             for unused in connections:
                 self.release_connection(unused)
         elif connections:

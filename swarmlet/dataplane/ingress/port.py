@@ -34,6 +34,8 @@ TICK_S = 1.0
 RESERVED_FRACTION = 0.25
 """The fraction of the available file descriptors that new clients must leave free for connections to tasks."""
 
+_NO_STACK = ""
+"""The owner of the descriptors of ingress clients, which belong to no stack."""
 HttpClient = Http1Downstream | Http2Downstream
 
 log = structlog.get_logger()
@@ -93,7 +95,7 @@ class IngressPort(TcpPort):
     def serve_client(self, accepted: socket.socket) -> None:
         """Serve an accepted client, or reset it if the descriptor budget is exhausted."""
         reservation = self._reserve_descriptors(
-            accepted, 1, spare_descriptors=int(self._descriptor_quota.limit_for("") * RESERVED_FRACTION)
+            accepted, 1, spare_descriptors=int(self._descriptor_quota.limit_for(_NO_STACK) * RESERVED_FRACTION)
         )
         if reservation is not None:
             connecting = _ConnectingClient(accepted)
@@ -112,7 +114,7 @@ class IngressPort(TcpPort):
         except OSError:  # failed TLS handshakes are routine with scanners and old clients
             self._counters.failed += 1
         finally:
-            if client.transport is None:
+            if client.transport is None:  # the connection has failed, or was passed through
                 accepted.close()
                 self.remove_client(client)
 
@@ -156,11 +158,10 @@ class IngressPort(TcpPort):
 
         A client's first stream has priority over new clients, which have priority over additional streams.
         """
+        # The fraction of descriptors that must stay free. New clients must leave `RESERVED_FRACTION`.
         spare_fraction = RESERVED_FRACTION / 2 if is_first else RESERVED_FRACTION * 2
-        if (
-            self._descriptor_quota.limit - self._descriptor_quota.used
-            > self._descriptor_quota.limit_for("") * spare_fraction
-        ):
+        free_descriptors = self._descriptor_quota.limit - self._descriptor_quota.used
+        if free_descriptors > self._descriptor_quota.limit_for(_NO_STACK) * spare_fraction:
             return self._descriptor_quota.reserve(1, self._loop.time())
         self._descriptor_quota.record_refusal(self._loop.time())
         self._counters.over_limit += 1

@@ -40,7 +40,8 @@ class RouteCounters:
 
     def count(self, status: int, took_s: float, certificate_problem: str = "") -> None:
         """Record the status and latency of one request."""
-        self.by_status[min(status // 100, 5) - 1] += 1  # some services return 999
+        status_class = min(status // 100, 5)  # some services return 999
+        self.by_status[status_class - 1] += 1
         self.by_time[bisect_left(LATENCY_BUCKETS_S, took_s)] += 1
         self.seconds += took_s
         if status >= 500:

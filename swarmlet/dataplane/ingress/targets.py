@@ -74,7 +74,7 @@ def parse_request_target(method: bytes, target: bytes, host: bytes) -> tuple[byt
 
 def encode_non_ascii(target: bytes) -> bytes:
     """Percent-encode the bytes above ASCII, which curl sends unencoded."""
-    return NON_ASCII.sub(lambda byte: b"%%%02X" % byte[0][0], target)
+    return NON_ASCII.sub(lambda match: b"%%%02X" % ord(match[0]), target)
 
 
 def _collapse_leading_slashes(path: bytes) -> bytes:
@@ -119,13 +119,16 @@ def decode_path(path: bytes) -> bytes:
 def strip_path_prefix(path: bytes, prefix: bytes) -> bytes:
     """Strip a matched prefix from a path, leaving at least a slash. Raises `IngressGeneratedResponse`."""
     rest = path[len(prefix) :]
-    if not path.startswith(prefix) or rest[:1] not in (b"", b"/"):  # the client encoded the prefix differently
-        rest = quote_from_bytes(normalize_path(path)[len(unquote_to_bytes(prefix)) :], safe=UNQUOTED).encode()
+    starts_with_prefix_segments = path.startswith(prefix) and rest[:1] in (b"", b"/")
+    if not starts_with_prefix_segments:
+        # The client has encoded the prefix differently, or the prefix ends within a segment.
+        decoded_rest = normalize_path(path)[len(unquote_to_bytes(prefix)) :]
+        rest = quote_from_bytes(decoded_rest, safe=UNQUOTED).encode()
     return check_derived_path(rest)
 
 
 def check_derived_path(path: bytes) -> bytes:
     """Make an edited path absolute. Raises `IngressGeneratedResponse` if the edit has produced a `..` segment."""
     path = _collapse_leading_slashes(path if path[:1] == b"/" else b"/" + path)
-    normalize_path(path)
+    normalize_path(path)  # called only for its validation
     return path

@@ -32,7 +32,7 @@ def render_egress_rules(
     egress_by_task_ip = {
         address: policy.for_service(service.id)
         for address, service in sorted(tasks.items())
-        if not address.startswith("127.")
+        if not _is_loopback(address)
     }
     if not subnet and not egress_by_task_ip:
         return ""
@@ -103,7 +103,7 @@ def list_static_ip_pairs(policy: EgressPolicy, tasks: Mapping[str, ServiceEntry]
     """Return the nftables elements `TASK IP . STATIC IP` for the static IPs that each task can reach."""
     pairs: list[str] = []
     for address, service in sorted(tasks.items()):
-        if not address.startswith("127."):
+        if not _is_loopback(address):
             pairs += [f"{address} . {static_ip}" for static_ip in policy.for_service(service.id).fixed]
     return pairs
 
@@ -116,6 +116,11 @@ def list_static_ips(policy: EgressPolicy) -> list[str]:
     return sorted(static_ips)
 
 
+def _is_loopback(address: str) -> bool:
+    """Return whether a task has a loopback address, which the rules cannot tell from the node itself."""
+    return address.startswith("127.")
+
+
 def _family(address: str) -> Family:
     return "ip6" if ":" in address else "ip"
 
@@ -124,10 +129,13 @@ def _render_port_matches(ip: Family, ports: Iterable[AllowedNodePort]) -> Iterat
     """Yield nftables match expressions for allowed ports, grouped by host."""
     ports_by_host_match: dict[str, set[str]] = {}
     for entry in ports:
-        if entry.host not in (ANY_NODE, OWN_NODE) and _family(entry.host) != ip:
+        is_ip_address = entry.host not in (ANY_NODE, OWN_NODE)
+        if is_ip_address and _family(entry.host) != ip:
             continue
+        # Any node needs no address match, and the task's own node is any local address.
         host = {ANY_NODE: "", OWN_NODE: "fib daddr type local"}.get(entry.host, f"{ip} daddr {entry.host}")
         if entry.port == ANY_PORT:
+            # `ANY_PORT` excludes the agents' ports, which must be opened by number.
             yield f"{host} meta l4proto {{ tcp, udp }} th dport != @agent_ports"
         else:
             protocols = [entry.protocol] if entry.protocol else [TCP, UDP]

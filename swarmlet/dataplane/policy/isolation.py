@@ -79,7 +79,8 @@ def render_isolation_rules(
 
     # Dropping the whole subnet also covers containers that have not been identified yet.
     if subnet:
-        lines.append(f"{LINK_PROBE_SOURCE} ip daddr {subnet.partition('/')[0]} accept")
+        network_address = subnet.partition("/")[0]  # the target of the probes that test links between nodes
+        lines.append(f"{LINK_PROBE_SOURCE} ip daddr {network_address} accept")
         lines += [f"ip saddr {subnet} drop", f"ip daddr {subnet} drop"]
     lines += ["ip saddr @tasks drop", "ip daddr @tasks drop", "}"]
     return "\n".join(lines)
@@ -151,7 +152,7 @@ def _allow_from_rules(
     if not service_tasks:
         return
     to_service = f"ip daddr {nft_anonymous_set(sorted(service_tasks))}"
-    service = next(iter(service_tasks.values()))
+    service = next(iter(service_tasks.values()))  # all of these tasks have the same entry
     for caller in callers:
         sources = sorted(
             address

@@ -70,23 +70,25 @@ class RelayPolicyChecker:
     def stack_of_task(self, task: TaskId) -> str:
         """Return the stack of a routed task on any node, or ""."""
         routes = self._table.routes
-        if self._stacks_cache[0] is not routes:
-            by_task: dict[TaskId, str] = {}
+        cached_routes, by_task = self._stacks_cache
+        if cached_routes is not routes:  # each table update creates a new object
+            by_task = {}
             for published, route in routes.items():
-                if published != LOCAL_TASKS_KEY:
+                if published != LOCAL_TASKS_KEY:  # that route mixes the local tasks of all services
                     for endpoint in route.endpoints:
                         by_task[endpoint.task] = stack_of(route.service)
             self._stacks_cache = routes, by_task
-        return self._stacks_cache[1].get(task, "")
+        return by_task.get(task, "")
 
     def _find_service_ip_route(self, task: TaskId) -> Route | None:
         """Return the route of the service IP that leads to a local task, or None if there is none."""
         routes = self._table.routes
-        if self._routes_cache[0] is not routes:
-            by_task: dict[TaskId, Route] = {}
+        cached_routes, by_task = self._routes_cache
+        if cached_routes is not routes:
+            by_task = {}
             for published, route in routes.items():
                 is_service_ip = published.port == ANY_PORT and published != LOCAL_TASKS_KEY
                 if is_service_ip:
                     by_task |= {endpoint.task: route for endpoint in route.endpoints if endpoint.local_address}
             self._routes_cache = routes, by_task
-        return self._routes_cache[1].get(task)
+        return by_task.get(task)

@@ -42,7 +42,7 @@ def unmap_ipv4(host: str) -> str:
     """
     if host.startswith(TASK_IPV6_PREFIX) and (address := IPv6Address(host)) in TASK_IPV6_RANGE:
         task = IPv4Address(address.packed[-4:])
-        return host if task.is_loopback else str(task)
+        return host if task.is_loopback else str(task)  # loopback would give the client the rights of the node
     return host.removeprefix("::ffff:") if "." in host else host
 
 

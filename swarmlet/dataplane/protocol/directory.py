@@ -95,10 +95,12 @@ class ServiceDirectory:
 
         ordered = [service for _, service in sorted(self._services.items())]
         for service in ordered:
+            _, service_name = service.names
             for separator in "_-":
                 self._by_joined_name.setdefault(separator.join(service.names), []).append(service)
             for network in service.networks.keys() - service.unlisted_networks:
-                for name in dict.fromkeys((service.names[1], *map(str.lower, service.networks[network]))):
+                aliases = map(str.lower, service.networks[network])
+                for name in dict.fromkeys((service_name, *aliases)):
                     self._by_network_name.setdefault((network, name), []).append(service)
 
         # Host names are appended last, so that service names and aliases take precedence.
@@ -111,7 +113,8 @@ class ServiceDirectory:
         """The services whose tasks each have a different host name, with the prefix that those names share."""
         for service in ordered:
             if not service.hostname:
-                self._host_name_prefixes.append((host_name_prefix(service.names[1]), service))
+                _, service_name = service.names
+                self._host_name_prefixes.append((host_name_prefix(service_name), service))
             elif "{{" in service.hostname:  # a template, which is expanded for each task
                 self._host_name_prefixes.append((service.hostname.partition("{{")[0], service))
 
@@ -181,9 +184,8 @@ class ServiceDirectory:
                     continue
                 for endpoint in list_task_endpoints(service, routes):
                     swarm_name = f"{'_'.join(service.names)}.{endpoint.slot}.{endpoint.task}"
-                    if short_name in (endpoint.task, swarm_name) or (
-                        endpoint.hostname and short_name == endpoint.hostname
-                    ):
+                    is_own_hostname = endpoint.hostname != "" and short_name == endpoint.hostname
+                    if is_own_hostname or short_name in (endpoint.task, swarm_name):
                         return endpoint.task, service
         return "", None
 
@@ -204,11 +206,12 @@ class ServiceDirectory:
             linked_id = {alias.lower(): service_id for alias, service_id in client.links.items()}.get(name)
             if linked_id in self._services:
                 yield self._services[linked_id]
-            if (own_stack_service := self._by_name.get((client.names[0], name))) is not None:
+            client_stack, _ = client.names
+            if (own_stack_service := self._by_name.get((client_stack, name))) is not None:
                 yield own_stack_service
             for network in sorted(client.networks):
                 neighbors += self._by_network_name.get((network, name), ())
-            yield from (candidate for candidate in neighbors if candidate.names[0] == client.names[0])
+            yield from (candidate for candidate in neighbors if candidate.names[0] == client_stack)
 
         # Qualified names precede the aliases of other stacks, so that a neighbor cannot impersonate a third stack.
         service, _, stack = name.rpartition(".")
@@ -240,6 +243,7 @@ def list_task_endpoints(service: ServiceEntry, routes: RoutesByPort, selector: s
 
 
 def _own_stack_first(services: Iterable[ServiceEntry], client: ServiceEntry | None) -> list[ServiceEntry]:
+    """Move the services of the client's stack to the front, keeping their order otherwise."""
     return sorted(services, key=lambda service: client is None or service.names[0] != client.names[0])
 
 

@@ -62,7 +62,8 @@ class EgressPolicy(NamedTuple):
         for id_, (ports, fixed, name_servers, *_) in services.items():
             open_ports = tuple(AllowedNodePort(*fields) for fields in ports)
             by_service[id_] = ServiceEgress(open_ports, fixed, name_servers)
-        taken = tuple(AllowedNodePort(*fields) for fields in (rest[0] if rest else ()))
+        packed_taken = rest[0] if rest else ()  # a sender may omit this last field
+        taken = tuple(AllowedNodePort(*fields) for fields in packed_taken)
         return cls(nodes, agent_ports, tuple(AllowedNodePort(*fields) for fields in public), by_service, taken)
 
     def for_service(self, service: ServiceId) -> ServiceEgress:

@@ -171,6 +171,7 @@ class RoutingUpdate(NamedTuple):
     def unpack(cls, packed: bytes) -> "RoutingUpdate":
         """Deserialize an update."""
         (lineage, revision), is_up_to_date, is_full, routes = msgpack.unpackb(packed, use_list=False)
+        # A removed route is None, and stays None.
         decoded = {PublishedAddress(*published): route and _decode_route(*route) for published, route in routes}
         return cls(StateVersion(lineage, revision), is_up_to_date, is_full, decoded)
 
@@ -188,7 +189,7 @@ def _encode_route(route: Route | None) -> tuple[Any, ...] | None:
     """Convert a route to nested tuples without trailing defaults. None stands for a removed route."""
     if route is None:
         return None
-    service, _, *others = trim_default_fields(route)
+    service, _endpoints, *others = trim_default_fields(route)
     others = [trim_default_fields(field) if isinstance(field, BalancingOptions) else field for field in others]
     return service, tuple(map(trim_default_fields, route.endpoints)), *others
 
@@ -206,7 +207,10 @@ def route_for_port(route: Route, port: int) -> Route:
 
 def callers_for_ports(callers: tuple[AllowedCaller, ...] | None, *ports: int) -> tuple[AllowedCaller, ...] | None:
     """Return the `allow_from` entries that apply to any of these container ports. None (unrestricted) stays None."""
-    return callers and tuple(
+    if not callers:
+        return callers
+    # An entry without ports applies to all ports. The matching entries need their port lists no longer.
+    return tuple(
         caller._replace(ports=()) for caller in callers if not caller.ports or not {*ports}.isdisjoint(caller.ports)
     )
 
@@ -246,10 +250,10 @@ class RoutingTable:
 
         After a rejection, the table stays unchanged until a full update arrives that is not older.
         """
-        self._accepts_deltas = (update.is_full or self._accepts_deltas) and should_accept_version(
-            self.stamp, update.stamp, update.is_up_to_date
-        )
-        if not self._accepts_deltas:
+        is_applicable = update.is_full or self._accepts_deltas
+        is_accepted = is_applicable and should_accept_version(self.stamp, update.stamp, update.is_up_to_date)
+        self._accepts_deltas = is_accepted  # the next delta builds on this update
+        if not is_accepted:
             return False
 
         # `routes` is copied, because caches notice a change by its identity.
@@ -296,7 +300,7 @@ def _keep_unreported_endpoints(previous: Route | None, received: Route) -> Route
         endpoint for endpoint in previous.endpoints if endpoint.task in received.unheard and not endpoint.is_unready
     ]
 
-    # A changed address means that the task restarted before its exit was reported.
+    # Drop the endpoints whose task now has another address: it has restarted before its exit was reported.
     addresses = {endpoint.task: endpoint.own_address for endpoint in received.endpoints if endpoint.own_address}
     unreported = [
         endpoint

@@ -148,10 +148,11 @@ class Balancer:
                     existing.added_at = now
                 existing.endpoint = load.endpoint
                 loads[key] = existing
-            elif not self._selections:
+            elif self._selections == 0:
                 # Before the first selection, rotate the order so that each node starts at a different endpoint. The
                 # numbers are negative, so they sort before those of all later selections.
-                load.last_selected = (position - self._rotation_offset) % len(loads) - len(loads)
+                rotated_position = (position - self._rotation_offset) % len(loads)
+                load.last_selected = rotated_position - len(loads)
             else:
                 # A new endpoint goes last among equally loaded ones. It has no connections, so it still gets its share
                 # immediately.
@@ -159,6 +160,7 @@ class Balancer:
             if existing is None and self._is_initialized:
                 load.added_at = now
 
+        # `self.connected` still counts the old endpoints, so the difference belongs to the removed ones.
         self._connected_to_removed = self.connected - sum(load.connected for load in loads.values())
         self._loads = loads
         self._is_initialized = True
@@ -197,7 +199,7 @@ class Balancer:
         """Select an endpoint under non-default options. If `client` is an address, it always gets the same endpoint."""
         fewest_drawbacks = min(_drawbacks(load, now) for load in candidates)
         best = [load for load in candidates if _drawbacks(load, now) == fewest_drawbacks]
-        if not client:
+        if not client:  # the route is not sticky
             return self._least_loaded(best, now)
         return min(best, key=lambda load: _rendezvous_score(client, load) / self._weight(load, now))
 
@@ -215,6 +217,7 @@ class Balancer:
             chosen.credit += weights[chosen] / max_weight
             if chosen.credit >= 1:
                 break
+            # This endpoint skips its turn, and goes to the back of the queue.
             chosen.last_selected = self._selections
             self._selections += 1
         chosen.credit -= 1
@@ -232,7 +235,8 @@ class Balancer:
             return False
         for load in self._loads.values():
             has_refused_long_enough = load.refused_since + REFUSED_S <= now
-            if not has_refused_long_enough or load.connected or not has_finished_starting(load.endpoint, wall_time):
+            was_ever_open = load.connected > 0
+            if not has_refused_long_enough or was_ever_open or not has_finished_starting(load.endpoint, wall_time):
                 return False
         return True
 
@@ -247,7 +251,8 @@ class Balancer:
         """Record a successful connection and its connect time."""
         load.connected += 1
         load.consecutive_failures = 0
-        load.took_s += (took_s - load.took_s) * (EWMA_WEIGHT if load.connected > 1 else 1.0)
+        sample_weight = EWMA_WEIGHT if load.connected > 1 else 1.0  # the first sample sets the average
+        load.took_s += (took_s - load.took_s) * sample_weight
 
     def endpoint_stats(self, now: float) -> tuple[EndpointStats, ...]:
         """Return connection statistics for each endpoint."""
@@ -288,4 +293,5 @@ def _avoidance_reason(load: EndpointLoad, now: float) -> str:
 def _rendezvous_score(client: str, load: EndpointLoad) -> float:
     """Hash a client and an endpoint to an exponentially distributed score. The lowest score gets the client."""
     digest = int.from_bytes(blake2b(f"{client} {load.endpoint.task}".encode(), digest_size=8).digest())
-    return -math.log((digest + 1) / (1 << 64))
+    uniform = (digest + 1) / (1 << 64)  # in (0, 1], so that the logarithm is defined
+    return -math.log(uniform)

@@ -42,8 +42,9 @@ class TaskNetworkLog:
 
     def record_lookup(self, address: str, question: bytes, answer: bytes, service: str = "") -> None:
         """Record a task's DNS query and its response."""
-        stored_answer = answer if len(answer) <= MESSAGE_BYTES_MAX else answer[:HEADER_BYTES]
-        _store_record(self._lookups, address, question[2:MESSAGE_BYTES_MAX], (time.time(), stored_answer, service))
+        stored_answer = answer if len(answer) <= MESSAGE_BYTES_MAX else answer[:HEADER_BYTES]  # keeps the RCODE
+        question_without_id = question[2:MESSAGE_BYTES_MAX]
+        _store_record(self._lookups, address, question_without_id, (time.time(), stored_answer, service))
 
     def record_refusal(self, address: str, destination: str, port: int, reason: Reason, change: int = 1) -> None:
         """Record a refused connection, or revert one with a negative `change`."""
@@ -84,7 +85,7 @@ class TaskNetworkLog:
                     "at": at,
                     "name": str(query.qname).lower().rstrip("."),
                     "type": QTYPE.get(query.qtype),
-                    "outcome": RCODE.get(answer[3] & 0xF),
+                    "outcome": RCODE.get(answer[3] & 0xF),  # the low four bits of the header's flags
                     "answers": addresses[:ANSWERS_MAX],
                     "service": service,
                 }
@@ -124,7 +125,8 @@ class TaskNetworkLogClient:
 def _store_record(by_address: dict[str, dict[KeyT, ValueT]], address: str, key: KeyT, value: ValueT) -> None:
     """Store a record for a task IP, and evict the least recently updated record and IP beyond the limits."""
     # Inserting an entry again moves it to the end, so the first one is the least recently updated.
-    records = by_address[address] = by_address.pop(address, {})
+    records = by_address.pop(address, {})
+    by_address[address] = records
     records.pop(key, None)
     records[key] = value
     if len(records) > RECORDS_PER_ADDRESS_MAX:

@@ -34,7 +34,10 @@ class RelayDetours:
     def needs_detour(self, node: NodeId, now: float) -> bool:
         """Return whether a node should be reached through an intermediate node."""
         count, failed_at = self._failures.get(node, (0, now))
-        return count >= FAILURES_MIN and now < failed_at + DIRECT_RETRY_BACKOFF.delay_s(count - FAILURES_MIN + 1)
+        if count < FAILURES_MIN:
+            return False
+        backoff_step = count - FAILURES_MIN + 1  # the failure that starts the detour is step 1
+        return now < failed_at + DIRECT_RETRY_BACKOFF.delay_s(backoff_step)
 
     def record_direct_attempt(self, node: NodeId, now: float) -> None:
         """Record that one client retries the direct path to a node.
@@ -47,7 +50,7 @@ class RelayDetours:
 
     def record_failure(self, node: NodeId, now: float) -> None:
         """Record a failed direct connection to a node."""
-        count, failed_at = self._failures.get(node, (0, now - FAILURE_WINDOW_S))
+        count, failed_at = self._failures.get(node, (0, now - FAILURE_WINDOW_S))  # the first failure always counts
         if now >= failed_at + FAILURE_WINDOW_S:
             self._failures[node] = count + 1, now
 

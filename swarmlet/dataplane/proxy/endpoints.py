@@ -121,7 +121,8 @@ class EndpointConnector:
 
     def record_refusal(self, client: str, reason: Reason, change: int = 1) -> None:
         """Record a refused connection, but only for a local task, so that external clients cannot fill the log."""
-        if self._port and self._tasks.caller_at(client):
+        records_refusals = self._port != 0
+        if records_refusals and self._tasks.caller_at(client):
             self._tasks.on_refused(client, self.route.service, self._port, reason, change)
 
     async def _wait_for_change(self) -> None:

@@ -29,7 +29,8 @@ class FailureLog:
 
     def record(self, now: float, connected: int, *, is_reset: bool = False) -> None:
         """Record a client that was not connected to a task, or a connection that the task reset."""
-        self._unserved_count += not is_reset
+        if not is_reset:  # a connection that was reset is already counted in `connected`
+            self._unserved_count += 1
         self._failures.append(_Failure(now, is_reset, connected + self._unserved_count))
 
     def summarize(self, now: float, connected: int) -> PortFailures:

@@ -64,8 +64,9 @@ class LocalTaskConnector:
         """
         self._subnet_prefix = ""
         with suppress(OSError):  # the kernel cannot be queried right now
-            if subnet and containers and time.monotonic() >= self._preservation_disabled_until and has_return_route():
-                self._subnet_prefix = subnet.removesuffix("0/24")
+            is_enabled = time.monotonic() >= self._preservation_disabled_until
+            if subnet and containers and is_enabled and has_return_route():
+                self._subnet_prefix = subnet.removesuffix("0/24")  # `10.210.3.0/24` becomes `10.210.3.`
                 network = IPv4Network(containers)
                 self._task_ip_range = range(int(network[0]), int(network[-1]))
                 self._has_ipv6 = has_ipv6_route() and has_return_route(socket.AF_INET6)
@@ -135,7 +136,8 @@ class LocalTaskConnector:
 
         # Only the node's address worked. If that happens repeatedly, stop using client addresses for a while.
         now = time.monotonic()
-        if now >= self._answered_at + RECENT_SUCCESS_S:
+        has_recent_success = now < self._answered_at + RECENT_SUCCESS_S
+        if not has_recent_success:
             self._consecutive_fallbacks += 1
         if self._consecutive_fallbacks >= CONSECUTIVE_FALLBACKS_MAX and self._subnet_prefix:
             self._subnet_prefix = ""
@@ -165,6 +167,7 @@ class LocalTaskConnector:
     def _can_preserve(self, client: str, address: Address) -> bool:
         """Return whether a connection to `address` can use the client's IP as its source."""
         is_task = bool(self._subnet_prefix) and address.host.startswith(self._subnet_prefix)
+        # A task would drop packets from a loopback address or from its own address as spoofed.
         return is_task and client not in ("", "::1", address.host) and not client.startswith("127.")
 
     def _transparent_socket(self, client: str, address: Address, kind: socket.SocketKind) -> socket.socket | None:

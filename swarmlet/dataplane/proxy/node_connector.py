@@ -46,9 +46,11 @@ class NodeConnector:
     async def open_relay(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
         """Open a relay to a node, through an intermediate node if necessary. Raises `SwarmletError`."""
         deadline = time.monotonic() + timeout_s
-        if not self._has_path(node) or (
+        # Failed direct connections justify a detour only if the node still has serving tasks.
+        should_detour = not self._has_path(node) or (
             self._detours.needs_detour(node, time.monotonic()) and node in self._list_live_nodes()
-        ):
+        )
+        if should_detour:
             dialable = (peer for peer, address in self._addresses.items() if address != NO_ADDRESS)
             for intermediate in self._detours.select_intermediates(
                 node, dialable, self._list_live_nodes(), time.monotonic()
@@ -67,6 +69,7 @@ class NodeConnector:
                 else:
                     self._detours.record_success(node, intermediate)
                     return transport
+        # No detour was needed, or none has worked.
         self._detours.record_direct_attempt(node, time.monotonic())
         return await self._open_direct(node, header, factory, max(deadline - time.monotonic(), 0.0))
 

@@ -161,7 +161,7 @@ class Pipe(WatchedConnection):
             account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
     def eof_received(self) -> bool:
-        """Forward a half-close to the other side."""
+        """Forward a half-close to the other side, and return whether this side stays open for writing."""
         self._has_received_eof = True
         return self._other is None or self._forward_eof(self._other)
 
@@ -179,7 +179,8 @@ class Pipe(WatchedConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         """Close or reset the other side, and notify the owner."""
         other = self._other_transport()
-        self._other = self.transport = None
+        self._other = None
+        self.transport = None
         if self._account is not None:
             self._account.close()
         if other is not None:

@@ -67,7 +67,7 @@ class PortChecker:
                     self._refused_ports.pop(port, None)
                     _store_bounded(self._ports_seen_open, port, None, OPEN_PORTS_MAX)
                     if recorded_reason is not None:
-                        # The refusal that an earlier round recorded is reverted.
+                        # A change of -1 reverts the refusal that an earlier round recorded.
                         self._tasks.on_refused(client, route.service, port.port, recorded_reason, -1)
                     return True
 
@@ -109,9 +109,10 @@ class PortChecker:
             except (OSError, SwarmletError) as error:
                 if isinstance(error, ConnectionRefusedError):
                     refusing_endpoints.append(endpoint)
-                return None
+                return None  # makes `find_first_result` try the next task
             return True
 
+        # Probe the ready tasks, or all if none is ready. Confirmed tasks come first, then local ones, then near ones.
         candidates = [endpoint for endpoint in route.endpoints if not endpoint.is_unready] or [*route.endpoints]
         candidates.sort(key=lambda endpoint: (endpoint.is_unconfirmed, endpoint.local_address is None, endpoint.is_far))
         delay_s = NEXT_PROBE_S + (estimate_relay_delay_s(candidates[0]) if candidates else 0.0)

@@ -157,6 +157,7 @@ class Proxy:
         self._published_routes = {published: route for published, route in routes.items() if published.port}
         self._reconcile(is_whole)
         self.port_checker.on_routes_changed()
+        # The predecessor's sockets that no route has claimed are no longer needed.
         for unused in self._inherited.values():
             unused.close()
         self._inherited.clear()
@@ -176,7 +177,7 @@ class Proxy:
         if published not in self._listeners:
             route = self._add_service_ip_route(published)
             if route is None and self._resolve_cluster_address(published) is not None:
-                reject_connection(client)  # too many listeners
+                reject_connection(client)  # the service IP is known, but its stack has too many listeners
                 return
             self._listeners[published] = self._create_tcp_port(published, route or NO_ROUTE)
         listener = self._listeners[published]
@@ -185,6 +186,7 @@ class Proxy:
 
     def has_connection_limit(self, published: PublishedAddress) -> bool:
         """Return whether the service behind a port has a connection limit."""
+        # The address is a published port, a service IP, or a task IP, which is mapped to its service IP.
         service_ip = self._service_ip_by_task_ip.get(published.host_address, published)
         route = self._routes.get(published) or self._service_ip_routes.get(service_ip.host_address)
         return route is not None and route.choice.connections_max > 0
@@ -196,7 +198,8 @@ class Proxy:
         published = PublishedAddress(*destination, UDP)
         forwarder = self._listeners.get(published)
         if forwarder is None and (route := self._add_service_ip_route(published)) is not None:
-            forwarder = self._listeners[published] = self._create_udp_forwarder(route, send_reply)
+            forwarder = self._create_udp_forwarder(route, send_reply)
+            self._listeners[published] = forwarder
         if isinstance(forwarder, UdpForwarder):
             forwarder.forward_datagram(data, origin)
         else:
@@ -365,7 +368,8 @@ class Proxy:
         desired = self._routes
         self._bind_hosts = {}
         for published in desired:
-            if self._resolve_cluster_address(published) is None:
+            has_own_socket = self._resolve_cluster_address(published) is None  # service IPs share one listener
+            if has_own_socket:
                 hosts = self._bind_hosts.setdefault((published.protocol, published.port), [])
                 hosts.append(published.host_address or self._listen_host)
 
@@ -394,12 +398,14 @@ class Proxy:
         try:
             route = self._remove_loops(published, self._routes[published])
             existing = self._listeners.get(published)
-            if (
+            # The ingress has its own kind of listener, so a port that moves between it and a service is opened again.
+            has_changed_kind = (
                 existing is not None
                 and INGRESS_ROUTE.service in {existing.route.service, route.service}
                 and existing.route != route
-            ):
-                self._drain_port(published)  # the port moved between the ingress and a service
+            )
+            if has_changed_kind:
+                self._drain_port(published)
                 existing = None
             if existing is None:
                 self._listeners[published] = self._open_listener(published, route)
@@ -428,7 +434,7 @@ class Proxy:
 
     def _open_listener(self, published: PublishedAddress, route: Route) -> Listener:
         """Create the listener for a port. Raises `TooManyPorts` and `CannotListen`."""
-        if not self.listens:
+        if not self.listens:  # a worker process, which gets its clients from the main process
             return self._create_tcp_port(published, route)
         if not self._published_slots.has_room(_charged_stack(route)):
             raise TooManyPorts(f"its stack has used its share of the {LISTENERS_MAX} published ports: publish fewer")

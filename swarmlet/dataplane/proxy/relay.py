@@ -99,6 +99,7 @@ def decode_header(header: bytes) -> RelayHeader:
         fields = msgpack.unpackb(header, use_list=False)
     except (ValueError, msgpack.UnpackException) as error:
         raise RelayRefused("?", "the relay's header is not msgpack") from error
+    # Trailing default values are omitted on the wire, so a valid header has one of these shapes.
     match fields:
         case (str(task), int(target_port)):
             return RelayHeader(TaskId(task), target_port)
@@ -255,6 +256,7 @@ class RelayServer:
             if isinstance(error, OSError):
                 raise RelayRefused(task, f"{address}: {error.strerror or 'no response'}") from error
             raise
+        # The relay's end joins the task's end once it is connected. Only the task's end has a reservation to release.
         return Pipe(lambda _: None, self._memory, waits_for=task_pipe)
 
     def _decode_and_authorize(self, sender: NodeId, header: bytes) -> RelayHeader:

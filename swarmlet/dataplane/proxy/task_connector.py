@@ -67,7 +67,8 @@ class TaskConnector:
             await self._timeouts.wait_for(timeout_s, probe_port(endpoint.local_address))
             return
         await self._open_tcp_relay(endpoint, PROBE, asyncio.Protocol(), client, timeout_s)
-        if endpoint.distance_ms:
+        is_distant = endpoint.distance_ms > 0
+        if is_distant:
             if len(self._known_listening) >= LISTENING_MAX:
                 self._known_listening.clear()
             self._known_listening.add(endpoint)
@@ -97,4 +98,5 @@ class TaskConnector:
 
     def _caller(self, endpoint: RoutedEndpoint, client: str) -> str:
         """Return the calling service, or "" for published ports, where callers need no shared network."""
-        return self.caller_at(client) if endpoint.own_address else ""
+        is_published_port = not endpoint.own_address  # only the routes of service IPs carry task IPs
+        return "" if is_published_port else self.caller_at(client)

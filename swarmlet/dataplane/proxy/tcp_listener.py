@@ -98,9 +98,8 @@ class TcpPort(ABC):
         self._reservation = reservation
 
         def on_accepted(accepted: socket.socket, source: tuple[str, int]) -> None:
-            if self.route.callers is not None and not self._is_caller_allowed(
-                accepted, unmap_ipv4(source[0]), client_at
-            ):
+            is_restricted = self.route.callers is not None
+            if is_restricted and not self._is_caller_allowed(accepted, unmap_ipv4(source[0]), client_at):
                 self._counters.not_allowed += 1
                 reject_connection(accepted)
             elif not offload_client(accepted):
@@ -286,11 +285,11 @@ class ProxyListener(TcpPort):
         endpoint = load.endpoint
         proxy_header = _build_proxy_header(client) if endpoint.target_port in endpoint.proxy_protocol_ports else b""
         upstream = Pipe(self._upstream_lost, self._memory, proxy_header=proxy_header)
-        self._upstreams[upstream] = load, reservation.add_reference()
+        self._upstreams[upstream] = load, reservation.add_reference()  # one reservation covers both sides
         load.active += 1
         try:
             await self._tasks.connect(endpoint, upstream, client_ip, timeout_s)
-            if upstream not in self._upstreams:
+            if upstream not in self._upstreams:  # `_upstream_lost` has already run
                 raise ConnectionResetError("it closed the connection immediately")
         except (OSError, SwarmletError) as error:
             upstream.reset()

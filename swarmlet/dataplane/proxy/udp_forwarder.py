@@ -171,7 +171,8 @@ class UdpForwarder:
         if client is None:
             self._counters.datagrams_dropped += 1
             return
-        if client.load is not None and not self._should_keep_endpoint(client.load, client.unanswered is None):
+        has_answered = client.unanswered is None
+        if client.load is not None and not self._should_keep_endpoint(client.load, has_answered):
             self._detach_endpoint(client)
         client.unanswered = data
         client.tried.clear()
@@ -189,7 +190,7 @@ class UdpForwarder:
 
     def _add_client(self, origin: DatagramOrigin, now: float) -> DatagramClient | None:
         """Create the state for a new client, or return None at the service's limit or without a free descriptor."""
-        is_full = 0 < self.route.choice.connections_max <= len(self._clients)
+        is_full = 0 < self.route.choice.connections_max <= len(self._clients)  # a limit of 0 means none
         reservation = None
         if not is_full:
             stack = stack_of(self.route.service)
@@ -234,9 +235,10 @@ class UdpForwarder:
     def _on_refused(self, client: DatagramClient, load: EndpointLoad) -> None:
         """Penalize an endpoint that is not listening, and schedule a retry."""
         if client.load is not load:
-            return
+            return  # the client has moved to another endpoint meanwhile
         self._balancer.penalize(load, self._loop.time())
         self._detach_endpoint(client)
+        # Another task is tried at once. A task that was just scaled up from zero gets time to start listening.
         if not self.route.scales_to_zero:
             self._loop.call_soon(self._send, client)
         elif not client.is_retry_scheduled:  # one retry covers everything sent in the meantime
@@ -267,7 +269,8 @@ class UdpForwarder:
         relay = self._relays.get(key)
         if relay is None or relay.is_closed:
             open_relay = partial(self._tasks.open_udp_relay, *key, timeout_s=RELAY_OPEN_TIMEOUT_S)
-            relay = self._relays[key] = UdpRelayClient(open_relay, self._scope, self._counters.drop_datagram)
+            relay = UdpRelayClient(open_relay, self._scope, self._counters.drop_datagram)
+            self._relays[key] = relay
         return relay.open_flow(client, on_answer, on_refused)
 
     def _on_reply(self, client: DatagramClient, data: bytes) -> None:
@@ -311,7 +314,7 @@ class UdpForwarder:
         now = self._loop.time()
         self._waiting = {client: deadline for client, deadline in self._waiting.items() if now < deadline}
         for client in self._waiting:
-            self._clients.touch(client.origin, now)
+            self._clients.touch(client.origin, now)  # a waiting client must not expire as idle
         for client in self._clients.pop_expired(self._loop.time()):
             self._remove_client(client)
         for key, relay in list(self._relays.items()):

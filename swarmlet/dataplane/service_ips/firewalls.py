@@ -39,6 +39,7 @@ class _Packet(NamedTuple):
 def find_blocking_chain(ruleset: str, hook: Literal["input", "forward"], subnet: str, port: int = 0) -> Chain | None:
     """Return a chain that blocks new connections from a subnet of tasks, to one port of the host or to anywhere."""
     family = "ip6" if ":" in subnet else "ip"
+    # The listing has a `table FAMILY NAME { … }` block for each table, with its chains indented by one tab.
     for table, body in re.findall(rf"(?ms)^table ((?:{family}|inet) \S+) \{{(.*?)^\}}", ruleset):
         if table == FIREWALLD:
             continue
@@ -77,7 +78,8 @@ def _evaluate_chain(chains: Mapping[str, str], name: str, packet: _Packet, jumps
             verdict = _evaluate_chain(chains, target, packet, jumps_left - 1)
         if verdict == "accept" and is_for_tasks:
             return verdict
-        if verdict not in ("accept", "") and not conditions:
+        is_drop_or_reject = verdict not in ("accept", "")
+        if is_drop_or_reject and not conditions:
             return "drop"
     return ""
 
@@ -87,6 +89,7 @@ def _excludes(conditions: str, packet: _Packet) -> bool:
     sources = re.search(r"ip6? saddr (\{[^}]*\}|[\da-f.:/]+(?!\S))", conditions)
     if sources and not any(_overlaps(source, packet.subnet) for source in re.split(r"[\s,]+", sources[1])):
         return True
+    # The rule names an input interface that is not a task bridge.
     if re.search(rf'iif(name)? "(?!{TASK_BRIDGE_PREFIX})', conditions):
         return True
     if ports := re.search(r"dport (\{[^}]*\}|\S+)", conditions):

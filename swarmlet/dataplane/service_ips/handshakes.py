@@ -109,7 +109,8 @@ class HandshakeGate:
             asyncio.get_running_loop().remove_reader(self.sockets[LOG_SOCKET])
         self.is_open = False
         while self.sockets:
-            self.sockets.popitem()[1].close()
+            _, opened = self.sockets.popitem()
+            opened.close()
 
     async def close(self) -> None:
         """Stop listening and cancel all checks."""
@@ -136,7 +137,8 @@ class HandshakeGate:
         """Keep a SYN until its destination has been checked, and start that check unless it is already running."""
         # `extract_syn` has removed all IP options, so the TCP header starts at byte 20.
         source = socket.inet_ntoa(syn[12:16])
-        destination = Address(socket.inet_ntoa(syn[16:20]), int.from_bytes(syn[22:24]))
+        destination_port = int.from_bytes(syn[22:24])
+        destination = Address(socket.inet_ntoa(syn[16:20]), destination_port)
         if (source, destination) not in self._pending_syns:
             client = self._discovery.directory.service_of_task_ip(source)
             stack = UNKNOWN_STACK if client is None else stack_of(client.id)

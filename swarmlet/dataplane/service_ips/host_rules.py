@@ -139,7 +139,7 @@ class NftablesReconciler:
         self._has_ipv6 = bool(desired.subnet) and has_ipv6_route()
         with suppress(OSError):  # the bridge was just removed with its last container
             self._are_bridges_filtered = are_bridges_filtered()
-            self._bridge_mac = desired.subnet and read_mac_address(desired.subnet)
+            self._bridge_mac = read_mac_address(desired.subnet) if desired.subnet else ""
 
         # The kernel changes its generation ID with every rule change. Listing all tables is skipped while neither the
         # inputs nor that ID have changed.
@@ -150,7 +150,8 @@ class NftablesReconciler:
             with suppress(OSError):
                 current_generation = read_ruleset_generation()  # waits for the kernel to clean up earlier writes
         was_changed = False
-        if not self._generation or self._generation != current_generation:
+        is_verified = self._generation != b"" and self._generation == current_generation
+        if not is_verified:
             self._table_errors = {}
             was_changed = self._reconcile_tables(self._desired_tables(desired))
             # Our own writes change the generation, which causes one more full check.
@@ -190,6 +191,7 @@ class NftablesReconciler:
                     IPv4Address(destination) in network for network in ranges
                 )
                 was_not_redirected = flow.asked == flow.translated_destination
+                # TCP is checked again for replies, because older kernels ignore `with_answered`.
                 if needs_redirect and was_not_redirected and (flow.protocol == UDP or not flow.is_answered):
                     conntrack.delete(flow)
 
@@ -217,19 +219,19 @@ class NftablesReconciler:
         self.check_problem = ""
         self.firewall_problem = detect_firewall_problem(ruleset, self._port, subnet)
         # The container engine only adds its exceptions when the first container starts.
-        is_blocked = bool(self._bridge_mac) and is_forwarding_blocked(ruleset, subnet)
+        has_containers = bool(self._bridge_mac)  # the bridge exists only while it has containers
+        is_blocked = has_containers and is_forwarding_blocked(ruleset, subnet)
         fix = describe_forwarding_fix(ruleset, self._container_range or subnet)
         self.forwarding_problem = f"{FORWARDING_BLOCKED}: {fix}" if is_blocked else ""
-        ipv6_fix = self._bridge_mac and find_ipv6_forwarding_fix(ruleset, subnet)
-        self.ipv6_problem = ipv6_fix and f"{IPV6_BLOCKED}: {ipv6_fix}"
+        ipv6_fix = find_ipv6_forwarding_fix(ruleset, subnet) if has_containers else ""
+        self.ipv6_problem = f"{IPV6_BLOCKED}: {ipv6_fix}" if ipv6_fix else ""
 
     def table(self, family: str, name: str) -> NftablesTable:
         """Return the handle for an nftables table, by family and name suffix."""
         kernel_table = self._tables.get((family, name))
         if kernel_table is None:
-            kernel_table = self._tables[family, name] = NftablesTable(
-                self._nftables, family, _table_name(self._port, name)
-            )
+            kernel_table = NftablesTable(self._nftables, family, _table_name(self._port, name))
+            self._tables[family, name] = kernel_table
         return kernel_table
 
     def _desired_tables(self, desired: DesiredRules) -> Iterator[_Table]:
@@ -237,8 +239,11 @@ class NftablesReconciler:
         subnet = desired.subnet
         tasks = desired.tasks
         port = self._port if desired.is_listening else 0
-        if not subnet and not desired.knows_all and self.table("ip", "_foreign").exists():
-            return  # keep the rules of the predecessor, which knew the subnet
+        # The table `_foreign` is written only for a known subnet. If it exists while this process does not know the
+        # subnet yet, it is the predecessor's, whose rules are kept.
+        is_subnet_unknown = not subnet and not desired.knows_all
+        if is_subnet_unknown and self.table("ip", "_foreign").exists():
+            return
 
         redirects = render_redirect_rules(
             self._service_ip_range, port, desired.datagrams, self._container_range, subnet
@@ -266,16 +271,18 @@ class NftablesReconciler:
             yield EGRESS_PROBLEM, "ip", "_egress", egress, NO_PARTS
         if self._writes_isolation and IPV6_SETTINGS.exists():
             yield from self._ipv6_tables(desired)
-        yield PATH_PROBLEM, "inet", "_path", subnet and render_path_rules(subnet), NO_PARTS
+        yield PATH_PROBLEM, "inet", "_path", render_path_rules(subnet) if subnet else "", NO_PARTS
 
     def _ipv6_tables(self, desired: DesiredRules) -> Iterator[_Table]:
         """Yield the IPv6 tables. Tasks' packets pass only while the host has a route and egress rules."""
         subnet = desired.subnet
         if desired.egress is not None:
-            egress = render_egress_rules(desired.egress, subnet, desired.tasks, 0, 0, "ip6") if self._has_ipv6 else ""
+            egress = ""
+            if self._has_ipv6:
+                egress = render_egress_rules(desired.egress, subnet, desired.tasks, port=0, udp_port=0, ip="ip6")
             yield IPV6_PROBLEM, "ip6", "_egress", egress, NO_PARTS
         is_open = self._has_ipv6 and self.table("ip6", "_egress").exists()
-        rules = subnet and render_ipv6_rules(subnet, desired.tasks, is_open=is_open)
+        rules = render_ipv6_rules(subnet, desired.tasks, is_open=is_open) if subnet else ""
         yield IPV6_PROBLEM, "ip6", "_tasks", rules, NO_PARTS
 
     def _isolation_tables(self, desired: DesiredRules, tasks: Mapping[str, ServiceEntry]) -> Iterator[_Table]:
@@ -298,9 +305,9 @@ class NftablesReconciler:
             host_rules = render(is_bridged=False)
             # With br_netfilter, the host's rules see bridged packets too, so the bridge needs no rules of its own.
             if not self._are_bridges_filtered:
-                bridge_rules = render(is_bridged=True) + (
-                    self._bridge_mac and render_bridge_redirect(subnet, self._bridge_mac)
-                )
+                bridge_rules = render(is_bridged=True)
+                if self._bridge_mac:
+                    bridge_rules += render_bridge_redirect(subnet, self._bridge_mac)
         yield ISOLATION_PROBLEM, "ip", "_tasks", host_rules, NO_PARTS
         yield ISOLATION_PROBLEM, "bridge", "", bridge_rules, NO_PARTS
 

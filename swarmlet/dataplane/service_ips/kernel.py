@@ -109,6 +109,7 @@ def render_handshake_rules(
     """
     connection = "ip saddr . ip daddr . tcp dport"
     clear_mark = "meta mark set 0"
+    bridge_address = IPv4Network(subnet)[1]
     return f"""
   set accepted {{
     type ipv4_addr . ipv4_addr . inet_service; flags dynamic,timeout; timeout {ACCEPTED_MS}ms; size 65535;
@@ -129,7 +130,7 @@ def render_handshake_rules(
     type nat hook output priority -116;
     meta mark {REFUSE_MARK:#x} meta l4proto tcp reject with tcp reset
     meta mark {ACCEPT_MARK:#x} update @accepted {{ {connection} }}
-    meta mark {ACCEPT_MARK:#x} meta l4proto tcp {clear_mark} dnat to {IPv4Network(subnet)[1]}:{port}
+    meta mark {ACCEPT_MARK:#x} meta l4proto tcp {clear_mark} dnat to {bridge_address}:{port}
   }}
 """
 
@@ -137,7 +138,7 @@ def render_handshake_rules(
 def detect_firewall_problem(ruleset: str, port: int, container_range: str) -> str:
     """Describe how a host firewall blocks service discovery for tasks, or return "" if it does not seem to."""
     fix = find_input_fix(ruleset, port, container_range)
-    return fix and f"a firewall on this node drops traffic from its tasks to DNS and services: {fix}"
+    return f"a firewall on this node drops traffic from its tasks to DNS and services: {fix}" if fix else ""
 
 
 def find_input_fix(ruleset: str, port: int, container_range: str) -> str:
@@ -226,7 +227,9 @@ class NftablesTable:
         the table unchanged on failure.
         """
         with self._nftables.lock:
-            has_same_rules = rules == self._rules and (self._has_parts or not parts)
+            # The first element groups need a rewrite too, because they change how the table is listed and compared.
+            gains_first_parts = bool(parts) and not self._has_parts
+            has_same_rules = rules == self._rules and not gains_first_parts
             if has_same_rules:
                 is_current = self._update_elements(parts) if parts != self._parts else self._is_intact()
                 if is_current:
@@ -253,7 +256,9 @@ class NftablesTable:
 
     def _is_intact(self) -> bool:
         """Return whether the kernel's table is still as it was after the last write."""
-        return self._list_table() == self._expected_listing and bool(self._expected_listing) == bool(self._rules)
+        # The listing is empty if another program deleted the table right after the write.
+        is_listing_plausible = bool(self._expected_listing) == bool(self._rules)
+        return self._list_table() == self._expected_listing and is_listing_plausible
 
     def _update_elements(self, parts: frozenset[SetElementGroup]) -> bool:
         """Add and delete the changed set elements. Returns False if the table was modified externally."""

@@ -52,6 +52,7 @@ class ServiceIpTcpListener:
     def _on_accepted(self, accepted: socket.socket, source: tuple[str, int]) -> None:
         """Handle a redirected connection, first waiting for its client to be identified if it is a new task."""
         destination = original_destination(accepted)
+        # nftables redirects the node's own connections to loopback, and those of tasks to the bridge's address.
         is_from_node = ip_address(accepted.getsockname()[0]).is_loopback
         if destination is None:
             reject_connection(accepted)  # not redirected, or already disconnected

@@ -106,9 +106,9 @@ class Http1Downstream(Http1Connection):
         """The bytes after an upgrade request, kept until the service's response shows how to interpret them."""
         self._discards_input = False
         self._is_paused_for_pipeline = False
-        """Reading is paused for queued requests."""
+        """True while reading is paused because pipelined requests are queued."""
         self._is_write_buffer_full = False
-        """The write buffer is full."""
+        """True between the transport's calls of `pause_writing` and `resume_writing`."""
         self._idle_deadline = time.monotonic() + limits.HEAD_TIMEOUT_S
         """The deadline that applies while no request is being answered."""
         self._has_progressed = False
@@ -136,7 +136,7 @@ class Http1Downstream(Http1Connection):
         self._has_progressed = True
         is_first, self._is_unused = self._is_unused, False
         if is_first and self._is_http2_client(data) and not self._context.http2_problem:
-            self._drop_requests(None)  # frees the parser
+            self._drop_requests(None)  # there are no requests yet, but this frees the HTTP/1 parser
             self._port.switch_to_http2(self, self._peer).data_received(data)
             return
 
@@ -155,8 +155,9 @@ class Http1Downstream(Http1Connection):
                     self._current.exchange.flush_request()
                 self._pause_for_pipeline(bool(self._queued_requests))
 
+        # An upload that waits for its task is read in smaller pieces while memory is short.
         if self._is_paused and self.account.is_tight and self.transport is not None:
-            size_reads(self.transport, self.account)  # an upload waits for its task
+            size_reads(self.transport, self.account)
         self.account.charge(len(data) + WRITE_OVERHEAD_BYTES + FIELD_BYTES * len(self._fields))
 
     def _is_http2_client(self, first_bytes: bytes) -> bool:
@@ -174,10 +175,12 @@ class Http1Downstream(Http1Connection):
         except HttpParserUpgrade as upgrade:
             rest = data[upgrade.args[0] :]  # the argument is the offset at which the parser stopped
         except HttpParserError as error:
-            if not (isinstance(error, HttpParserInvalidURLError) and self._parse_with_encoded_target(data)):
+            was_parsed_again = isinstance(error, HttpParserInvalidURLError) and self._parse_with_encoded_target(data)
+            if not was_parsed_again:
                 self._refuse(reply_for_parser_error(error))
 
-        if not self._bytes_since_progress:
+        has_parser_progressed = self._bytes_since_progress == 0  # its callbacks reset the count
+        if has_parser_progressed:
             self._carried_bytes = self._non_body_bytes
         if rest is not None:
             self._handle_bytes_after_upgrade(rest)
@@ -257,6 +260,8 @@ class Http1Downstream(Http1Connection):
             exchange, is_last=closes_connection(version, control_headers), is_http10=version == HTTP_1_0
         )
         self._queued_requests.append(self._incoming)
+        # The parser stops after the head of an upgrade request, even if the request has a body or its upgrade was
+        # filtered out (see `_handle_bytes_after_upgrade`).
         if parser.should_upgrade():
             self._needs_synthetic_head = head.body_bytes != 0
             self._is_upgrade_pending = head.upgrade != b""
@@ -287,10 +292,11 @@ class Http1Downstream(Http1Connection):
         if self._discards_input:
             return
         self._discards_input = True
-        reply.with_traceback(None)  # its frames hold the rejected headers
+        reply.with_traceback(None)  # the traceback would keep the rejected headers in memory
         reply.__context__ = None
         incoming, self._incoming = self._incoming, None
         if incoming is None:
+            # The head itself was invalid, so a placeholder request carries the error response.
             exchange = HttpExchange(self._context, self, self._peer, RequestHead.placeholder(), self.account)
             self._queued_requests.append(_PendingRequest(exchange, is_last=True, is_http10=False, refusal=reply))
             return
@@ -517,7 +523,8 @@ class Http1Downstream(Http1Connection):
             pending.exchange.tick(now)
             self._check_stall(pending, now)
         elif now > self._idle_deadline:
-            if self._bytes_since_progress and not self._discards_input:
+            has_partial_head = self._bytes_since_progress > 0 and not self._discards_input
+            if has_partial_head:
                 self._refuse(IngressGeneratedResponse(408, "timed out reading the request headers"))
                 self._start_next_request()
             elif self.transport.is_closing():
@@ -530,7 +537,8 @@ class Http1Downstream(Http1Connection):
         assert self.transport is not None
         unsent_bytes = self.transport.get_write_buffer_size()
         is_waiting_for_client = unsent_bytes > 0 or (pending is self._incoming and not self._is_paused)
-        if self._has_progressed or not is_waiting_for_client or unsent_bytes < self._previous_unsent_bytes:
+        has_client_read = unsent_bytes < self._previous_unsent_bytes
+        if self._has_progressed or has_client_read or not is_waiting_for_client:
             self._stalled_since = now
         elif now > self._stalled_since + limits.STALL_TIMEOUT_S:
             if pending is self._incoming:

@@ -56,6 +56,7 @@ class TlsUpstream(Http1Upstream):
 
     def measure_memory(self) -> int:
         """Return an estimate of the connection's memory. OpenSSL's buffers keep the largest size that they have had."""
+        # OpenSSL allocates a third more than the requested size when it grows a buffer.
         buffer_bytes = (self._largest_read_bytes + self._largest_write_bytes) * 4 // 3
         return super().measure_memory() + STATE_BYTES + buffer_bytes
 
@@ -121,6 +122,7 @@ class TlsUpstream(Http1Upstream):
 
         if chunks:
             super().data_received(b"".join(chunks))
+        # `eof_received` returns True if the connection must stay half open.
         if has_peer_closed and not self.eof_received() and self.transport is not None and self.is_open:
             self.transport.close()
 
@@ -136,6 +138,6 @@ class TlsUpstream(Http1Upstream):
 
     def _abort(self) -> None:
         """Drop the connection. Unlike `reset`, this reports the loss to the exchange."""
-        self._is_ended_by_close = False
+        self._is_ended_by_close = False  # or the loss would pass for the regular end of a body without a length
         if self.transport is not None:
             self.transport.abort()

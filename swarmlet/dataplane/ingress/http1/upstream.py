@@ -103,7 +103,8 @@ class Http1Upstream(TaskConnection, Http1Connection):
         """Close the connection to the task, detaching it from the current request."""
         self._detach_exchange()
         is_idle = self._is_request_sent and self._is_response_complete
-        if is_idle and self.load.endpoint.local_address is None and not self._has_sent_eof:
+        is_remote_task = self.load.endpoint.local_address is None
+        if is_idle and is_remote_task and not self._has_sent_eof:
             # A remote task is reached through a relay, whose connection between the nodes is reused only if both sides
             # end cleanly. Closing at once would cost one mTLS handshake per request to a task without keep-alive.
             self._half_close()
@@ -148,9 +149,11 @@ class Http1Upstream(TaskConnection, Http1Connection):
                 self._feed(exchange, data)
         except HttpParserError as error:
             problem = reply_for_parser_error(error).reason  # also logs unexpected exceptions
+            is_first_head_error = not self._has_final_head and not self._is_lenient
+            is_repairable = is_first_head_error and self._unparsed_head.startswith(b"HTTP/1.")
             if self._is_response_complete:
                 self._is_reusable = False  # extra data after the response
-            elif self._has_final_head or self._is_lenient or not self._unparsed_head.startswith(b"HTTP/1."):
+            elif not is_repairable:
                 if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
                     problem = str(error.__context__)
                 self._fail(exchange, problem)
@@ -160,7 +163,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
                 self._parser = HttpResponseParser(self)
                 self._fields = []
                 self._control_headers = {}
-                self._parse(exchange, b"")
+                self._parse(exchange, b"")  # the bytes are still in `_unparsed_head`
         else:
             if self._bytes_since_progress > HEAD_BYTES_MAX:
                 self._fail(exchange, f"its headers exceed {HEAD_BYTES_MAX} bytes")
@@ -170,7 +173,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
-            rest = data[upgrade.args[0] :]
+            rest = data[upgrade.args[0] :]  # the argument is the offset at which the parser stopped
             if rest:
                 exchange.on_response_body(rest)
 
@@ -221,6 +224,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
             raise InvalidUpstreamResponse("unrequested protocol upgrade")
 
         self._is_reusable = self._parser.should_keep_alive() and not self._is_lenient
+        # After an interim head, keep only the bytes that follow it, which begin the next head.
         self._unparsed_head = b"" if head.is_final else HEAD_END.split(self._unparsed_head, 1)[-1]
         self._has_final_head = head.is_final
         self._is_upgraded = head.status == 101
@@ -285,7 +289,9 @@ class Http1Upstream(TaskConnection, Http1Connection):
             exchange.end_response([])
             return
         # Only a new connection counts against the task. A task may close a pooled connection at any time.
-        if not exchange.status and not self.idle_since:
+        was_ever_pooled = self.idle_since != 0
+        has_response = exchange.status != 0
+        if not has_response and not was_ever_pooled:
             self._pool.report_failure(self)
         exchange.upstream_lost(exc)
 

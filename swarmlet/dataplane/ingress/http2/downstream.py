@@ -112,7 +112,7 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             return None
         except IngressGeneratedResponse as reply:
             head = RequestHead.placeholder()
-            refusal = reply.with_traceback(None)  # its frames hold the headers
+            refusal = reply.with_traceback(None)  # the traceback would keep the headers in memory
 
         reservation = None if self._is_draining else self._port.reserve_stream(is_first=not self.streams)
         if reservation is None:
@@ -189,7 +189,8 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             stream.tick(now)
         is_expired = not self.streams and now > self._idle_deadline
         is_closing = self._is_draining or self.transport.is_closing()
-        if (is_expired and is_closing) or self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX:
+        has_too_much_unsent = self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX
+        if (is_expired and is_closing) or has_too_much_unsent:
             self.reset()
         elif is_expired:
             self.close_if_idle()
@@ -249,10 +250,12 @@ class ClientStream(Http2Stream):
         exchange.tick(now)
         is_body_expected = not (self._has_peer_ended or self._is_paused or self._is_grpc())
         # While response data is queued, only sending counts as progress. Otherwise, receiving the body counts too.
-        progress = self.frames, 0 if self.queue else self._body_bytes
+        received_bytes = 0 if self.queue else self._body_bytes
+        progress = (self.frames, received_bytes)
+        is_waiting_for_client = self.queue or is_body_expected
         if now > self._linger_deadline:
             self.close()
-        elif progress != self._progress or not (self.queue or is_body_expected):
+        elif progress != self._progress or not is_waiting_for_client:
             self._progress = progress
             self._stalled_since = now
         elif now > self._stalled_since + limits.STALL_TIMEOUT_S:
@@ -274,7 +277,8 @@ class ClientStream(Http2Stream):
 
     def _on_end(self) -> None:
         self._exchange.end_request(self._trailers)
-        if self._linger_deadline != NEVER:
+        is_response_complete = self._linger_deadline != NEVER
+        if is_response_complete:
             self.close()
 
     def forward_received(self) -> None:

@@ -24,7 +24,7 @@ HeaderBlock = Iterable[tuple[bytes, bytes]]
 
 NAME = re.compile(rb":?[a-z0-9!#$%&'*+.^_`|~-]+")
 METHOD = re.compile(rb"[A-Z_-]{1,32}")
-STATUS = re.compile(rb"(?!101)[1-9][0-9][0-9]")
+STATUS = re.compile(rb"(?!101)[1-9][0-9][0-9]")  # HTTP/2 has no 101 Switching Protocols
 LENGTH = re.compile(rb"[0-9]{1,18}")
 CONTROL_CHARACTER = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
 REQUEST_PSEUDO_HEADERS = frozenset({b":method", b":scheme", b":authority", b":path"})
@@ -70,7 +70,8 @@ def parse_response_block(block: HeaderBlock) -> ResponseHead:
 
 def parse_trailers(block: HeaderBlock) -> Fields:
     """Parse a trailer block. Raises `MalformedMessage`."""
-    return _split_header_block(block, (), REQUEST_CONTROL_HEADERS)[1]
+    _, fields, _ = _split_header_block(block, (), REQUEST_CONTROL_HEADERS)
+    return fields
 
 
 def build_request_block(head: RequestHead) -> Fields:
@@ -108,7 +109,8 @@ def _split_header_block(
         if not NAME.fullmatch(name) or CONTROL_CHARACTER.search(value):
             raise MalformedMessage("a header contains an invalid character")
         if name[:1] == b":":
-            if name not in pseudo_names or name in pseudo or fields or control or cookies:
+            follows_regular_header = fields or control or cookies
+            if name not in pseudo_names or name in pseudo or follows_regular_header:
                 raise MalformedMessage("a pseudo-header is unknown, repeated or out of order")
             pseudo[name] = value
         elif name in HOP_BY_HOP_HEADERS and (name, value.lower()) != (b"te", b"trailers"):

@@ -96,7 +96,8 @@ class Http2Session:
 
         create = self._library.nghttp2_session_client_new2 if is_client else self._library.nghttp2_session_server_new2
         callbacks, options = _configure_library()
-        # The library borrows `self`, which is safe because it calls back only while a method of `self` runs.
+        # The library keeps a pointer to `self` without a reference.
+        # That is safe because it calls back only while a method of `self` runs.
         _check_allocation(create(self._pointer, callbacks, self, options))
         self._free = weakref.finalize(self, self._library.nghttp2_session_del, self._pointer)
         self._free.atexit = False
@@ -113,6 +114,7 @@ class Http2Session:
         )
         entries = (library.Setting * len(settings))(*settings)
         self._submit(self._library.nghttp2_submit_settings, 0, entries, len(entries))
+        # The zeros are the flags and the stream ID. Stream 0 is the connection itself.
         self._submit(self._library.nghttp2_session_set_local_window_size, 0, 0, CONNECTION_WINDOW_BYTES)
 
     @property
@@ -122,12 +124,12 @@ class Http2Session:
 
     @property
     def next_stream_id(self) -> int:
-        """The ID with which a client's `send_headers` opens a stream."""
+        """The ID with which a client's `send_headers` opens a stream. Clients use odd IDs."""
         return self.last_stream_id + 2 if self.last_stream_id else 1
 
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the session holds, including an unfinished header block."""
-        unparsed_bytes = 2 * self._unframed_bytes  # Huffman codes expand
+        unparsed_bytes = 2 * self._unframed_bytes  # HPACK's Huffman coding makes headers grow when decoded
         return SESSION_BYTES + len(self.output) + self._measure_block() + unparsed_bytes
 
     def _measure_block(self) -> int:
@@ -182,7 +184,8 @@ class Http2Session:
 
     def reset_stream(self, stream_id: int, code: ErrorCode) -> None:
         """Reset a stream, unless it is closed."""
-        if self._call(self._library.nghttp2_session_get_stream_remote_close, stream_id) >= 0:
+        stream_exists = self._call(self._library.nghttp2_session_get_stream_remote_close, stream_id) >= 0
+        if stream_exists:
             self._submit(self._library.nghttp2_submit_rst_stream, 0, stream_id, code)
 
     def send_ping(self) -> None:
@@ -264,7 +267,8 @@ class Http2Session:
         if kind == HEADERS:
             # One read can hold thousands of compressed interim (1xx) responses, so their total size is limited. Other
             # header blocks are already limited by the number of streams.
-            if any(name == b":status" and value.startswith(b"1") for name, value in self._block[:1]):
+            is_interim = any(name == b":status" and value.startswith(b"1") for name, value in self._block[:1])
+            if is_interim:
                 self._interim_bytes += self._block_bytes
             if self._interim_bytes > RECEIVED_BLOCK_BYTES_MAX:
                 raise _BlockTooLarge
@@ -276,9 +280,9 @@ class Http2Session:
         if kind in (HEADERS, DATA) and flags & END_STREAM:
             self._events.append(events.StreamEnded(stream_id))
         elif kind in (SETTINGS, WINDOW_UPDATE):
-            self._events.append(events.WindowChanged(0))
+            self._events.append(events.WindowChanged(stream_id=0))
         elif kind == PING and flags & ACK:
-            self._events.append(events.PingAcknowledged(0))
+            self._events.append(events.PingAcknowledged(stream_id=0))
         return 0
 
     def _on_stream_close(self, stream_id: int, code: int) -> int:
@@ -301,6 +305,7 @@ def _as_callback(method: Callable[..., int]) -> Callable[..., int]:
     """Adapt a method of the session to the parameters of a C callback, and keep exceptions out of the library."""
 
     def callback(*arguments: Any) -> int:
+        # The library passes the C session first and the Python session last, around the method's own arguments.
         session: Http2Session = arguments[-1]
         try:
             return method(session, *arguments[1:-1])

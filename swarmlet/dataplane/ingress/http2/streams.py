@@ -184,6 +184,7 @@ class Http2Stream(ABC):
         """Queue the end of the message, with optional trailers, and flush."""
         self._has_ended_locally = True
         if trailers or not self.queue:
+            # The last queued item carries END_STREAM, so an empty chunk is queued if there is nothing else.
             self.queue.append(trailers or memoryview(b""))
         self.flush()
 
@@ -205,7 +206,7 @@ class Http2Stream(ABC):
         """Send the first queued item, and return the number of frames, which is 0 if a window is closed."""
         first = self.queue[0]
         is_last = self._has_ended_locally and len(self.queue) == 1
-        if isinstance(first, list):
+        if isinstance(first, list):  # a header block
             self._session.send_headers(self.id, first, is_last=is_last)
             self.queue.popleft()
             return 1
@@ -240,7 +241,7 @@ class Http2Stream(ABC):
         self.queue.clear()
         del self._base_connection.streams[self.id]
         self._base_connection.reset_stream(self.id, code)
-        self.resume_reading()
+        self.resume_reading()  # returns this stream's unacknowledged bytes to the connection's window
         self._on_closed()
 
     # Events from the peer
@@ -258,7 +259,8 @@ class Http2Stream(ABC):
                         raise MalformedMessage("trailers do not end the message")
                     self._trailers = parse_trailers(event.block)
                 case events.StreamEnded():
-                    if not self._has_final_head or self._declared_body_bytes not in (UNKNOWN_LENGTH, self._body_bytes):
+                    is_body_complete = self._declared_body_bytes in (UNKNOWN_LENGTH, self._body_bytes)
+                    if not self._has_final_head or not is_body_complete:
                         raise MalformedMessage("the message is incomplete")
                     self._has_peer_ended = True
                     self._on_end()

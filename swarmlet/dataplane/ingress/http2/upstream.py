@@ -47,7 +47,8 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
         The flood protection credit is refilled for each read, because a task may legitimately ping a stream for weeks.
         """
         self.flood_guard.add_credit(CREDIT_MAX)
-        accounts = [stream.account for stream in self.streams.values()]  # the response may end meanwhile
+        # The memory accounts are collected first, because handling the data may finish and remove the stream.
+        accounts = [stream.account for stream in self.streams.values()]
         super().data_received(data)
         if self.transport is not None and self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX:
             self.reset()

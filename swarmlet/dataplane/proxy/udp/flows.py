@@ -72,4 +72,7 @@ class UdpFlowTable(Generic[KeyT, FlowT]):
 
     def pop_least_recently_used(self) -> FlowT | None:
         """Remove and return the least recently used flow, if any."""
-        return self._flows.popitem(last=False)[1][0] if self._flows else None
+        if not self._flows:
+            return None
+        _key, (flow, _datagrams, _expires_at) = self._flows.popitem(last=False)
+        return flow

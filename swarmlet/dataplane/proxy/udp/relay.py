@@ -119,9 +119,8 @@ class UdpRelayClient(DatagramFraming):
     ) -> "RemoteUdpFlow":
         """Open a flow for a client address."""
         self._last_flow_number = (self._last_flow_number + 1) % FLOW_NUMBER_LIMIT
-        flow = self._flows[self._last_flow_number] = RemoteUdpFlow(
-            self, self._last_flow_number, client, on_answer, on_refused
-        )
+        flow = RemoteUdpFlow(self, self._last_flow_number, client, on_answer, on_refused)
+        self._flows[self._last_flow_number] = flow
         return flow
 
     def remove_flow(self, flow_number: int) -> None:
@@ -130,7 +129,7 @@ class UdpRelayClient(DatagramFraming):
 
     def send(self, flow_number: int, address: bytes, datagram: bytes) -> None:
         """Send a datagram prefixed with the client's address, queuing it while the relay opens."""
-        if self._waiting is None:
+        if self._waiting is None:  # the relay is open
             self.send_frame(flow_number, address + datagram)
         elif len(self._waiting) < WAITING_MAX and self._waiting_bytes < WAITING_BYTES_MAX:
             self._waiting.append((flow_number, address, datagram))
@@ -265,7 +264,7 @@ class UdpRelayServer(DatagramFraming):
     def on_datagram(self, flow_number: int, datagram: bytes | None) -> None:
         """Deliver a datagram to the task, opening a flow if needed, or send back a refusal."""
         if datagram is None or len(datagram) < ADDRESS_BYTES:
-            return  # only the task's end sends refusals
+            return  # malformed: the client's end never sends a refusal, and always prefixes an address
 
         now = asyncio.get_running_loop().time()
         address = self._find_address()

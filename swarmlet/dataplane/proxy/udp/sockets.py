@@ -102,7 +102,7 @@ class UdpListenSocket:
         if not self._is_shared:
             self.close()
         if not self._is_listening:
-            return
+            return  # closed just above, or released earlier
         self._is_listening = False
         loop = asyncio.get_running_loop()
         loop.remove_reader(self._socket)
@@ -154,8 +154,8 @@ def _receive_batch(udp_socket: socket.socket) -> Iterator[tuple[bytes, DatagramO
 def _reply_packet_info(level: int, kind: int, info: bytes) -> tuple[int, int, bytes]:
     """Build a reply's packet info without the interface, since the reply may leave through another one."""
     if level == socket.IPPROTO_IPV6:
-        return level, kind, info[IPV6_ADDRESS] + bytes(4)
-    return level, kind, bytes(4) + info[IPV4_INFO] + bytes(4)
+        return level, kind, info[IPV6_ADDRESS] + bytes(4)  # source address, interface index
+    return level, kind, bytes(4) + info[IPV4_INFO] + bytes(4)  # interface index, source address, unused field
 
 
 class UdpTaskSocket:
