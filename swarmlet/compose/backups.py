@@ -112,5 +112,5 @@ class BackupFields(ConvertibleMapping[BackupPolicy]):
 def read_backup(node: Node, context: ParseContext) -> BackupPolicy | bool:
     """Parse a volume's `backup` key: a policy, `true` for the default one, or `false`."""
     if isinstance(node, Scalar) and not is_null(node):
-        return boolean(node, context) and _DEFAULT_POLICY
+        return _DEFAULT_POLICY if boolean(node, context) else False
     return BackupFields.read(node, context)

@@ -124,7 +124,8 @@ class _RouteCollector:
 
     def _with_auth_services(self, route: HttpRoute, node: Node) -> HttpRoute:
         """Return the route with the names of its forward auth services replaced by full ids."""
-        return route.model_copy(update={"policy": route.policy and self._resolve_auth_services(route.policy, node)})
+        policy = None if route.policy is None else self._resolve_auth_services(route.policy, node)
+        return route.model_copy(update={"policy": policy})
 
     def add_declared_routes(self, name: str, service: ParsedService) -> None:
         """Collect the routes in a service's `x-swarmlet.ingress`, recording errors for invalid or duplicate ones."""
@@ -138,7 +139,8 @@ class _RouteCollector:
                 known_ports = _declared_ports(service) or _probed_ports(service.spec)
                 port = choose_http_port(known_ports)
                 is_proxied = not (route_fields.redirect or route_fields.is_denied)
-                if is_proxied and port is None and route_fields.port is None:
+                is_port_ambiguous = port is None and route_fields.port is None
+                if is_proxied and is_port_ambiguous:
                     ports = ", ".join(map(str, sorted(known_ports)))
                     raise compose_error_at(
                         route_fields.node, f"the service names several ports ({ports}), write 'port: …' here"
@@ -200,7 +202,8 @@ class _RouteCollector:
         if self._own_proxy:
             explanation = "which publishes the HTTP ports: without it, every node serves ingress itself"
             for labels in labels_by_service.values():
-                if any((label.name, label.value) != ("traefik.enable", "false") for label in labels):
+                only_opts_out = all((label.name, label.value) == ("traefik.enable", "false") for label in labels)
+                if not only_opts_out:
                     warn(labels[0].node, f"labels for Traefik are left to {self._own_proxy}, {explanation}")
             return
         if not labels_by_service:

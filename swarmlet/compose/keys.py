@@ -96,6 +96,11 @@ class ComposeKey(Struct, Generic[T], eq=False):
     options: KeyOptions = field(default_factory=KeyOptions)
     name: str = ""
 
+    @property
+    def is_required(self) -> bool:
+        """Whether a mapping must have this key. Only required keys are declared with an example."""
+        return self.example is not None
+
     def __set_name__(self, owner: type, name: str) -> None:
         self.name = self.options.get("name", name)
 
@@ -196,12 +201,12 @@ class ComposeMapping:
             try:
                 self._values[name] = key.read(node, self.parse_context)
             except ComposeError as error:
-                # The error of a required key (one with an example) is raised below instead.
-                if key.example is None:
+                # The error of a required key is raised below instead.
+                if not key.is_required:
                     self.parse_context.diagnostics.report_error(error)
                 errors[name] = error
         for name, key in self.keys.items():
-            if key.example is not None and name not in self._values:
+            if key.is_required and name not in self._values:
                 message = f"has no {quote_for_message(name)}, write '{name}: {key.example}'"
                 raise errors.get(name) or self.missing_key_error(message)
 
@@ -211,7 +216,8 @@ class ComposeMapping:
         if key is None:
             # Unknown `x-…` keys are skipped where Compose allows extensions, except inside `x-swarmlet` itself.
             is_extension_key = entry.key.startswith("x-") and self.extensible
-            if not is_extension_key or _EXTENSION_PATH.match(self.node.path):
+            is_inside_swarmlet_section = _EXTENSION_PATH.match(self.node.path)
+            if not is_extension_key or is_inside_swarmlet_section:
                 raise compose_error_at(entry, f"unknown key, {_unknown_key_hint(entry.key, self.keys)}")
             if "x-swarmlet" in self.keys and _is_misspelt_extension(entry.key):
                 raise compose_error_at(entry, "would be ignored with all its settings, write 'x-swarmlet' instead")
@@ -308,7 +314,7 @@ def expand_short_syntax(short: str, node: Node) -> Mapping:
     """Expand a string to the mapping `{short: string}`. A mapping is returned unchanged."""
     if isinstance(node, Mapping):
         return node
-    string(node)
+    string(node)  # raises unless the node is a non-empty string
     return Mapping(node.place, node.path, (MappingEntry(short, node.place, node),))
 
 
@@ -376,7 +382,7 @@ def _with_context_argument(reader: Reader[T]) -> Callable[[Node, ParseContext], 
 
 def _add_nested_fields_option(reader: object, options: KeyOptions) -> KeyOptions:
     """Set `nested_fields` if the reader is a `ComposeMapping` subclass or a class method of one."""
-    reader_class = getattr(reader, "__self__", reader)
+    reader_class = getattr(reader, "__self__", reader)  # a class method is bound to its class
     return (
         {"nested_fields": reader_class, **options}
         if isinstance(reader_class, type) and issubclass(reader_class, ComposeMapping)
@@ -424,9 +430,9 @@ def _unknown_key_hint(name: str, keys: MappingOf[str, ComposeKey[Any]]) -> str:
         return "move it below 'x-swarmlet'"
     supported_keys = [key.name for key in keys.values() if key.support is KeySupport.SUPPORTED]
     # Prefer a very similar supported key to a closer one that is ignored or rejected.
-    matches = get_close_matches(name.lower(), supported_keys, n=1, cutoff=0.7) or get_close_matches(
-        name.lower(), keys, n=1
-    )
+    matches = get_close_matches(name.lower(), supported_keys, n=1, cutoff=0.7)
+    if not matches:
+        matches = get_close_matches(name.lower(), keys, n=1)
     if not matches:
         return _suggest_keys(supported_keys)
 

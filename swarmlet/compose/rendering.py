@@ -37,7 +37,8 @@ def render_stack(parsed: ParsedStack, *, reveal: bool) -> str:
     assert parsed.tree is not None, "a stack without errors has a tree"
     sections = _mapping_to_dict(parsed.tree, without=("name", "version"))
     services = {name: _resolve_service(parsed, name) for name in parsed.services}
-    document = {"name": parsed.name} | {key: sections[key] for key in sections if key in KEYS} | {"services": services}
+    compose_sections = {key: sections[key] for key in sections if key in KEYS}  # leaves out `x-…` extensions
+    document = {"name": parsed.name} | compose_sections | {"services": services}
     hide: Callable[[str, str], str] = (lambda text, _: text) if reveal else _build_credential_hider(parsed)
     root = _to_yaml(document, pattern="", hide=hide)
     return str(yaml.serialize(root, Dumper=_Dumper, allow_unicode=True, width=_UNLIMITED_WIDTH))

@@ -35,6 +35,7 @@ def warn_about_converted_scalars(
         problem = "is used as written, but Docker Compose would rewrite it as a number, boolean or date (1.10 as 1.1)"
         context.warn(node, f"{problem}: write it in quotes")
     elif node.plain and _OCTAL.fullmatch(node.text) and not pattern.endswith(".mode") and "x-" not in pattern:
+        # File modes are octal in both programs, and Compose does not interpret extension keys.
         context.warn(node, "is read as decimal, but Docker Compose would read it as octal: remove the leading zero")
 
 

@@ -233,8 +233,8 @@ def _parse_stack_services(
 
     # Only the services that the active profiles enable are deployed.
     inactive = {name: service for name, service in parsed.items() if service.fields.parse_context.is_inactive}
-    enabled = {name: service for name, service in parsed.items() if name not in inactive}
-    active, builds = _use_built_images(enabled, context)
+    active: Services = {name: service for name, service in parsed.items() if name not in inactive}
+    active, builds = _use_built_images(active, context)
     # Keep the names of services that failed to parse, because other services may refer to them.
     service_names = [name for name in service_names if name in active or name not in parsed]
     if context.deploying and not service_names and not context.diagnostics.errors():

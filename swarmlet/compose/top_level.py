@@ -95,7 +95,9 @@ class ExternalResourceFields(ComposeMapping):
     def check(self) -> None:
         """Reject creation options on an external resource, which already exists."""
         is_external = self.value_of(self.keys["external"]) is not None
-        for entry in expect_mapping(self.node).entries if is_external else ():
+        if not is_external:
+            return
+        for entry in expect_mapping(self.node).entries:
             is_empty = is_null(entry.value) or (isinstance(entry.value, Mapping) and not entry.value.entries)
             if entry.key in self.keys.keys() - {"external", "name"} and not is_empty:
                 message = "configures an external resource, which already exists, remove this or 'external'"
@@ -119,7 +121,8 @@ def _read_driver_options(node: Node, context: ParseContext) -> dict[str, str]:
         raise compose_error_at(
             node, "has no 'device', write what is mounted there, like ':/export/data' of an NFS server"
         )
-    if not _BIND_OPTIONS.isdisjoint(options.get("o", "").split(",")):
+    is_bind_mount = not _BIND_OPTIONS.isdisjoint(options.get("o", "").split(","))
+    if is_bind_mount:
         options["device"] = resolve_host_path(device_node, options["device"], context)
     return dict(sorted(options.items()))
 
@@ -164,7 +167,8 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
 
     def check(self) -> None:
         """Warn about settings that have no effect or prevent automatic failover."""
-        if not (self.btrfs or self.replicas > 1 or self.size_bytes):
+        is_on_btrfs = self.btrfs or self.replicas > 1 or self.size_bytes
+        if not is_on_btrfs:
             for name in ("snapshot_interval", "keep_snapshots"):
                 self.warn(name, "has no effect on a plain directory, write 'btrfs: true'")
         if self.replicas == 1:
@@ -229,6 +233,7 @@ def read_volumes(node: Node, context: ParseContext) -> MappingOf[str, DeclaredVo
         if is_null(entry.value):
             return DeclaredVolume(stack_scoped_name)
         fields = VolumeFields(entry.value, context)
+        # `external` is None for an ordinary volume. Otherwise it is the name from the legacy syntax, or "".
         if fields.external is None:
             return DeclaredVolume(fields.name or stack_scoped_name, fields.driver_opts, options=fields.options)
         name = fields.name or _check_volume_name(entry.value, fields.external or entry.key)
@@ -275,6 +280,7 @@ def read_networks(node: Node, context: ParseContext) -> MappingOf[str, str]:
         if is_null(entry.value):
             return stack_scoped_name
         fields = NetworkFields(entry.value, context)
+        # `external` is None for an ordinary network. Otherwise it is the name from the legacy syntax, or "".
         default_name = stack_scoped_name if fields.external is None else fields.external or entry.key
         name = fields.name or default_name
         if not name.isprintable():
@@ -444,6 +450,7 @@ def config_or_secret_reader(
                 if fields_class is SecretFields:
                     context.secret_sources[entry.key] = source
             if not is_used and fields.external is None:
+                # No deployed service uses this content, so the client does not send it.
                 context.encryptable_contents.pop(secret_id(fields_class.kind, stack_scoped_name), None)
                 return None
             return declared

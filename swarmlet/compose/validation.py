@@ -56,7 +56,8 @@ def check_conflicting_keys(service: ParsedService) -> None:
     if spec.autoscale:
         for message in _autoscale_conflicts(service):
             fields.extension.report_error("autoscale", message)
-    if spec.idle_s and (conflict := _scale_to_zero_conflict(spec)):
+    scales_to_zero = spec.idle_s > 0
+    if scales_to_zero and (conflict := _scale_to_zero_conflict(spec)):
         fields.extension.report_error(
             "scale_to_zero", f"cannot be combined with {conflict} (yet), remove one of the two"
         )
@@ -96,6 +97,7 @@ def _warn_about_differences_from_docker(fields: ServiceFields, template: TaskTem
     """Warn about settings that Podman or swarmlet applies differently from Docker."""
     options = template.options
     has_non_root_user = template.user.partition(":")[0] not in ("", "0", "root")
+    # Docker lets every user bind low ports, so that capability makes no difference.
     if has_non_root_user and set(template.cap_add) - {"NET_BIND_SERVICE"}:
         fields.warn("cap_add", "Podman gives these to the service's 'user' too, and Docker only to root")
     if options.domainname and "." not in options.hostname:
@@ -146,6 +148,7 @@ def _check_lengths(fields: ServiceFields, template: TaskTemplate) -> None:
                 f"{quote_for_message(excerpt)} has {size:,} bytes, but an argument or variable is limited to "
                 f"{ARGUMENT_BYTES_MAX:,}: write a file, and mount it with 'configs'"
             )
+            # Without an `environment` key, the variable must come from `env_file`.
             fields.report_error(key if fields.has_key(key) else "env_file", message)
 
 
@@ -269,7 +272,8 @@ def resolve_dependencies(
         # Elide the middle, because a cycle can be as long as the file.
         path = cycle if len(cycle) <= CYCLE_SHOWN_MAX else (*cycle[: CYCLE_SHOWN_MAX - 2], "…", cycle[-1])
         message = f"a cycle of services that wait for each other ({' → '.join(path)}), remove one of these dependencies"
-        context.report_error(services[cycle[0]].fields.depends_on[cycle[1]].node, message)
+        first_dependency = services[cycle[0]].fields.depends_on[cycle[1]]
+        context.report_error(first_dependency.node, message)
     return dependencies
 
 
@@ -286,7 +290,7 @@ def resolve_allowed_callers(services: Services, names: Collection[str], context:
                 "allow_from", f"cannot be combined with {conflict}, remove one of the two"
             )
         for caller in service.spec.allow_from or ():
-            # A name with a dot was parsed as `STACK.SERVICE`, but here it is the name of one of this stack's services.
+            # The parser takes `a.b` for service `b` of stack `a`. If this stack has a service called `a.b`, that wins.
             if caller.service in names:
                 callers.append(caller.model_copy(update={"service": f"{context.stack}.{caller.service}"}))
                 continue
@@ -373,6 +377,7 @@ def _unify_pod_networks(services: Services, stack: str) -> Services:
     for service in services.values():
         # A service with `network_mode: service:…` has no default network of its own; it uses the other service's.
         implicit_networks = {} if _find_namespace_owner(service, services) else default_networks
+        # Services outside any pod collect under "", which is ignored below.
         pod_networks = networks_by_pod.setdefault(service.spec.template.pod, {})
         for network in service.spec.networks or implicit_networks:
             pod_networks[network] = ()
@@ -451,7 +456,8 @@ def _find_pod_name(owner: str, services: Services, hops_left: int) -> str:
     if next_owner is not None and next_owner in services and hops_left:
         return _find_pod_name(next_owner, services, hops_left - 1)
     declared_pod = service.spec.template.pod if service else ""
-    return declared_pod or re.sub(r"[^a-z0-9_-]", "-", owner.lower()).strip("-_") or "pod"
+    sanitized_owner = re.sub(r"[^a-z0-9_-]", "-", owner.lower()).strip("-_")
+    return declared_pod or sanitized_owner or "pod"
 
 
 def _assign_to_pod(service: ParsedService, pod: str, node: Node) -> ParsedService:

@@ -186,7 +186,10 @@ class StackAssembler:
         Like Docker Compose, this does so only if `environment` is a list, or has become one through merging.
         """
         mapping = assignments_to_mapping(environment)
-        if not isinstance(mapping, Mapping) or (mapping is environment and not mapping.is_list_in_compose):
+        if not isinstance(mapping, Mapping):
+            return environment
+        was_written_as_list = mapping is not environment
+        if not was_written_as_list and not mapping.is_list_in_compose:
             return environment
 
         def fill(value: Node, name: str) -> Node:
@@ -201,7 +204,9 @@ class StackAssembler:
     ) -> MappingOf[str, str]:
         """Return an included project's variables: the including project's, with defaults from `env_files` or `.env`."""
         values: dict[str, str] = {}
-        for path in (resolve_relative_path(base, ".env"),) if env_files is None else env_files:
+        # The default `.env` is optional, but files that are named explicitly must exist.
+        paths = (resolve_relative_path(base, ".env"),) if env_files is None else env_files
+        for path in paths:
             text = self._context.inputs.files.get(path)
             if text is not None:
                 values |= parse_env_file(

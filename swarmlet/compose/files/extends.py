@@ -69,7 +69,8 @@ class ExtendsResolver(Struct, frozen=True):
                 return resolved_service
             except ComposeError as error:
                 # Every member of a cycle fails with the same error, so report a cycle only if it is the first failure.
-                if (file.path, name) not in self._in_cycles or not self.unresolved_services:
+                is_first_failure = not self.unresolved_services
+                if (file.path, name) not in self._in_cycles or is_first_failure:
                     self.parse_context.diagnostics.report_error(error)
                 self.unresolved_services.add(name)
                 return value

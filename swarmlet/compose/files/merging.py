@@ -76,7 +76,7 @@ def remove_tagged_keys(base: Node, later: Node, pattern: str, context: ParseCont
     for entry in later.entries:
         if entry.key not in base_entries:
             continue
-        if entry.value.tag is MergeTag.MERGE:
+        if entry.value.tag is MergeTag.MERGE:  # the value has no tag
             # The key itself stays, but keys below it may be tagged.
             base_entry = base_entries[entry.key]
             child_pattern = child_key_pattern(pattern, entry.key)
@@ -99,7 +99,7 @@ def remove_repeated_items(node: Node, context: ParseContext, pattern: str = "") 
             node, lambda value, key: remove_repeated_items(value, context, child_key_pattern(pattern, key))
         )
     items_by_identity: dict[str, Node] = {}
-    for item in filter(identify, node.items):
+    for item in filter(identify, node.items):  # an item without an identity cannot repeat another
         earlier_item = items_by_identity.get(identify(item), item)
         if not trees_equal(earlier_item, item):
             context.warn(item, f"overrides the item in line {earlier_item.place.line}, remove one of the two")

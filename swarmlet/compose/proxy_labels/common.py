@@ -66,7 +66,8 @@ class HostAndPath(NamedTuple):
         A `SOME_HOSTS` pattern is treated as covering any host that it might match.
         """
         if self.host.startswith(SOME_HOSTS):
-            return not host or host.endswith(self.host.removeprefix(SOME_HOSTS))
+            is_any_host = host == ""
+            return is_any_host or host.endswith(self.host.removeprefix(SOME_HOSTS))
         parent_domain = host.partition(".")[2]
         return self.host in ("", host, f"*.{parent_domain}")
 

@@ -180,7 +180,7 @@ def _translate_rate_limit(options: Labels) -> PolicyChanges:
     average = _number_option(options, "average", default=0)
     burst = _number_option(options, "burst", default=1)
     period_s = duration_option(options, "period", default_s=1.0)
-    if not average:
+    if average == 0:  # no limit, as in Traefik
         return {}
     return {"rate": RequestRateLimit(requests_per_s=average / period_s, burst=max(1, burst))}
 
@@ -219,7 +219,7 @@ def _translate_headers(options: Labels) -> PolicyChanges:
     response_headers: dict[str, str] = {}
     changes: dict[str, Any] = {}
     for name, label in options.items():
-        header = label.name.rpartition(".")[2]
+        header = label.name.rpartition(".")[2]  # from the label, because `name` has lost its capitals
         if name.startswith("customrequestheaders."):
             request_headers[header] = label.value
         elif name.startswith("customresponseheaders."):
@@ -256,6 +256,7 @@ _TRANSLATORS: Mapping[str, tuple[Callable[[Labels], PolicyChanges], str]] = {
     "addprefix": (_translate_add_prefix, "prefix"),
     "basicauth": (_translate_basic_auth, "users|realm|removeheader"),
     "buffering": (_translate_buffering, "(max|mem)requestbodybytes|(max|mem)responsebodybytes|retryexpression"),
+    # The option "" is the label that ends at the type, as in `compress=true`.
     "compress": (lambda options: {"compresses": text_option(options, "") not in FALSE}, ".*"),
     "headers": (_translate_headers, _HEADER_OPTIONS),
     "ipallowlist": (_translate_ip_allow_list, "sourcerange|rejectstatuscode"),

@@ -60,6 +60,7 @@ def _resolve_host(host: str, routes: Sequence[LabelledRoute]) -> Iterator[Labell
         if url_scope not in own_scopes:
             # This path comes from a wildcard or any-host route. It needs its own entry for this host only if its winner
             # differs from that of the closest enclosing path.
+            # Scopes are added in sorted order, so the last one that covers this path is the closest.
             enclosing_scope = next(wider for wider in reversed(winners) if wider.covers_path(url_scope))
             if winner == winners[enclosing_scope]:
                 continue
@@ -100,7 +101,8 @@ def _choose_winner(matching: Sequence[LabelledRoute]) -> LabelledRoute:
         return replace(uncovered, problem=problem)
 
     # The ingress serves every route over HTTPS too, where clients would bypass a redirect that is only for plain HTTP.
-    if public_winners is plain_http_routes and any(map(_may_redirect_only_plain_http, plain_http_routes)):
+    has_only_plain_http = public_winners is plain_http_routes
+    if has_only_plain_http and any(map(_may_redirect_only_plain_http, plain_http_routes)):
         return replace(chosen, problem="it redirects plain HTTP, and nothing serves HTTPS in its place")
     mode = _choose_plain_http_mode(plain_http_routes, chosen)
     return replace(chosen, policy=chosen.policy.model_copy(update={"plain": mode}))
@@ -119,7 +121,8 @@ def _choose_plain_http_mode(plain_http_routes: Sequence[LabelledRoute], chosen: 
 
     It redirects unless Traefik's plain HTTP routes certainly match, and restrict nothing that `chosen` allows.
     """
-    if all(route.uncertainty for route in plain_http_routes):
+    has_certain_route = any(not route.uncertainty for route in plain_http_routes)
+    if not has_certain_route:
         return PlainHttpMode.REDIRECT
     for route in plain_http_routes:
         if not _are_restrictions_covered(route, chosen) or route.policy.plain is PlainHttpMode.REDIRECT:
@@ -132,7 +135,8 @@ def _winners_by_exposure(matching: Sequence[LabelledRoute]) -> dict[Exposure, li
     winners = defaultdict(list)
     top_ranks: dict[Listener, tuple[float, ...]] = {}
     for route in sorted(matching, key=lambda route: route.rank, reverse=True):
-        if top_ranks.get(route.listener, route.rank) == route.rank:
+        is_outranked = top_ranks.get(route.listener, route.rank) != route.rank
+        if not is_outranked:
             winners[route.listener.exposure].append(route)
             # A route whose rule is only partly understood may not match, so lower-ranked routes can still win.
             if not route.uncertainty:

@@ -181,7 +181,9 @@ class TraefikTranslator:
         # the highest rank and is marked with a problem below, so that its requests are denied.
         priority = text_option(router.options, "priority") or "0"
         is_number = re.fullmatch(r"-?(0|[1-9][0-9]{0,18})", priority)
-        rank = (int(priority) or len(rule.encode())) if is_number else math.inf
+        rank = math.inf
+        if is_number:
+            rank = int(priority) or len(rule.encode())
         has_tls = text_option(router.options, "tls") in TRUE or any(name.startswith("tls.") for name in router.options)
         entry_points = router.entry_points or all_entry_points
         is_http_only = all(ENTRY_POINTS.get(name) is Exposure.HTTP for name in entry_points)
@@ -208,11 +210,12 @@ class TraefikTranslator:
 
         # A router that names no entry point gets the middlewares of all entry points, because any of them might be the
         # only public one.
-        names = self._entry_point_middlewares(entry_point if router.entry_points else None)
+        entry_point_middlewares = self._entry_point_middlewares(entry_point if router.entry_points else None)
         backend = _find_backend(router)
         notes: list[str] = []
         changes = _translate_backend(backend, notes, skips_verification=self._skips_verification)
-        for name, labels in self._expand_chains([*names, *list_option(router.options, "middlewares")]):
+        router_middlewares = list_option(router.options, "middlewares")
+        for name, labels in self._expand_chains([*entry_point_middlewares, *router_middlewares]):
             if labels is None:
                 changes = merge_policy_changes(changes, use_shared_middleware(name, notes))
             else:
@@ -242,7 +245,10 @@ class TraefikTranslator:
                 continue
             if option == "http.middlewares":
                 names += filter(None, value.replace(" ", "").split(","))
-            elif option != "address" or (name in ENTRY_POINTS and not _PUBLIC_ADDRESS.fullmatch(value)):
+                continue
+            # TLS options may demand client certificates, and a specific address hides a normally public entry point.
+            has_tls_options = option != "address"
+            if has_tls_options or (name in ENTRY_POINTS and not _PUBLIC_ADDRESS.fullmatch(value)):
                 raise UnsupportedLabelError(f"Traefik's entry point {quote_for_message(name)} has its own '{option}'")
         return list(dict.fromkeys(names))
 
@@ -251,12 +257,13 @@ class TraefikTranslator:
 
         The labels are None if this stack's labels do not define the middleware. Raises `UnsupportedLabelError`.
         """
-        pending = list(reversed(names))
+        pending = list(reversed(names))  # a stack, from which `pop` takes the next middleware
         for _ in range(CHAIN_MAX):
             if not pending:
                 return
             name, _at, provider = pending.pop().lower().partition("@")
-            definitions = self._middlewares.get(name, []) if provider in ("", "docker", "swarm") else []
+            is_defined_by_labels = provider in ("", "docker", "swarm")
+            definitions = self._middlewares.get(name, []) if is_defined_by_labels else []
             if _definitions_differ(definitions):
                 raise UnsupportedLabelError(f"two services define its middleware {quote_for_message(name)} differently")
             if definitions and definitions[0].keys() == {"chain.middlewares"}:
@@ -409,12 +416,13 @@ def _translate_health_check(backend: Labels, port: int | None, notes: list[str])
     if not options:
         return None
     path = text_option(options, "path")
-    if port is None or options.keys() - _PROBE_OPTIONS or not re.fullmatch(r"/[!-~]*", path):
+    unsupported_options = options.keys() - _PROBE_OPTIONS
+    if port is None or unsupported_options or not re.fullmatch(r"/[!-~]*", path):
         notes.append("runs without its health check, write 'x-swarmlet: readiness'")
         return None
     return HealthCheck(
         probe=HttpProbe(port=parse_port(text_option(options, "port") or str(port)), path=path),
-        interval_s=max(duration_option(options, "interval", 30.0), 1.0),
-        timeout_s=duration_option(options, "timeout", 5.0),
+        interval_s=max(duration_option(options, "interval", default_s=30.0), 1.0),
+        timeout_s=duration_option(options, "timeout", default_s=5.0),
         retries=1,
     )

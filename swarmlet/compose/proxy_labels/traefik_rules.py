@@ -114,8 +114,9 @@ class _RuleParser:
                 values.append(self._pop_token())
             matches = []
             for quoted_value in values:
-                matches.extend(self._parse_matcher(matcher, quoted_value[1:-1]))
-        self._expect(")")
+                value = quoted_value[1:-1]
+                matches.extend(self._parse_matcher(matcher, value))
+        self._expect(")")  # closes the bracketed rule or the matcher call
         return [RuleMatch(uncertainty="negation in a rule is not supported")] if is_negated else matches
 
     def _parse_matcher(self, matcher: str, value: str) -> list[RuleMatch]:
@@ -162,7 +163,8 @@ def _parse_host_pattern(pattern: str) -> list[RuleMatch]:
     match = _SUBDOMAINS[0].fullmatch(pattern) or _SUBDOMAINS[1].fullmatch(pattern)
     parent = match["parent"].replace("\\", "") if match else ""
     partial_match = RuleMatch(HostAndPath(SOME_HOSTS + parent), uncertainty)
-    if match is None or approximate_host(f"*{parent}") != f"*{parent}":
+    is_valid_wildcard = approximate_host(f"*{parent}") == f"*{parent}"
+    if match is None or not is_valid_wildcard:
         return [partial_match]
     # A wildcard route accepts any characters in its one label, so it is certain only if the pattern does too.
     character_class = match["label"][:-1]  # without the trailing `+` or `*`

@@ -215,5 +215,7 @@ def built_repository(stack: str, service: str) -> str:
     """Return the repository of a service's builds. A name that registries reject gets a unique substitute."""
     name = service
     if not re.fullmatch(r"[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*", name):
-        name = "-".join((*re.findall("[a-z0-9]+", name.lower()), hashlib.sha256(name.encode()).hexdigest()[:8]))
+        words = re.findall("[a-z0-9]+", service.lower())
+        short_hash = hashlib.sha256(service.encode()).hexdigest()[:8]
+        name = "-".join((*words, short_hash))
     return f"{CLUSTER_REGISTRY}/{stack}/{name}"

@@ -214,7 +214,7 @@ def _read_history(node: Node, context: ParseContext) -> tuple[int, int]:
 
 def read_schedule(node: Node) -> str:
     """Read a cron expression."""
-    read.parse_or_raise_at(node, parse_schedule, read.string(node), "UTC")
+    read.parse_or_raise_at(node, parse_schedule, read.string(node), "UTC")  # any zone, to validate the expression
     return read.string(node)
 
 
@@ -289,7 +289,9 @@ def _retries_from_restart_policy(restart: RestartPolicy | None) -> int:
         return _DEFAULT_JOB.retries
     if restart.condition is RestartCondition.NEVER:
         return 0
-    return min(restart.attempts_max, RETRIES_MAX) or _DEFAULT_JOB.retries
+    if restart.attempts_max == 0:  # unlimited
+        return _DEFAULT_JOB.retries
+    return min(restart.attempts_max, RETRIES_MAX)
 
 
 def _read_target_average(node: Node) -> float:

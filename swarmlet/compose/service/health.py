@@ -134,8 +134,9 @@ class HealthcheckFields(ComposeMapping):
 
         `probe` and `probe_node` come from `x-swarmlet.health`. Raises `ComposeError` if `test` is set as well.
         """
-        if self.disable or self.test is None:
-            return None, ImageHealthCheck()
+        is_test_none = self.test is None  # `test: [NONE]`; an absent test is an empty tuple
+        if self.disable or is_test_none:
+            return None, ImageHealthCheck()  # the default leaves the image's HEALTHCHECK disabled
         if self.test and probe_node is not None:
             raise compose_error_at(probe_node, "there is a 'healthcheck.test' too, write only one of the two")
         image_check = self.build_model(ImageHealthCheck, enabled=True)

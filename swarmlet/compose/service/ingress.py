@@ -264,7 +264,8 @@ def _read_content(node: Node, context: ParseContext, kind: SecretKind, alternati
     content = declared[name]
     if content is None:
         return b""
-    if secret_owner_stack(content.source) is None:
+    is_external = secret_owner_stack(content.source) is None
+    if is_external:
         raise compose_error_at(node, f"is external, write a {kind} with 'file' {alternative}")
 
     # The agent that receives the deploy must read a certificate to validate it. So the client may not send this content
@@ -286,7 +287,7 @@ def _read_ca_certificates(node: Node, context: ParseContext) -> str:
     for kind in (SecretKind.CONFIG, SecretKind.SECRET):
         if text in (declared := context.contents.get(f"{kind}s", {})):
             if declared[text] is None:
-                return ""
+                return ""  # the content is unavailable, which its declaration reports
             content = _read_content(node, context, kind, "or the PEM text")
             break
     try:
@@ -430,6 +431,7 @@ class MiddlewareFields(ComposeMapping):
     def check(self) -> None:
         """Reject lists with more than `STEPS_MAX` items, since the ingress evaluates each item per request."""
         for name in ("forward_auth", "redirect_regex", "rewrite", "middlewares"):
+            # Only routes have the key `middlewares`.
             if name in self.keys and len(self.value_of(self.keys[name])) > STEPS_MAX:
                 self.report_error(name, f"has too many items, write at most {STEPS_MAX}")
 
@@ -499,7 +501,7 @@ class RouteFields(MiddlewareFields):
         """The route's user-supplied TLS certificate, if any."""
         if self.secrets is None:
             return None
-        hosts = tuple(filter(None, self.hosts))
+        hosts = tuple(filter(None, self.hosts))  # "" stands for any host
         return RouteCertificate(hosts, self.secrets.chain_pem, self.secrets.key_pem, self.secrets.node)
 
     def check(self) -> None:
@@ -509,7 +511,8 @@ class RouteFields(MiddlewareFields):
         if self.protocol == "tls":
             for name in self.keys.keys() - _PASSTHROUGH_KEYS:
                 self.report_error(name, "needs decrypted requests, which 'protocol: tls' lacks: remove one of the two")
-            if "" in self.hosts:
+            matches_any_host = "" in self.hosts
+            if matches_any_host:
                 self.report_error("protocol", "'tls' selects the route by its host name, write 'host: …'")
         elif self.protocol != "https":
             self.report_error(

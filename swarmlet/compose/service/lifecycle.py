@@ -116,10 +116,13 @@ def _read_restart(node: Node) -> RestartPolicy:
     """Parse `restart`, such as `always` or `on-failure:5`."""
     value = read.scalar_as_text(node)
     condition, colon, attempts = value.partition(":")
-    if condition not in (*_RESTART_TO_CONDITION, "on-failure") or (colon and condition != "on-failure"):
+    is_known_condition = condition in (*_RESTART_TO_CONDITION, "on-failure")
+    has_misplaced_count = colon and condition != "on-failure"
+    if not is_known_condition or has_misplaced_count:
         choices = "always, unless-stopped, on-failure, on-failure:5 or no"
         raise compose_error_at(node, f"cannot be {quote_for_message(value)}, write {choices}")
-    if colon and not (re.fullmatch("[0-9]{1,7}", attempts) and 1 <= int(attempts) <= ATTEMPTS_MAX):
+    is_valid_count = re.fullmatch("[0-9]{1,7}", attempts) and 1 <= int(attempts) <= ATTEMPTS_MAX
+    if colon and not is_valid_count:
         raise compose_error_at(
             node,
             f"{quote_for_message(attempts)} is not a valid number of restarts, write on-failure:1 to {ATTEMPTS_MAX}",

@@ -169,7 +169,8 @@ def _resolve_bind_source(node: Node, source: str, context: ParseContext) -> Decl
         raise compose_error_at(node, "a relative path cannot name a replica, write 'volume_mode: per-replica' instead")
     folder = context.inputs.folder
     path = relpath(join(folder, source), folder) if folder.startswith("/") else normpath(source)
-    return DeclaredVolume(path if path.partition("/")[0] in (".", "..") else f"./{path}", is_relative=True)
+    starts_with_dot_segment = path.partition("/")[0] in (".", "..")
+    return DeclaredVolume(path if starts_with_dot_segment else f"./{path}", is_relative=True)
 
 
 def resolve_host_path(node: Node, source: str, context: ParseContext) -> str:
@@ -178,7 +179,8 @@ def resolve_host_path(node: Node, source: str, context: ParseContext) -> str:
         return source
     is_in_home = source == "~" or source.startswith("~/")
     base = context.inputs.variables.get(HOME_VARIABLE, "") if is_in_home else context.inputs.folder
-    if not base or (source.startswith("~") and not is_in_home):
+    is_in_other_users_home = source.startswith("~") and not is_in_home
+    if not base or is_in_other_users_home:
         message = (
             f"{quote_for_message(source)} is relative to this machine, write an absolute path that exists on every node"
         )
@@ -284,7 +286,7 @@ class LongMountFields(ConvertibleMapping[ParsedMount]):
             with self.parse_context.collect_errors():
                 source = _look_up_volume(node, self.source, self.parse_context)
 
-        # Each type has its options below a key of the same name.
+        # Each type has its options below a key of the same name. `report_error` reports only the keys that are present.
         inapplicable_keys: list[str] = [other_kind for other_kind in MountKind if other_kind != kind]
         if kind is MountKind.TMPFS:
             inapplicable_keys.insert(0, "source")
@@ -335,7 +337,8 @@ def _read_tmpfs(node: Node, context: ParseContext) -> ParsedMount:
 def _mount_identity(node: Node) -> str:
     """Return a mount's target, which identifies it when lists are merged."""
     parts = scalar_text(node).split(":")
-    return (parts[0] if len(parts) == 1 else parts[1]).rstrip("/") or scalar_text_at_key(node, "target").rstrip("/")
+    short_syntax_target = parts[0] if len(parts) == 1 else parts[1]  # empty for the long syntax
+    return short_syntax_target.rstrip("/") or scalar_text_at_key(node, "target").rstrip("/")
 
 
 class FileMountFields(ComposeMapping):

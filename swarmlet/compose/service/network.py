@@ -90,7 +90,7 @@ class ParsedPort(Struct, frozen=True):
 def _read_short_port(node: Node) -> ParsedPortRange:
     host, published, target, protocol = _split_port_spec(scalar_as_text(node))
     targets = _parse_port_range(node, target)
-    numbers = _parse_port_range(node, published) if published else range(0)
+    numbers = _parse_port_range(node, published) if published else range(0)  # empty: the cluster picks a port
     return ParsedPortRange(targets, numbers, _parse_host_address(node, host), _parse_protocol(node, protocol), node)
 
 
@@ -435,8 +435,10 @@ class NetworkingFields(ComposeMapping):
         for item in self.expose[:EXPOSED_MAX]:
             if match := re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp))?", item.lower()):
                 first, last, protocol = match.groups()
-                targets = range(max(int(first), 1), min(int(last or first), PORT_MAX) + 1)
-                for target in targets[: EXPOSED_MAX - len(ports)]:
+                first_port = max(int(first), 1)
+                last_port = min(int(last or first), PORT_MAX)
+                remaining_count = EXPOSED_MAX - len(ports)
+                for target in range(first_port, last_port + 1)[:remaining_count]:
                     ports[ExposedPort(target=target, protocol="udp" if protocol == "udp" else "tcp")] = None
         return tuple(ports)
 

@@ -114,7 +114,8 @@ class AffinityFields(ConvertibleMapping[model.ServiceAffinity | model.NodePrefer
                 else self.missing_key_error(message)
             )
         if self.node_constraint is None:
-            required = self.required if self.required is not None else self.service != ""
+            has_valid_service = self.service != ""  # an invalid name has been reported, and is left empty
+            required = has_valid_service if self.required is None else self.required
             service = self.service if "." in self.service else f"{self.parse_context.stack}.{self.service}"
             return self.build_model(model.ServiceAffinity, service=service, anti=self.anti, required=required)
         if self.required:

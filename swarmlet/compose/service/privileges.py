@@ -201,7 +201,7 @@ def _parse_security_option(node: Node, security: SecurityOptions) -> dict[str, o
             return {"unmask": (*security.unmask, *value.split(":"))}
         case "systempaths":
             return {"unmask": (*security.unmask, "ALL")}
-    return {name: value}
+    return {name: value}  # the `seccomp` or `apparmor` profile
 
 
 class PrivilegeFields(ComposeMapping):

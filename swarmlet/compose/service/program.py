@@ -97,7 +97,8 @@ def _check_image_name(node: Node, name: str) -> None:
     path = rest if has_host else name
     if has_host and not _HOST.fullmatch(first_component):
         raise compose_error_at(node, f"{quote_for_message(first_component)} is not a valid registry, {_EXAMPLE}")
-    if path != path.lower() and all(map(_PATH_COMPONENT.fullmatch, path.lower().split("/"))):
+    is_valid_in_lower_case = all(map(_PATH_COMPONENT.fullmatch, path.lower().split("/")))
+    if path != path.lower() and is_valid_in_lower_case:
         raise compose_error_at(
             node, f"{quote_for_message(path)} has uppercase letters, which registries reject: write {path.lower()}"
         )
@@ -137,7 +138,7 @@ def _load_env_files(
     for file in files:
         content = context.inputs.files.get(file.path)
         place = file.node.place
-        path = file.node.path
+        key_path = file.node.path
         with context.collect_errors():
             if content is None:
                 if file.required and not context.is_inactive:
@@ -145,7 +146,7 @@ def _load_env_files(
                     raise compose_error_at(file.node, f"the file {file.path} is missing, {remedy}")
                 continue
             # Charge the budget before parsing, because many services may name the same large file.
-            context.env_text_budget.consume(len(content), place, path)
+            context.env_text_budget.consume(len(content), place, key_path)
             if file.format == "raw":
                 file_values = parse_raw_env_file(content, file.path, variables)
             else:
@@ -157,7 +158,7 @@ def _load_env_files(
 
             # Interpolation can make the values longer than the file.
             length = sum(len(name) + len(value) for name, value in file_values.items())
-            context.env_text_budget.consume(max(0, length - len(content)), place, path)
+            context.env_text_budget.consume(max(0, length - len(content)), place, key_path)
             values |= file_values
     return values
 
@@ -184,7 +185,7 @@ def _read_label_files(node: Node, context: ParseContext) -> dict[str, str]:
     used_client_variables = CachingLookup(context.inputs.variables.get)
     for file in list_or_single_reader(_read_label_file_item)(node, context):
         labels |= _load_env_files((file,), chain_variables(labels, used_client_variables), context)
-    if used_client_variables:
+    if used_client_variables:  # holds only the variables that were looked up and found
         context.warn(node, "uses variables that Docker Compose would treat as unset here: write these in 'labels'")
     if any(name.startswith(RESERVED_LABEL_PREFIX) for name in labels):
         raise compose_error_at(

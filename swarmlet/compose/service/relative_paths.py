@@ -99,6 +99,7 @@ class RelativePaths:
             return any(use.is_declared_writable or not CONFIG_TARGET_PATTERN.match(use.mount.target) for use in writers)
         if kind is PathKind.EMPTY_DIRECTORY:
             return bool(writers)
+        # A missing path counts only if the mount would create it as a directory.
         return kind in (None, PathKind.MISSING) and any(use.mount.may_create_source_directory for use in writers)
 
     def _may_be_data(self, path: str, uses: list[ParsedMount]) -> bool:
@@ -106,9 +107,10 @@ class RelativePaths:
         kind = self._file_types[path]
         targets = [use.mount.target for use in uses]
         if kind is PathKind.DIRECTORY:
-            return not all(map(CONFIG_TARGET_PATTERN.match, targets))
-        is_file = any(map(FILE_NAME_PATTERN.search, (path, *targets)))
-        return kind is PathKind.EMPTY_DIRECTORY or (kind in (None, PathKind.MISSING) and not is_file)
+            is_configuration_everywhere = all(map(CONFIG_TARGET_PATTERN.match, targets))
+            return not is_configuration_everywhere
+        is_named_like_file = any(map(FILE_NAME_PATTERN.search, (path, *targets)))
+        return kind is PathKind.EMPTY_DIRECTORY or (kind in (None, PathKind.MISSING) and not is_named_like_file)
 
     def _list_data_directories_below(self, path: str) -> tuple[str, ...]:
         return tuple(inner for inner in self._data_directories if _is_below(inner, path))
@@ -126,7 +128,8 @@ class RelativePaths:
     def _mount_volume(self, service: str, parsed: ParsedMount, path: str, target: str) -> ParsedMount:
         """Return a mount of the named volume that replaces a data directory. The directory's files seed the volume."""
         context = self._context
-        name = self._config_name(path)
+        seed_name = self._config_name(path)
+        # `path` may be a directory inside the mounted one, so it is checked as if it were mounted itself.
         self._check_usable(replace(parsed, mount=parsed.mount.model_copy(update={"source": path})))
         relative_path = self._register_path(
             BundleRequest(path, is_seed=True, excluded=self._list_data_directories_below(path)), service, parsed
@@ -137,7 +140,9 @@ class RelativePaths:
             context.warn(parsed.node, f"{path} {relative_path.bundle.problem}, so a deploy cannot send it: {remedy}")
         volume = relative_path.volume
         context.relative_mounts.append(RelativeMount(service, path, target, volume))
-        mount = Mount(kind=MountKind.VOLUME, source=volume, target=target, read_only=parsed.mount.read_only, seed=name)
+        mount = Mount(
+            kind=MountKind.VOLUME, source=volume, target=target, read_only=parsed.mount.read_only, seed=seed_name
+        )
         return ParsedMount(mount, parsed.node)
 
     def _mount_config(self, service: str, parsed: ParsedMount) -> FileMount | None:
@@ -146,6 +151,7 @@ class RelativePaths:
         path = parsed.mount.source
         target = parsed.mount.target
         kind = self._file_types[path]
+        # A missing path is accepted if it only has to hold the mount points of data directories.
         if kind is None or (kind is PathKind.MISSING and not self._list_data_directories_below(path)):
             message = f"{path} is missing, create it before you deploy"
             if context.deploying:
@@ -180,7 +186,9 @@ class RelativePaths:
             return context.relative_paths[name]
         # A deploy needs the client's description of the content, whereas a validation can do without it.
         bundle = context.inputs.bundles.get(request.key, None if context.deploying else Bundle())
-        if bundle is None or (context.deploying and not (request.is_seed or bundle.fingerprint or bundle.problem)):
+        # Configuration must come with the fingerprint of its content, or with the reason why it cannot be sent.
+        is_described = bundle is not None and (request.is_seed or bundle.fingerprint or bundle.problem)
+        if bundle is None or (context.deploying and not is_described):
             raise compose_error_at(parsed.node, f"the content of {path} was not sent: use 'swarmlet deploy'")
         if bundle.disk_bytes > self._bytes_left:
             bundle = Bundle(
@@ -217,4 +225,5 @@ def _is_shadowed(inner_target: str, outer_target: str, targets: Iterable[str]) -
 def _is_below(path: str, outer: str) -> bool:
     """Return whether a path is strictly inside another. Both are normalized, and both relative or both absolute."""
     prefix = outer.rstrip("/") + "/"
-    return path != outer and path.startswith(prefix) and path.removeprefix(prefix).partition("/")[0] != ".."
+    leads_upwards = path.removeprefix(prefix).partition("/")[0] == ".."  # `../../a` is not inside `..`
+    return path != outer and path.startswith(prefix) and not leads_upwards

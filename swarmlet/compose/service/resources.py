@@ -387,6 +387,7 @@ class ServiceResourceFields(ComposeMapping):
             device_ids=devices.device_ids,
         )
 
+        # A limit of 0 means that none is set.
         for resource, exceeds_limit in (
             ("cpus", 0 < merged_limits.cpus < merged_reservations.cpus),
             ("memory", 0 < merged_limits.memory_bytes < merged_reservations.memory_bytes),

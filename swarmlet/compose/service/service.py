@@ -190,7 +190,9 @@ class ServiceFields(
         default = (self.parse_context.networks or {}).get(DEFAULT_NETWORK, stack_network)
         # An empty result stands for the stack's default network without aliases. Anything else must be spelled out.
         is_explicit = bool(self.networks) or default != stack_network or bool(self.container_name)
-        joined: dict[str, tuple[str, ...]] = (self.aliases or {default: ()}) if is_explicit else {}
+        if not is_explicit:
+            return {}
+        joined: dict[str, tuple[str, ...]] = self.aliases or {default: ()}
         if not self.container_name:
             return joined
         return {network: (*aliases, self.container_name) for network, aliases in joined.items()}
@@ -201,6 +203,7 @@ class ServiceFields(
         """Build the template from which the service's containers are created."""
         extension = self.extension
         mounts = self.mounts_by_target() | resolved.mounts
+        line_by_target = {target: mount.node.place.line for target, mount in mounts.items()}
         check = None
         image_check = ImageHealthCheck()
         with self.parse_context.collect_errors():
@@ -232,10 +235,7 @@ class ServiceFields(
             options=self.build_model(
                 ContainerOptions, host_namespaces=self.host_namespaces(), security=self.security_options()
             ),
-            files=(
-                *self.file_mounts({target: mount.node.place.line for target, mount in mounts.items()}),
-                *resolved.files,
-            ),
+            files=(*self.file_mounts(line_by_target), *resolved.files),
             proxy_protocol=tuple(sorted(set(extension.proxy_protocol))),
             scraped_ports=tuple(sorted(scraped_ports)),
         )
@@ -277,7 +277,7 @@ class ParsedService(Struct, frozen=True):
         restarts_with = []
         for name, dependency in self.fields.depends_on.items():
             if name not in depends_on:
-                continue
+                continue  # it is declared, but not deployed
             if not dependency.required:
                 optional_dependencies.append(name)
             if dependency.restart:

@@ -125,13 +125,14 @@ def _parse_assignment(text: str, offset: int, place: SourceLocation) -> tuple[As
 
     # The value starts after any spaces. Unless it is quoted, it ends at a ` #` comment or at the end of the line.
     rest_of_line = _rest_of_line(text, head.end())
-    value_start = head.end() + len(rest_of_line) - len(rest_of_line.lstrip(_SPACES))
+    space_count = len(rest_of_line) - len(rest_of_line.lstrip(_SPACES))
+    value_start = head.end() + space_count
     quote = text[value_start : value_start + 1]
     if quote in _QUOTED:
         value, end = _parse_quoted_value(text, value_start, name, place)
     else:
         value = rest_of_line.lstrip(_SPACES).partition(" #")[0].rstrip(_TRAILING_SPACES)
-        end = head.end() + len(rest_of_line) + 1
+        end = head.end() + len(rest_of_line) + len("\n")
     return (name, place, value), end
 
 

@@ -133,6 +133,7 @@ def _find_closing_brace(text: str, opening: int) -> int:
             nesting += 1
         elif token.startswith("}"):
             nesting -= 1
+        # The token `{}` opens a level without closing it, but its `}` still counts as the last one seen.
         if token.endswith("}"):
             last_closing = brace.end() - 1
         if nesting == 0:
@@ -151,6 +152,7 @@ def _parse_braced(content: str, depth: int) -> VariableReference:
     operator = next(operator for operator in _OPERATORS if rest.startswith(operator))
     if name is None or (rest and not operator):
         remedy = "write ${NAME}, ${NAME:-default}, ${NAME:?message} or ${NAME:+replacement}"
+        # `${1}` is probably a capture group or a positional parameter.
         if content.isdecimal() and len(content) <= 2:
             remedy = f"write $${{{content}}} to keep it for a regular expression or a shell"
         raise TemplateError(f"{quote_for_message('${' + content + '}')} is not a valid variable, {remedy}")

@@ -105,7 +105,8 @@ class _TreeBuilder:
                 tag = self._read_merge_tag(event, _PLAIN_TAGS | _STRING_TAGS)
                 # A plain scalar's text decides its type. A standard tag such as `!!str` overrides the quoting style.
                 has_standard_tag = event.tag and tag is MergeTag.MERGE
-                plain = event.tag in _PLAIN_TAGS if has_standard_tag else not event.style
+                is_unquoted = not event.style
+                plain = event.tag in _PLAIN_TAGS if has_standard_tag else is_unquoted
                 node = Scalar(self._place(event), "", event.value, plain, tag)
             case yaml.SequenceStartEvent():
                 tag = self._read_merge_tag(event, _COLLECTION_TAGS)
@@ -183,7 +184,9 @@ def _locate_forbidden_character(text: str, filename: str) -> SourceLocation:
     # The two loaders count offsets differently (bytes or characters), so search for the character here.
     match = yaml.reader.Reader.NON_PRINTABLE.search(text)
     offset = match.start() if match else 0
-    return SourceLocation(filename, text.count("\n", 0, offset) + 1, offset - text.rfind("\n", 0, offset))
+    line = text.count("\n", 0, offset) + 1
+    column = offset - text.rfind("\n", 0, offset)
+    return SourceLocation(filename, line, column)
 
 
 def _syntax_message(error: yaml.MarkedYAMLError) -> str:
