@@ -97,7 +97,7 @@ def _warn_about_differences_from_docker(fields: ServiceFields, template: TaskTem
     """Warn about settings that Podman or swarmlet applies differently from Docker."""
     options = template.options
     has_non_root_user = template.user.partition(":")[0] not in ("", "0", "root")
-    # Docker lets every user bind low ports, so that capability makes no difference.
+    # In a container with its own network, Docker lets every user bind low ports even without NET_BIND_SERVICE.
     if has_non_root_user and set(template.cap_add) - {"NET_BIND_SERVICE"}:
         fields.warn("cap_add", "Podman gives these to the service's 'user' too, and Docker only to root")
     if options.domainname and "." not in options.hostname:

@@ -189,8 +189,7 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             stream.tick(now)
         is_expired = not self.streams and now > self._idle_deadline
         is_closing = self._is_draining or self.transport.is_closing()
-        has_too_much_unsent = self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX
-        if (is_expired and is_closing) or has_too_much_unsent:
+        if (is_expired and is_closing) or self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX:
             self.reset()
         elif is_expired:
             self.close_if_idle()
