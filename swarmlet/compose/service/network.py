@@ -216,7 +216,7 @@ def _read_network_mode(node: Node, context: ParseContext) -> NetworkMode:
     if close_matches:
         raise compose_error_at(node, f"cannot be {quote_for_message(mode)}, write {close_matches[0]}")
     if not mode.startswith(("service:", "container:")) and mode != "default":
-        context.warn(node, "refers to a network that does not exist here, the service uses the host network")
+        context.warn(node, "refers to a network that does not exist here, the service uses 'bridge' mode")
     return NetworkMode.BRIDGE
 
 
