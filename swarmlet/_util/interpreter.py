@@ -55,7 +55,9 @@ def forbid_core_dumps() -> None:
 
 def prctl(option: int, first: int, second: int = 0) -> None:
     """Call prctl(2). Raises `OSError`."""
-    if ctypes.CDLL(None, use_errno=True).prctl(option, *map(ctypes.c_ulong, (first, second, 0, 0))):
+    libc = ctypes.CDLL(None, use_errno=True)
+    arguments = map(ctypes.c_ulong, (first, second, 0, 0))  # prctl takes four, and unused ones must be 0
+    if libc.prctl(option, *arguments) != 0:
         raise OSError(ctypes.get_errno(), f"prctl {option}: {os.strerror(ctypes.get_errno())}")
 
 

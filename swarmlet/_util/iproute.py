@@ -13,7 +13,9 @@ TIMEOUT_S = 10.0
 
 def query_iproute(program: str, arguments: str) -> list[dict[str, Any]]:
     """Run an iproute2 query and return its parsed JSON output."""
-    return [entry for entry in json.loads(_run([program, "-json", *arguments.split()]) or "[]") if entry]
+    output = _run([program, "-json", *arguments.split()])
+    entries = json.loads(output) if output else []
+    return [entry for entry in entries if entry]
 
 
 def run_iproute_batch(program: str, commands: Iterable[str]) -> None:

@@ -21,6 +21,7 @@ def list_ipv6_addresses() -> list[str]:
     for hex_address, _, _, scope, flags, _ in rows:
         if scope == GLOBAL_SCOPE and not int(flags, 16) & IFA_F_TEMPORARY:
             stable_addresses.add(IPv6Address(bytes.fromhex(hex_address)))
+    # In numeric order, public addresses (2000::/3) come before unique local ones (fc00::/7).
     return [str(address) for address in sorted(stable_addresses)]
 
 

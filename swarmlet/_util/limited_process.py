@@ -79,7 +79,7 @@ class LimitedProcess:
             ChildFailed: If the function raises an exception, or the child cannot run.
         """
         async with self._caller_locks.setdefault(caller, asyncio.Lock()):
-            if self._thread.ident is None:
+            if self._thread.ident is None:  # not started yet
                 self._thread.start()
             result: Future[T] = Future()
             self._functions[result] = function
@@ -93,7 +93,9 @@ class LimitedProcess:
         """Run the queued calls one after another, and stop the child when it is idle. Runs in the thread."""
         while True:
             try:
-                self._complete(self._calls.get(timeout=self._limits.idle_s if self._child else None))
+                # Without a child there is nothing to stop, so the wait for the next call has no limit.
+                idle_timeout_s = self._limits.idle_s if self._child else None
+                self._complete(self._calls.get(timeout=idle_timeout_s))
             except queue.Empty:
                 self._stop_child()
 
@@ -166,7 +168,7 @@ def serve_parent() -> None:
     gc.set_threshold(GC_THRESHOLD)
     # The CPU timer sends SIGPROF, whose default action kills the process, even inside C code.
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
-    connection = Connection(0)
+    connection = Connection(0)  # standard input, which is a two-way socket to the parent
     try:
         while True:
             connection.send_bytes(_run_within_limits(*connection.recv()))

@@ -47,7 +47,8 @@ class Substitution:
             end = match.end()
             if number == MATCHES_MAX or len(result) > RESULT_BYTES_MAX:
                 raise ValueError("the pattern matches too often, or the result is too long")
-        return None if end < 0 else result + text[end:]
+        has_matched = end >= 0
+        return result + text[end:] if has_matched else None
 
     def _expand(self, groups: tuple[bytes, ...]) -> bytes:
         """Return the replacement for one match, with references filled in. An unknown group yields nothing."""
@@ -55,7 +56,9 @@ class Substitution:
         def resolve(reference: re.Match[bytes]) -> bytes:
             literal_dollar, bare_name, braced_name = reference.groups()
             number = self._group_numbers.get(bare_name or braced_name)
-            return literal_dollar or (b"" if number is None else groups[number])
+            if literal_dollar:
+                return literal_dollar
+            return b"" if number is None else groups[number]
 
         return _REFERENCE.sub(resolve, self._replacement)
 

@@ -141,6 +141,7 @@ class MemoryBudget:
 
     def tick(self) -> None:
         """Measure the connections that may have freed memory since their last charge. Call about once a second."""
+        # A connection within its allowance is not worth the cost of a measurement, unless memory is short.
         for account in self._holders:
             if self.is_tight or account.held_bytes > account.allowance_bytes:
                 self.charged.add(account)

@@ -24,6 +24,7 @@ class PackedWheelFinder:
     def __init__(self, directory: Path, packed: Path = PACKED) -> None:
         self._directory = directory
         self._wheels = {wheel.name.partition("-")[0]: wheel for wheel in packed.glob("*.whl")}
+        """The wheels by library name. A wheel's file is named `LIBRARY-VERSION-TAGS.whl`."""
 
     def find_spec(self, name: str, _path: object, _target: object = None, /) -> ModuleSpec | None:
         """Locate a packed library, after unpacking it if needed. Raises `ImportError`."""
@@ -43,7 +44,10 @@ class PackedWheelFinder:
 def _unpack(wheel: Path, target: Path) -> None:
     """Extract a wheel into a temporary directory, flush it to disk, and rename it to `target` atomically."""
     target.parent.mkdir(parents=True, exist_ok=True)
-    with zipfile.ZipFile(wheel) as archive, tempfile.TemporaryDirectory(".new", target.name, target.parent) as staging:
+    with (
+        zipfile.ZipFile(wheel) as archive,
+        tempfile.TemporaryDirectory(suffix=".new", prefix=target.name, dir=target.parent) as staging,
+    ):
         needed_bytes = sum(member.file_size for member in archive.infolist()) + RESERVE_BYTES
         if shutil.disk_usage(staging).free < needed_bytes:
             raise OSError(f"it needs {needed_bytes >> 20} MiB of free space")

@@ -6,7 +6,10 @@ for shared-memory packet switches" (1998).
 """
 
 STACK_FACTOR = 7
-"""A stack may hold up to this multiple of what is free, which is 7/8 of what the other stacks leave."""
+"""A stack may grow until it holds this multiple of the units that are still free.
+
+With 7 held for each one free, it has 7/8 of the units that the other stacks do not use.
+"""
 
 
 def is_within_share(held: float, free: float, factor: int = STACK_FACTOR) -> bool:
@@ -25,7 +28,8 @@ class SharedLimit:
     def has_room(self, stack: str, count: int = 1) -> bool:
         """Return whether a stack may take `count` more units."""
         free = self.limit - self.used
-        return count <= free and (not stack or is_within_share(self._used_by_stack.get(stack, 0), free))
+        belongs_to_no_stack = stack == ""
+        return count <= free and (belongs_to_no_stack or is_within_share(self._used_by_stack.get(stack, 0), free))
 
     def limit_for(self, stack: str) -> int:
         """Return the part of the limit that other owners do not hold."""

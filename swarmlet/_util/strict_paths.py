@@ -44,7 +44,9 @@ def is_mount(path: Path) -> bool:
         return False
     status = path.stat()
     parent_status = path.resolve().parent.stat()
-    return status.st_dev != parent_status.st_dev or status.st_ino == parent_status.st_ino
+    is_on_other_device = status.st_dev != parent_status.st_dev
+    is_own_parent = status.st_ino == parent_status.st_ino  # on one device, only `/` is
+    return is_on_other_device or is_own_parent
 
 
 def _read_mode(path: Path, *, follow_symlinks: bool = True) -> int | None:

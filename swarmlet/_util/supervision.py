@@ -37,7 +37,8 @@ class LoopSupervisor:
             try:
                 return await loop()
             except Exception as error:
-                failures = 1 if self._clock() - started_at >= RECOVERED_AFTER_S else failures + 1
+                had_recovered = self._clock() - started_at >= RECOVERED_AFTER_S
+                failures = 1 if had_recovered else failures + 1
                 delay_s = RESTART_BACKOFF.delay_s(failures)
                 log.exception("loop_failed", loop=name, retry_s=delay_s)
                 # Store only the error's type. Every user can see `problems()`, and the error's message may quote a

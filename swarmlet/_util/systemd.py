@@ -20,14 +20,15 @@ async def is_shutting_down() -> bool:
     """Return whether systemd is stopping all units, for a reboot or poweroff."""
     if not await asyncio.to_thread(BOOTED_WITH_SYSTEMD.is_dir):
         return False
-    return await _output_of("systemctl", "is-system-running", "--user" if os.geteuid() else "--system") == "stopping"
+    manager_option = "--system" if os.geteuid() == 0 else "--user"
+    return await _output_of("systemctl", "is-system-running", manager_option) == "stopping"
 
 
 async def has_logged_oom_kill(unit: str, since: float) -> bool:
     """Return whether systemd has logged an OOM kill in a unit since a Unix time."""
     if not await asyncio.to_thread(JOURNAL_SOCKET.exists):
         return False
-    unit_field = "USER_UNIT" if os.geteuid() else "UNIT"
+    unit_field = "UNIT" if os.geteuid() == 0 else "USER_UNIT"
     match = f"{unit_field}={unit}"
     query = ("journalctl", "--quiet", "--output=cat", f"--since=@{since:.6f}", UNIT_OUT_OF_MEMORY, match)
     if await _output_of(*query):

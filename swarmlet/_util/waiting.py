@@ -98,7 +98,10 @@ async def wait_until(condition: Callable[[], object], *signals: ChangeSignal) ->
 
 def seconds_until_next_interval(interval_s: float) -> float:
     """Return the time until the next multiple of an interval, so that polling loops share one wakeup."""
-    return interval_s - (time.monotonic() - STARTED_AT + TIMER_STEP_S) % interval_s + TIMER_STEP_S
+    # A timer may fire up to one step early. Counting from one step ahead keeps the caller from waking twice for the
+    # same multiple.
+    since_last_multiple_s = (time.monotonic() - STARTED_AT + TIMER_STEP_S) % interval_s
+    return interval_s - since_last_multiple_s + TIMER_STEP_S
 
 
 async def sleep_until_next_interval(interval_s: float) -> None:
@@ -125,7 +128,7 @@ class AwaitableCounter:
         self.value = value
         while self._waiting and self._waiting[0][0] <= value:  # the lowest target value
             _, _, reached = heappop(self._waiting)
-            if reached.done():
+            if reached.done():  # its waiter has timed out or was cancelled
                 self._abandoned_count -= 1
             else:
                 reached.set_result(None)

@@ -53,7 +53,10 @@ class Guard:
     @property
     def failure(self) -> ConnectionFailed | None:
         """The error of the last failed connection, or None if the program has reached that server since."""
-        return self._last_failure[1] if self._last_failure else None
+        if self._last_failure is None:
+            return None
+        _server, error = self._last_failure
+        return error
 
     def format_url(self, scheme: str) -> str:
         """Return the proxy's URL with its password. The scheme is `socks5h` for curl, and `socks5` for Go."""
@@ -115,7 +118,8 @@ class Guard:
         except ConnectionFailed as error:
             self._last_failure = (server, error)
             raise
-        if self._last_failure and self._last_failure[0] == server:
+        last_failed_server = self._last_failure[0] if self._last_failure else None
+        if last_failed_server == server:
             self._last_failure = None
         return streams
 

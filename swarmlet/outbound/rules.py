@@ -103,7 +103,7 @@ def _parse_destination(host: str) -> IPv4Address | IPv6Address:
 
 def _matches_no_proxy_entry(url: URL, entry: str) -> bool:
     """Return whether an entry of NO_PROXY, which is a network or a domain with an optional port, covers a URL."""
-    with suppress(ValueError):
+    with suppress(ValueError):  # the host is not an IP address, or the entry is not a network
         return ip_address(url.host or "") in ip_network(entry, strict=False)
     # The entry is a domain. With a leading dot it matches only subdomains, and otherwise also the domain itself.
     suffix = entry.removeprefix("*").removesuffix(f":{url.port}")

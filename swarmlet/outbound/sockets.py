@@ -123,7 +123,7 @@ async def _connect_to(address: str, port: int, timeout_s: float) -> socket.socke
         connection.setblocking(False)
         async with asyncio.timeout(timeout_s):
             await asyncio.get_running_loop().sock_connect(connection, (address, port))
-        on_failure.pop_all()
+        on_failure.pop_all()  # cancels the cleanup, so that the socket stays open
     return connection
 
 
@@ -148,7 +148,7 @@ async def _open_through_proxy(proxy: URL, server: Address) -> Streams:
             status = int(head.split()[1])
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, IndexError, ValueError) as error:
             raise ConnectionFailed("the proxy does not respond with HTTP") from error
-        if status // 100 != 2:
+        if not 200 <= status < 300:
             raise ConnectionFailed(f"the proxy returned status {status}")
         on_failure.pop_all()
     return reader, writer
