@@ -73,6 +73,7 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
     def is_member(self, node: NodeId) -> bool:
         """Return True if the node is in the cluster state, or is reachable and has a role."""
         is_reachable = self.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)
+        # A node that has just joined has a role before the leader has added it to `state.nodes`.
         return node in self.state.nodes or (is_reachable and self.state.role_of(node) is not None)
 
     @property
@@ -100,8 +101,8 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
 
     def service_problem(self, service: ServiceId) -> ServiceProblem:
         """Return a service's problem as reported by the current leader. The message is empty if there is none."""
-        node = self.observed.nodes.get(self.leader) if self.leader else None
-        problem = node.problems.get(service) if node else None
+        leader = self.observed.nodes.get(self.leader) if self.leader else None
+        problem = leader.problems.get(service) if leader else None
         # If tasks fit on no node, add what the node autoscaler is doing about it.
         if problem and problem.unplaceable and self.state.node_pools:
             notes = []
@@ -116,8 +117,8 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
     @property
     def pool_decisions(self) -> tuple[PoolDecision, ...]:
         """The node autoscaler's decisions, as reported by the current leader."""
-        node = self.observed.nodes.get(self.leader) if self.leader else None
-        return node.pool_decisions if node else ()
+        leader = self.observed.nodes.get(self.leader) if self.leader else None
+        return leader.pool_decisions if leader else ()
 
     def find_coming_machines(self, service: ServiceId) -> list[Machine]:
         """Return the machines that were bought for a service's pending tasks and have not joined yet."""

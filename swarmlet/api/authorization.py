@@ -95,8 +95,11 @@ async def authorize(agent: AgentContext, principal: Principal, access: Access, p
             check_permission(principal, permission)
         elif not principal.has_permission_in_any_scope(permission):
             raise _forbidden_error(principal, permission, "any stack")
-    # A caller with cluster-wide permissions needs no check of the stack that owns the object.
-    if access.scope is not Scope.STACK or all(map(principal.has_permission, access.permissions)):
+    # Check the stack that owns the path's object, unless the route or the caller's permissions make that unnecessary.
+    if access.scope is not Scope.STACK:
+        return
+    has_cluster_wide_access = all(map(principal.has_permission, access.permissions))
+    if has_cluster_wide_access:
         return
 
     # An unknown object may just have been created through another node.
@@ -143,6 +146,7 @@ def _find_owner(path: Mapping[str, str], state: ClusterState) -> str | None:
         return operation.value.stack if operation else None
     if service := path.get("service") or path.get("job"):
         return stack_of(ServiceId(service))
+    # The path names either a task or a job run, and both belong to a service.
     stored = state.tasks.get(TaskId(path.get("task", ""))) or state.job_runs.get(RunId(path.get("run", "")))
     return stack_of(stored.value.service) if stored else None
 

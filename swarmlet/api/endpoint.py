@@ -133,5 +133,5 @@ def filtered_listing(
     Args:
         owner_of: Returns the name of the stack, or the id of the service, that an item belongs to.
     """
-    reply: Any = list.__class_getitem__(item)
+    reply: Any = list.__class_getitem__(item)  # `list[item]`, which mypy rejects for a variable
     return Endpoint(f"GET {path}", in_any_stack(Permission.READ), query=query, reply=reply, owner_of=owner_of)

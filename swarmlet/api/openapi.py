@@ -31,7 +31,8 @@ def openapi_document(routes: Iterable[Route]) -> bytes:
     # Generate the schemas of all request and response models together, so that they share their definitions.
     models: list[type[BaseModel]] = [Problem, PlanView]
     for route in routes:
-        reply = get_reply_model(route.endpoint) if {JSON, JSON_LINES} & {*route.endpoint.produces} else None
+        produces_json = JSON in route.endpoint.produces or JSON_LINES in route.endpoint.produces
+        reply = get_reply_model(route.endpoint) if produces_json else None
         models += [model for model in (route.endpoint.body, reply) if model]
     by_model, schemas = models_json_schema(
         [(model, "validation") for model in dict.fromkeys(models)], ref_template="#/components/schemas/{model}"
@@ -77,12 +78,13 @@ def _build_operation(route: Route, path: str, references: References) -> Json:
         {"name": name, "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
         for name in PATH_PARAMETER.findall(path)
     ]
-    queries: list[type[Query] | None] = [endpoint.query, ReadQuery if route.is_view or is_dry_run else None]
-    query: dict[str, Json] = {}
-    for model in queries:
+    # Reads and dry runs also accept the `consistency` parameter of `ReadQuery`.
+    query_models: list[type[Query] | None] = [endpoint.query, ReadQuery if route.is_view or is_dry_run else None]
+    schemas_by_name: dict[str, Json] = {}
+    for model in query_models:
         if model:
-            query.update(_query_parameters(model))
-    parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in sorted(query.items())]
+            schemas_by_name.update(_query_parameters(model))
+    parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in sorted(schemas_by_name.items())]
 
     if endpoint.is_session:
         success: Json = {"101": {"description": f"A session, for a request with 'Upgrade: {UPGRADE}'"}}

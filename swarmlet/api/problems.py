@@ -106,7 +106,7 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
     match error:
         case web.HTTPException():
             problem = Problem(title=error.reason, status=error.status, detail=error.text or error.reason)
-            if error is request.match_info.http_exception:
+            if error is request.match_info.http_exception:  # the router's own 404 or 405, not a handler's
                 problem.type = ProblemType.UNKNOWN_ROUTE
             return problem_response(problem, error.headers)
         case ValidationError():
@@ -117,7 +117,7 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
             problem = Problem(title=error.title, status=error.status, detail=str(error))
         case SwarmletError():
             status, title = next((code, title) for kind, code, title in ERROR_STATUSES if _is_error_type(error, kind))
-            safe_to_retry = _certainly_had_no_effect(error) or None
+            safe_to_retry = True if _certainly_had_no_effect(error) else None  # None omits the field
             detail = _name_peers(str(error), request)
             problem = Problem(title=title, status=status, detail=detail, safe_to_retry=safe_to_retry)
             if _is_error_type(error, NoContainerYet):
@@ -132,7 +132,7 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
 
 def _name_peers(message: str, request: web.Request) -> str:
     """Replace each "peer ID" in an error message of the transport with "node NAME", which users recognize."""
-    find_name = request.app.get(NODE_NAME, str)
+    find_name = request.app.get(NODE_NAME, str)  # the default, `str`, leaves the id as it is
     return PEER_ID.sub(lambda peer: f"node {find_name(NodeId(peer[1]))}", message)
 
 
@@ -162,7 +162,8 @@ def _problem_from_refusals(refused: AdmissionError) -> Problem:
 
 def _certainly_had_no_effect(error: SwarmletError) -> bool:
     """Return whether a failed write was never executed: the leader was too busy, or it was not sent to any leader."""
-    return _is_error_type(error, TooManyWrites) or (isinstance(error, NoLeader) and not error.asked)
+    was_never_sent = isinstance(error, NoLeader) and not error.asked
+    return _is_error_type(error, TooManyWrites) or was_never_sent
 
 
 def _is_error_type(error: SwarmletError, kind: type[SwarmletError]) -> bool:

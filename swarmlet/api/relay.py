@@ -35,7 +35,7 @@ def run_relay() -> None:
     user = os.environ.get("SUDO_USER") or os.environ.get("USER", "")
     try:
         path = _find_socket()
-        if path is None:
+        if path is None:  # only root can reach the socket, so replace this process with one that runs as root
             os.execvp("sudo", ["sudo", "-n", INSTALLED_PROGRAM, RELAY_ARGUMENT])  # nosec B606 B607
     except OSError as error:
         sys.exit(f"only root can use the agent's socket, and sudo cannot be run: {error.strerror}")

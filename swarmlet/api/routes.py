@@ -102,7 +102,8 @@ ROUTES = web.AppKey[tuple[Routes, ...]]("routes")
 def get_reply_model(endpoint: Endpoint[Any, Any, Any]) -> type[BaseModel] | None:
     """Return the model of an endpoint's JSON response, or None if it has none."""
     if get_origin(endpoint.reply) is list:
-        listing: Any = Listing.__class_getitem__(get_args(endpoint.reply)[0])
+        item_model = get_args(endpoint.reply)[0]
+        listing: Any = Listing.__class_getitem__(item_model)  # `Listing[item_model]`, which mypy rejects
         return listing  # type: ignore[no-any-return]
     return endpoint.reply if issubclass(endpoint.reply, BaseModel) else None
 

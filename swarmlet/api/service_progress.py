@@ -38,7 +38,8 @@ def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequ
     total_bytes = sum(pull.total_bytes for pull in pulls)
 
     # Podman reports no progress while it unpacks layers, so a pull may be silent for as long as the node allows.
-    pull_s = NodeSettings().image_silence_s if pulls or steps[TaskStep.PULLING] else 0.0
+    is_pulling = bool(pulls) or steps[TaskStep.PULLING] > 0
+    pull_s = NodeSettings().image_silence_s if is_pulling else 0.0
     # A running job, a booting machine or a volume operation can take any time without visible progress.
     has_open_ended_work = (
         steps[TaskStep.RUNNING] or snapshot.find_coming_machines(service.id) or _awaits_data(snapshot, service)
@@ -82,5 +83,5 @@ def _sum_declared_waits_s(spec: ServiceSpec) -> float:
     canary = spec.rollout.canary
     checks = filter(None, (template.health_check, template.readiness))
     start_s = sum(check.start_period_s + check.retries * check.interval_s for check in checks)
-    hold_s = (canary and canary.hold_s) or 0.0
+    hold_s = canary.hold_s if canary and canary.hold_s else 0.0
     return start_s + hold_s + update.delay_s + update.batch_monitor_s + template.drain_s + template.stop_grace_period_s

@@ -48,7 +48,7 @@ CRASH_WARNING_S_MAX = 600.0
 
 
 async def service_views(snapshot: ClusterSnapshot, includes_stack: Callable[[str], bool] = bool) -> list[ServiceView]:
-    """Build the API representations of the services of the included stacks, sorted by id."""
+    """Build the API representations of the services of the included stacks (by default all), sorted by id."""
     services = (stored.value for _, stored in sorted(snapshot.state.services.items()))
     return await snapshot.build_views(service_view, (service for service in services if includes_stack(service.stack)))
 
@@ -57,6 +57,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
     # Group the tasks. Stopping or restarting a service raises its `incarnation`, which supersedes its unfinished tasks.
     tasks = [task.value for task in snapshot.state.tasks_of(service.id)]
+    # `running` are the tasks that should run, whatever their phase. `current` are the up-to-date ones among them.
     running = [task for task in tasks if task.desired is DesiredTaskState.RUN and _has_slot(snapshot, task)]
     superseded_ids = set()
     for task in running:
@@ -86,11 +87,12 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     # Derive the state. The first rule that applies decides.
     if service.is_stopped:
         problem = _describe_unconfirmed_stops(snapshot, tasks)
-        state = ServiceState.PROGRESSING if superseded_ids or stopping or problem else ServiceState.STOPPED
+        may_still_run = superseded_ids or stopping or problem
+        state = ServiceState.PROGRESSING if may_still_run else ServiceState.STOPPED
     elif service.hold:  # the reason why no new task may start yet, such as a restore of its data
         state = ServiceState.PROGRESSING
         problem = service.hold
-    elif job and job.state:
+    elif job and job.state:  # a job has no state of its own while its run is active
         state = job.state
         problem = job.problem or placement_problem.message
     elif (
@@ -103,6 +105,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     ):
         # The service has converged: all desired tasks are up to date, past their observation window and well placed.
         state = ServiceState.HEALTHY
+        # The only problem left to show is the scheduler's reason why a task cannot leave a draining node.
         problem = placement_problem.message if _on_draining_node(snapshot, running) else ""
     elif problem and _is_failing(snapshot, current, placement_problem):
         state = ServiceState.FAILING
@@ -142,7 +145,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         stopping=stopping,
         ports=port_views(template),
         urls=list(dict.fromkeys(format_urls(snapshot, service.spec))),
-        status="",
+        status="",  # chosen below, from the other fields
         state=state,
         problem=problem if service.is_stopped else "; ".join(filter(None, (problem, *warnings))),
         verdict=_most_common_verdict(snapshot, running),
@@ -150,7 +153,8 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         unplaceable=unplaceable_views(placement_problem),
         rollout=rollout,
     )
-    view.status = _choose_status_word(view, has_finished=0 < len(finished) == len(current))
+    have_all_tasks_completed = bool(current) and not unfinished
+    view.status = _choose_status_word(view, has_finished=have_all_tasks_completed)
     # A skipped service runs only once and has already run on this data, so it has no tasks.
     if service.is_skipped and view.state is ServiceState.HEALTHY:
         view.status = "succeeded"
@@ -172,7 +176,8 @@ def _choose_status_word(view: ServiceView, *, has_finished: bool) -> str:
     if rollout is not None and rollout.state == RolloutState.RUNNING:
         if rollout.rollback:
             return "rolling back"
-        return "updating" if rollout.number > 1 else "starting"
+        is_first_deploy = rollout.number <= 1
+        return "starting" if is_first_deploy else "updating"
     if view.state is ServiceState.PROGRESSING:
         if is_job:
             return "running"
@@ -180,7 +185,7 @@ def _choose_status_word(view: ServiceView, *, has_finished: bool) -> str:
     if view.problem:
         return "warning"
     if is_job or has_finished:
-        return "succeeded" if view.desired else "scheduled"
+        return "succeeded" if view.desired else "scheduled"  # a job on a schedule has a desired count of 0
     if view.asleep:
         return "asleep"
     return "healthy" if view.desired else "scaled to 0"
@@ -209,9 +214,10 @@ def format_urls(snapshot: ClusterSnapshot, spec: ServiceSpec) -> Iterator[str]:
     """Yield the URL of each route that nodes serve."""
     for route, policy in spec.served_routes:
         # Prefer HTTPS for a route with a host name. A route for any host uses plain HTTP if that port is open.
-        http_port = next((port for port in snapshot.http_ports if port != snapshot.https_port), 0)
-        is_secure = snapshot.https_port and (route.host or not http_port)
-        scheme, port, default_port = ("https", snapshot.https_port, 443) if is_secure else ("http", http_port, 80)
+        # A port number of 0 means that nodes do not serve that scheme.
+        plain_port = next((port for port in snapshot.http_ports if port != snapshot.https_port), 0)
+        is_secure = snapshot.https_port != 0 and (route.host != "" or plain_port == 0)
+        scheme, port, default_port = ("https", snapshot.https_port, 443) if is_secure else ("http", plain_port, 80)
         if port and not policy.is_denied:
             port_suffix = "" if port == default_port else f":{port}"
             yield f"{scheme}://{route.host or '*'}{port_suffix}{route.path}"
@@ -321,6 +327,7 @@ def _failure_reason(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
 def _describe_recent_crashes(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
     """Describe a task that is ready between slow crashes, of which there have been too few for a crash loop."""
     for status in map(snapshot.task_status, tasks):
+        # A single restart is not worth a warning.
         if status is None or status.last_crash is None or status.restarts < 2 or not status.ready:
             continue
         crash = status.last_crash
@@ -350,10 +357,10 @@ def _is_failing(snapshot: ClusterSnapshot, tasks: list[Task], placement: Service
     has_failed_task = any(status and status.phase is Phase.EXITED and status.exit_code != 0 for status in statuses)
     # Restarts are expected while a dependency starts. If the dependency is stuck, its own status reports that.
     is_dependency_starting = bool(tasks) and _has_starting_dependency(snapshot.state, tasks[0].service)
-    if has_failed_task:
-        return True
-    stuck_statuses = (status for status in statuses if status and is_stuck(status))
-    return any(not (is_dependency_starting and status.restarts) for status in stuck_statuses)
+    stuck_statuses = [status for status in statuses if status and is_stuck(status)]
+    if is_dependency_starting:
+        stuck_statuses = [status for status in stuck_statuses if status.restarts == 0]
+    return has_failed_task or bool(stuck_statuses)
 
 
 def _has_starting_dependency(state: ClusterState, id_: ServiceId) -> bool:
@@ -398,7 +405,8 @@ def revision_views(state: ClusterState, vault: Vault, service: ServiceId, princi
     specs = {number: decrypt_spec(state, vault, service, entry.value.spec) for number, entry in history.items()}
     # Compare each revision with its predecessor. Without a retained predecessor, a revision shows no changes.
     changes = {number: diff_service_specs(specs.get(number - 1, spec), spec) for number, spec in specs.items()}
-    may_inspect = principal.has_permission(Permission.INSPECT, service.partition(".")[0])
+    stack, _, _ = service.partition(".")
+    may_inspect = principal.has_permission(Permission.INSPECT, stack)
 
     views = []
     for number, entry in sorted(history.items(), reverse=True):
@@ -441,12 +449,12 @@ def job_progress(state: ClusterState, service: Service) -> JobProgress:
     policy = service.spec.job
     assert policy is not None, f"{service.id} is not a job"
     if policy.schedule or service.is_stopped:
-        return JobProgress(0, 0, ServiceState.HEALTHY)
+        return JobProgress(desired=0, ready=0, state=ServiceState.HEALTHY)
     run = job_run_awaited_by_deploy(state, service)
     if run is None:
         if service.is_skipped:
-            return JobProgress(0, 0, ServiceState.HEALTHY)
-        return JobProgress(policy.completions, 0, None)
+            return JobProgress(desired=0, ready=0, state=ServiceState.HEALTHY)
+        return JobProgress(desired=policy.completions, ready=0, state=None)
     match run.state:
         case RunState.SUCCEEDED:
             return JobProgress(run.completions, run.succeeded, ServiceState.HEALTHY)

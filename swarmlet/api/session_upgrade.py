@@ -137,7 +137,7 @@ class UpgradedConnection(asyncio.Protocol):
     async def receive(self) -> bytes:
         """Return the client's next frame."""
         self._received_frame_count += 1
-        if not self._received_frame_count % FRAMES_PER_YIELD:
+        if self._received_frame_count % FRAMES_PER_YIELD == 0:
             await asyncio.sleep(0)
         prefix = await self._reader.readexactly(LENGTH.size)
         return await self._reader.readexactly(parse_frame_length(prefix))

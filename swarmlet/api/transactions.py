@@ -73,7 +73,7 @@ async def commit_change(
             if result.succeeded:
                 return result.revision, transaction
             await asyncio.sleep(random.uniform(0, CONFLICT_BACKOFF.delay_s(attempt)))  # nosec B311 # no secret
-        elif has_caught_up:
+        elif has_caught_up:  # even the up-to-date state needs no change
             return agent.consensus.store.revision, transaction
         # The conflict, or the apparent lack of changes, may be due to a stale replica: catch up.
         await agent.consensus.read_barrier()

@@ -77,8 +77,11 @@ async def audit_middleware(request: web.Request, handler: Handler) -> web.Stream
     try:
         response = await handler(request)
     finally:
-        has_changed = ALREADY_AUDITED not in request and _audit_request(request, response)
-    if has_changed:
+        has_recorded_change = False
+        if ALREADY_AUDITED not in request:
+            has_recorded_change = _audit_request(request, response)
+    # The client must not see the response to a change before its record is on disk.
+    if has_recorded_change:
         await request.app[AGENT].audit.flush()
     return response
 
@@ -104,14 +107,15 @@ def _audit_request(request: web.Request, response: web.StreamResponse | None) ->
 
     # The request succeeded or its client disconnected. Record writes and sensitive reads, but no ordinary reads.
     revision = int(response.headers.get(REVISION_HEADER, 0)) if response is not None else 0
-    if response is None and principal is None and permission is not None:
+    has_disconnected = response is None
+    needs_credential = permission is not None
+    is_sensitive_read = permission in (Permission.READ_SECRETS, Permission.EXEC) or REVEALS_CREDENTIALS in request
+    if has_disconnected and needs_credential and principal is None:
         record_request(*record_fields, "denied", reason="the client disconnected before it was authenticated")
     elif may_change:
         record_request(
-            *record_fields, "unknown" if response is None else "done", revision, request.get(COMMIT_REASON, "")
+            *record_fields, "unknown" if has_disconnected else "done", revision, request.get(COMMIT_REASON, "")
         )
-    elif has_permission and (
-        permission in (Permission.READ_SECRETS, Permission.EXEC) or REVEALS_CREDENTIALS in request
-    ):
+    elif has_permission and is_sensitive_read:
         record_request(*record_fields, "read", revision)
     return may_change

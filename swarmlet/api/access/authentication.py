@@ -98,6 +98,7 @@ class Authenticator:
             return await self._identify(caller, headers)
         except Unauthenticated:
             # A failure gets status 401 until its source has exceeded the rate limit for failures, and 429 after that.
+            # A forwarded request counts against the worker that forwarded it, since the worker could forge `source`.
             if self._failure_limiter.try_acquire(caller.worker or caller.source, time.monotonic()):
                 raise
         raise web.HTTPTooManyRequests(
@@ -151,8 +152,8 @@ class Authenticator:
 
     async def authenticate_login(self, caller: ApiCaller, login: BrowserLogin) -> Principal:
         """Return the principal of the credential behind a dashboard login. Raises `Unauthenticated`."""
-        original = replace(caller, certificate=login.certificate, user=login.user)
-        return await self._authenticate_credential(original, login.authorization)
+        caller_at_login = replace(caller, certificate=login.certificate, user=login.user)
+        return await self._authenticate_credential(caller_at_login, login.authorization)
 
     def find_authorization(self, headers: Mapping[str, str]) -> str | None:
         """Return the `Authorization` header of a request, or that of its dashboard session."""
@@ -174,7 +175,9 @@ class Authenticator:
         if headers.get("Origin", login.origin) != login.origin:
             raise web.HTTPForbidden(text=f"this dashboard session accepts requests only from {login.origin}")
         principal = await self.authenticate_login(caller, login)
-        return replace(principal, expires_at=min(principal.expires_at or login.expires_at, login.expires_at))
+        # Access ends with the session or with its credential, whichever expires first.
+        credential_expires_at = principal.expires_at or login.expires_at
+        return replace(principal, expires_at=min(credential_expires_at, login.expires_at))
 
     async def _authenticate_credential(self, caller: ApiCaller, authorization: str | None) -> Principal:
         """Authenticate the first credential that the caller has: a token, a client certificate or a Unix user."""
@@ -228,7 +231,7 @@ class Authenticator:
         """Look up a credential by digest, ignoring one with unknown fields: a newer release may have restricted it."""
         state = self._agent.consensus.replica.state
         matches = state.tables[CREDENTIALS].by["digest"].get(digest, {})
-        stored = next(iter(matches.values()), None)
+        stored = next(iter(matches.values()), None)  # a digest has at most one match
         if stored is None or (state.unreadable and stored.key in state.unreadable):
             return None
         credential: Credential = stored.value

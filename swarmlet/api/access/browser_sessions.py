@@ -88,7 +88,7 @@ def read_csrf_token(headers: Mapping[str, str]) -> str | None:
 
 
 def format_cookie_name(csrf_token: str) -> str:
-    """Return the name of the cookie that belongs to a CSRF token."""
+    """Return the name of the cookie that belongs to a CSRF token, which has the form `SITE_ID.SECRET`."""
     return "swarmlet-" + csrf_token.partition(".")[0]
 
 
@@ -159,6 +159,7 @@ class BrowserSessions:
 
         if len(records) > RECORDS_MAX:
             [(busiest_owner, _)] = Counter(record.owner for record in records.values()).most_common(1)
+            # The dict is in the order of the logins, so the first match is the oldest.
             oldest_key = next(key for key, record in records.items() if record.owner == busiest_owner)
             del records[oldest_key]
         await asyncio.wait([self._scope.spawn(self._save())], timeout=SAVE_TIMEOUT_S)
@@ -179,7 +180,7 @@ class BrowserSessions:
             log.info("dashboard_token_renewal_failed", error=str(error))
             is_revoked = isinstance(error, OAuthGrantRefused) and error.code == "invalid_grant"
             if is_revoked:
-                login = replace(login, expires_at=0.0)
+                login = replace(login, expires_at=0.0)  # a time in the past ends the login
             renewal = replace(renewal, due_at=time.time() + REFRESH_RETRY_S)
         else:
             login = replace(login, authorization=f"Bearer {issued.id_token}")

@@ -46,6 +46,7 @@ class ApiCaller(Struct, frozen=True):
     @classmethod
     def from_transport(cls, transport: asyncio.BaseTransport) -> "ApiCaller":
         """Identify the client of a connection."""
+        # An in-memory connection, as for a request that a worker has forwarded, is created with its caller.
         forwarded = transport.get_extra_info("caller")
         if isinstance(forwarded, cls):
             return forwarded
@@ -87,7 +88,8 @@ def check_browser_headers(caller: ApiCaller, headers: Mapping[str, str]) -> None
     origin = headers.get("Origin")
     if caller.user is not None and not _is_local(host):
         raise web.HTTPForbidden(text=f"the Host header is {host!r}; this socket only accepts 'localhost'")
-    if origin is not None and (not host or origin.partition("://")[2] != host):
+    is_cross_origin = origin is not None and (not host or origin.partition("://")[2] != host)
+    if is_cross_origin:
         raise web.HTTPForbidden(text=f"the API does not accept cross-origin requests from {origin!r}")
     check_fetch_site(headers)
 

@@ -112,7 +112,7 @@ async def forwarding_middleware(request: web.Request, handler: Handler) -> web.S
     # Image layers are too large to buffer, so the body of a registry request is streamed separately.
     is_registry_request = request.path.startswith(REGISTRY_ROOT)
     forwarded = ForwardedRequest.of(request, b"" if is_registry_request else await request.read())
-    reason = "none is known"
+    reason = "none is known"  # ends the error message below if there is no voter to try
     candidates = [upload_node] if is_upload_on_other_voter else _list_other_voters(agent)
     for voter in candidates:
         try:
@@ -233,9 +233,10 @@ class ForwardedRequestHandler:
             if status >= HTTPStatus.BAD_REQUEST:
                 body = b"".join([part async for part in parts])
                 try:
-                    raise RemoteError(str(status), Problem.model_validate_json(body).detail)
-                except ValueError:
+                    problem = Problem.model_validate_json(body)
+                except ValueError:  # the HTTP parser has refused the request before it reached a route
                     raise ForwardRejected("the request is malformed") from None
+                raise RemoteError(str(status), problem.detail)
 
     async def serve_transfer(self, worker: NodeId, forwarded: ForwardedRequest, channel: Channel) -> None:
         """Serve a forwarded request whose body and response are streamed on `channel`. Raises `ForwardRejected`."""
@@ -295,6 +296,7 @@ def _list_other_voters(agent: AgentContext) -> list[NodeId]:
     """Return the other voters: live nodes first, and among them the leader."""
     snapshot = agent.take_snapshot()
     others = snapshot.voters - {agent.node_id}
+    # False sorts before True, so each part of the key tests for the less preferred case.
     return sorted(
         others, key=lambda voter: (snapshot.observed.liveness(voter) is not Liveness.ALIVE, voter != snapshot.leader)
     )
@@ -331,7 +333,8 @@ async def _relay_response(request: web.Request, parts: AsyncGenerator[bytes, Non
                 status=status, headers=headers, body=b"".join([part async for part in parts])
             )
             if status == web.HTTPOk.status_code:
-                # Wait until this worker has the write, so that the client's next read here sees it.
+                # Only a write succeeds without a stream. Wait until this worker's replica has that write, so that the
+                # client's next read here sees it.
                 await catch_up_with_leader(request.app[AGENT])
             return buffered_response
 

@@ -29,7 +29,9 @@ class RateLimiter:
 
     def is_within_limit(self, client: str, now: float) -> bool:
         """Return True if the client is within its rate limit."""
-        return self._full_at.get(client, now) - now < BURST_S
+        # Each request adds its interval to the time that the bucket needs to refill. An empty bucket needs `BURST_S`.
+        refill_s = self._full_at.get(client, now) - now
+        return refill_s < BURST_S
 
     def try_acquire(self, client: str, now: float) -> bool:
         """Consume a token, or return False if the client has none left."""
@@ -103,6 +105,7 @@ class ConnectionLimiter:
                 accepted.shutdown(socket.SHUT_RDWR)
 
     def _count_open_connections(self, name: str) -> int:
+        """Count a principal's connections, except closed ones, whose descriptor is -1."""
         return sum(owner == name and connection.fileno() >= 0 for connection, owner in self._authenticated.values())
 
     def _is_full(self) -> bool:

@@ -69,7 +69,9 @@ class MemoryConnection(asyncio.Transport):
 
     async def feed_body(self, source: Channel) -> None:
         """Deliver a chunked request body during `exchange`, as fast as the server reads. An empty message ends it."""
-        while await self._wants_input.wait():
+        # The body is sent in HTTP's chunked encoding: each chunk follows its length in hex, and a length of 0 ends it.
+        while True:
+            await self._wants_input.wait()
             chunk = await source.receive()
             if not chunk or self._is_closed:
                 break

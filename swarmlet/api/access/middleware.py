@@ -54,10 +54,13 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
         raise request.match_info.http_exception
     if requirement is None or requirement.permission is None:
         raise web.HTTPForbidden(text="this route declares no permission, so all access is denied")
-    if principal.grants is VIEWER and not principal.has_permission(requirement.permission):
+    # Only a Unix socket user on a worker has this very `VIEWER` object. That user gets a more helpful message.
+    is_local_user_on_worker = principal.grants is VIEWER
+    if is_local_user_on_worker and not principal.has_permission(requirement.permission):
         raise web.HTTPForbidden(text=f"root is only a viewer here, since {format_voter_hint(agent)}")
     await authorize(agent, principal, requirement.access, request.match_info)
 
+    # Only credentials that expire can be revoked. The others are the Unix socket and the token file.
     revocation_watcher = asyncio.create_task(_end_when_revoked(request)) if principal.expires_at is not None else None
     try:
         return await handler(request)
@@ -65,7 +68,8 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
         # A "not found" message may name other stacks' objects. A caller without cluster-wide read access gets the
         # variant that does not.
         first_refusal = refused.refusals[0]
-        if first_refusal.kind is not RefusalKind.UNKNOWN or principal.has_permission(Permission.READ):
+        is_not_found = first_refusal.kind is RefusalKind.UNKNOWN
+        if not is_not_found or principal.has_permission(Permission.READ):
             raise
         raise AdmissionError(
             replace(first_refusal, message=first_refusal.scoped_message or first_refusal.message)

@@ -43,14 +43,14 @@ def ca_roots_in_use(state: ClusterState) -> set[str]:
     """Return the current CA roots and the roots of all issued credentials."""
     roots = {root.value.certificate for root in list_root_cas(state)}
     roots.update(state.tables[CREDENTIALS].by["root"])
-    return roots - {""}
+    return roots - {""}  # a token has no root if the API's certificate was external when it was issued
 
 
 def outdated_credentials(state: ClusterState, *, after_rotation: bool = False) -> set[str]:
     """Return the names of credentials whose root is too many rotations old to verify the API's certificate."""
     if not (roots := list_root_cas(state)):
         return set()
-    current_root = roots[0].value
+    current_root = roots[0].value  # the newest root is listed first
     credentials_by_root = state.tables[CREDENTIALS].by["root"]
     earlier_roots = credentials_by_root.keys() - {"", current_root.certificate}
     # A client that trusts an earlier root verifies the API through a cross-signature. Only a limited number of these is
@@ -109,7 +109,8 @@ class ApiTls:
 
         If renewal fails, the last good certificate stays in use.
         """
-        if self._renewal_lock.locked() and (self._context is not None or self._problem):
+        has_tried_before = self._context is not None or bool(self._problem)
+        if self._renewal_lock.locked() and has_tried_before:
             return self._context  # a renewal may hang on an unresponsive voter, so do not wait for it
         async with self._renewal_lock:
             if time.monotonic() >= self._checked_at + RELOAD_INTERVAL_S:

@@ -78,6 +78,7 @@ class IdToken:
 
     def is_signed_by(self, keys: Sequence[ProviderKey]) -> bool:
         """Return True if one of the keys verifies the token's signature."""
+        # A token that names no key id may have been signed by any of the keys.
         return any(self._verifies(key) for key in keys if self._header.kid in (None, key.kid))
 
     def principal(self, provider: OidcProvider, now: float) -> Principal:
@@ -90,7 +91,8 @@ class IdToken:
             raise IdTokenRefused(f"its issuer is not {client.issuer}")
         if client.client_id not in audience:
             raise IdTokenRefused(f"its audience is not {client.client_id}")
-        if (claims.azp is not None or len(audience) > 1) and claims.azp != client.client_id:
+        needs_authorized_party = claims.azp is not None or len(audience) > 1
+        if needs_authorized_party and claims.azp != client.client_id:
             raise IdTokenRefused(f"its authorized party is not {client.client_id}")
         if now >= claims.exp:
             raise IdTokenRefused("it has expired; run 'swarmlet auth login'")
@@ -120,7 +122,7 @@ def usable_signing_keys(published: Iterable[dict[str, Any]]) -> Iterator[Provide
     for jwk in published:
         try:
             if "d" in jwk:
-                continue  # the private key is published, so anyone could sign
+                continue  # `d` is the private key. With that published, anyone could sign.
             if jwk["kty"] == "RSA" and len(jwk["n"]) >= MODULUS_LENGTH_MIN:
                 yield RSAKey.import_key(jwk)
             elif jwk["kty"] == "EC":

@@ -55,7 +55,10 @@ class SigningKeyCache:
         self._fetch_task: asyncio.Task[None] | None = None
 
     async def authenticate(self, text: str, provider: OidcProvider, now: float, monotonic: float) -> Principal:
-        """Verify an ID token, refetching keys if needed, and return its principal. Raises `IdTokenRefused`."""
+        """Verify an ID token, refetching keys if needed, and return its principal. Raises `IdTokenRefused`.
+
+        `now` is the Unix time, for the token's claims. `monotonic` is the monotonic time, for the age of the keys.
+        """
         token = IdToken(text)
         is_signed = self._is_signed_by_cached_key(token, monotonic)
         # Fetch the keys again if the provider may have added one, or if the cached ones are old.
@@ -64,7 +67,8 @@ class SigningKeyCache:
                 self._tried_at = monotonic
                 self._fetch_task = asyncio.create_task(self._fetch(monotonic))
             # Wait for the new keys, unless the provider is failing and a cached key already verifies the token.
-            if self._fetch_task is not None and not (is_signed and self._last_fetch_failed):
+            may_skip_wait = is_signed and self._last_fetch_failed
+            if self._fetch_task is not None and not may_skip_wait:
                 await asyncio.wait([self._fetch_task])
                 is_signed = self._is_signed_by_cached_key(token, monotonic)
 
