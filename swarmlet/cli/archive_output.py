@@ -25,7 +25,7 @@ def open_archive_output(file: str) -> Iterator[IO[bytes]]:
         with path.open("wb") as output, redirect_stdout(sys.stderr):
             yield output
     else:
-        descriptor, partial_name = tempfile.mkstemp(".partial", f"{path.name}.", path.parent)
+        descriptor, partial_name = tempfile.mkstemp(suffix=".partial", prefix=f"{path.name}.", dir=path.parent)
         try:
             with open(descriptor, "wb") as output:  # noqa: PTH123
                 yield output

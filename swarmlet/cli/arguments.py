@@ -40,8 +40,10 @@ def parse_duration_s(argument: str) -> float:
     """Parse a duration into seconds. A bare number is seconds; unlike in Compose files, days (`7d`) are allowed."""
     try:
         if re.fullmatch(r"[0-9]{1,4}d", argument):
-            return parse_duration(f"{int(argument[:-1]) * 24}h")
-        return parse_duration(f"{argument}s" if argument[-1:].isdecimal() else argument)
+            days = int(argument.removesuffix("d"))
+            return parse_duration(f"{days * 24}h")
+        lacks_unit = argument[-1:].isdecimal()
+        return parse_duration(f"{argument}s" if lacks_unit else argument)
     except BadQuantity as error:
         raise InvalidArgument(argument, "a duration like 90s, 5m or 1h, of 365d at most") from error
 

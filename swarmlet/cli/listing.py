@@ -99,8 +99,10 @@ def show_table(
         _print_terminal_table(titles, rows)
     else:
         print("\n".join(_format_plain_rows([titles, *rows])), flush=True)
-    if not selected_items and (items or empty):
-        print(f"no row of {len(items)} matches --filter" if items else empty, file=sys.stderr)
+    if items and not selected_items:
+        print(f"no row of {len(items)} matches --filter", file=sys.stderr)
+    elif not items and empty:
+        print(empty, file=sys.stderr)
 
 
 def _format_cell(column: TableColumn, item: object, *, is_wide: bool) -> str:

@@ -17,7 +17,8 @@ def create_live_display(rows: Mapping[str, tuple[str, bool]], elapsed_s: Callabl
     def render() -> Table:
         table = Table.grid(Column(width=1), Column(no_wrap=True), Column(overflow="fold"), padding=(0, 1))
         # Sort by (is done, name): unfinished rows go first, because a short terminal cuts off the last rows.
-        for name, (status, is_done) in sorted(dict(rows).items(), key=lambda row: (row[1][1], row[0])):
+        current_rows = dict(rows)  # a copy, because Rich renders in its own thread while the command updates the rows
+        for is_done, name, status in sorted((done, name, text) for name, (text, done) in current_rows.items()):
             mark = Text("✔", "green") if is_done else spinner
             table.add_row(mark, Text(escape_unprintable(name)), Text(escape_unprintable(status)))
         table.add_row("", Text(f"{elapsed_s():.1f} s", "dim"))

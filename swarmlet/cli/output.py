@@ -146,12 +146,13 @@ class ProgressPrinter:
 
         `amount` changes often, like a byte count, and gets a line of its own only every few seconds.
         """
-        self._rows[name] = f"{status} {amount}".strip(), is_done
+        text = f"{status} {amount}".strip()
+        self._rows[name] = text, is_done
         printed_status, printed_amount = self._printed_rows.get(name, (None, ""))
-        is_due = amount != printed_amount and time.monotonic() - self._printed_at >= AMOUNT_INTERVAL_S
-        if not self.is_live and (status != printed_status or is_due):
+        is_amount_due = amount != printed_amount and time.monotonic() - self._printed_at >= AMOUNT_INTERVAL_S
+        if not self.is_live and (status != printed_status or is_amount_due):
             self._printed_rows[name] = status, amount
-            self._print(f"{name} {self._rows[name][0]}")
+            self._print(f"{name} {text}")
 
     @contextmanager
     def live(self) -> Iterator[None]:
@@ -178,7 +179,8 @@ class ProgressPrinter:
         if not is_machine_readable():
             print(f"{self.elapsed_s:6.1f} s  {escape_unprintable(line)}", flush=True)
             # If only stdout is redirected, the user has not seen this line, so the next heartbeat is not postponed.
-            if sys.stdout.isatty() or not sys.stderr.isatty():
+            is_only_stdout_redirected = not sys.stdout.isatty() and sys.stderr.isatty()
+            if not is_only_stdout_redirected:
                 HEARTBEAT.record_output()
 
 

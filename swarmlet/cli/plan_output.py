@@ -44,6 +44,7 @@ def print_plan(view: PlanView) -> PlanView:
         for warning in view.warnings:
             print(f"warning: {warning}", file=sys.stderr)
         _print_plan_table(view)
+    # A truncated plan was too long to simulate to its end, so it may still converge.
     if not (view.settled or view.truncated):
         raise typer.Exit(FAILURE_STATUS)
     return view
@@ -55,7 +56,9 @@ def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequenc
     directories = {path.volume: path for path in sent_paths}
     for volume in volumes:
         template = VOLUME_ACTIONS[volume.action]
-        directory = directories.get(volume.name.partition("~")[0])
+        # The volumes of further replicas and nodes are named `VOLUME~SUFFIX`, and get the same directory.
+        declared_name, _, _ = volume.name.partition("~")
+        directory = directories.get(declared_name)
         is_new = volume.action == "create"
         if directory:
             template = "new{on}, {sent}" if is_new else template + "; {sent}"
@@ -216,7 +219,8 @@ def describe_sent_path(path: SentPathView, *, is_new_volume: bool) -> str:
 def format_read_only_paths(paths: Iterable[SentPathView]) -> Iterator[str]:
     """Format the read-only paths that have changed."""
     for path in paths:
-        if not path.is_changed or path.volume:
+        is_read_only = not path.volume  # a writable path is copied into a volume
+        if not (path.is_changed and is_read_only):
             continue
         amount = f"{format_count(path.file_count, 'file')}, {format_size(path.size_bytes)}"
         yield escape_unprintable(f"  {path.path}: sent read-only ({amount})")

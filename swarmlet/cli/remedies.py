@@ -27,7 +27,9 @@ def retry_after_remedies(client: "ApiClient", stack: str, change: Callable[[], T
         except ApiError as error:
             refusals = error.problem.refusals or []
             rules = {refusal.rule for refusal in refusals}
-            if len(rules) != 1 or not rules <= REMEDIES.keys() or DRY_RUN.get():
+            has_single_remedy = len(rules) == 1 and rules.issubset(REMEDIES)
+            if not has_single_remedy or DRY_RUN.get():
                 raise
-            REMEDIES[rules.pop()](client, stack, [refusal.object for refusal in refusals])
+            remedy = REMEDIES[rules.pop()]
+            remedy(client, stack, [refusal.object for refusal in refusals])
     return change()

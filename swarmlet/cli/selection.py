@@ -14,6 +14,7 @@ from swarmlet.errors import ActionFailed, quote_for_message
 T = TypeVar("T")
 CONDITION = re.compile(r"([\w./ -]+?) *(!=|==?|<=?|>=?) *(.*)", re.DOTALL)
 NUMBER = re.compile(r"(-?[0-9]+(?:\.[0-9]+)?) ?(?:([kmgt])(?:i?b|i)?)?", re.IGNORECASE)
+UNIT_FACTORS = {"k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024**4}
 LEADING_NUMBER = re.compile(r"[0-9]+(\.[0-9]+)?(?![\w.])")
 
 
@@ -43,7 +44,7 @@ class TableColumn(NamedTuple):
         value = _get_field(item, self.field)
         cell = self.cell(item).lower()
         parts = []
-        if cell != "-":
+        if cell != "-":  # "-" stands for a missing value
             # Padded to one width, numbers sort correctly as text.
             parts = [part.zfill(20) if part.isdigit() else part for part in re.split(r"(\d+)", cell)]
         number = value if isinstance(value, int | float) else float("-inf")
@@ -67,7 +68,7 @@ class RowFilter(NamedTuple):
             )
         key, operator, value = condition.groups()
         if operator[0] in "<>":
-            _parse_number(value)
+            _parse_number(value)  # only to reject a malformed number early
         return cls(key, operator, value)
 
     def matches(self, column: TableColumn, item: object) -> bool:
@@ -158,5 +159,4 @@ def _parse_number(text: str) -> float:
             "BadFilter", f"--filter: {quote_for_message(text)} is not a number: expected a value like 3, 0.5 or 200M"
         )
     digits, unit = number.groups()
-    exponent = " kmgt".index((unit or " ").lower())
-    return float(digits) * (1 << 10 * exponent)  # 1024 to the power of `exponent`
+    return float(digits) * UNIT_FACTORS[unit.lower()] if unit else float(digits)

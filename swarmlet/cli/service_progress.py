@@ -24,21 +24,25 @@ def show_services(services: Sequence[ServiceView], progress: ProgressPrinter) ->
 
 
 def measure_services(services: Sequence[ServiceView], progress: ProgressPrinter) -> float:
-    """Report how far the services have come, and return how long they may rightly show no change.
+    """Feed the services' counts to the stall detector, and return how long a healthy rollout may show no change.
 
-    A crash loop sets no new record, since its tasks only repeat their steps.
+    `progress.measure(key, value)` counts a new key, or a key's highest value so far, as progress. A crash loop is
+    therefore no progress, since its tasks only repeat their steps.
     """
     for service in services:
-        # Each step counts the tasks that have reached it or a later one.
+        # Each step counts the tasks that have reached it or a later one, so go from the last step to the first. Tasks
+        # under observation are also in `updated`, and must not be counted twice.
         reached = service.updated - service.steps.get(TaskStep.OBSERVING, 0)
         progress.measure((service.id, "ready"), reached)
         for step in reversed(TaskStep):
             reached += service.steps.get(step, 0)
             progress.measure((service.id, step), reached)
         progress.measure((service.id, "completed"), service.ready)
-        progress.measure((service.id, "replaced"), -service.outdated)
-        progress.measure((service.id, service.state, service.rollout and service.rollout.canary_percent))
-        if service.pull is not None:  # the total changes when a node starts or finishes
+        progress.measure((service.id, "replaced"), -service.outdated)  # negated, since fewer old tasks are progress
+        canary_percent = service.rollout.canary_percent if service.rollout else None
+        progress.measure((service.id, service.state, canary_percent))
+        if service.pull is not None:
+            # `done_bytes` drops when a node finishes its pull. The key changes then too, which resets the maximum.
             progress.measure((service.id, service.pull.total_bytes, service.updated), service.pull.done_bytes)
 
     quiet_times_s = [math.inf if service.quiet_s is None else service.quiet_s for service in services]
@@ -46,10 +50,11 @@ def measure_services(services: Sequence[ServiceView], progress: ProgressPrinter)
 
 
 def _name_step(service: ServiceView) -> str:
+    """Return the word for what a service is doing. While it progresses, that is the step of its slowest task."""
     if service.state is not ServiceState.PROGRESSING:
         return service.status
     if service.steps:
-        return next(iter(service.steps))
+        return next(iter(service.steps))  # the steps are in the order in which a task passes them
     if service.pull is not None and service.updated < service.desired:
         return TaskStep.PULLING
     if service.rollout is not None and service.rollout.state == "running" and service.updated:

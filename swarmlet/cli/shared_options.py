@@ -101,7 +101,9 @@ def add_shared_options(command: Any, path: str) -> None:
             command.callback = partial(run_listing, command.callback)
         elif path not in WITHOUT_OUTPUT:
             command.params.append(_build_options()["_output"])
-        if not any(f"{path} ".startswith(f"{prefix} ") for prefix in WITHOUT_CONTEXT):
+        # The trailing spaces make a prefix match only whole words.
+        is_offline = any(f"{path} ".startswith(f"{prefix} ") for prefix in WITHOUT_CONTEXT)
+        if not is_offline:
             command.params.append(_build_options()["_context"])
     tidy_help(command, typer.Context(command))
 
@@ -127,4 +129,6 @@ def tidy_help(command: Any, context: Any) -> None:
         elif param.metavar is None:
             # An option's placeholder is its choices, a word for its type, or the last word of its name.
             placeholder = "SECONDS" if param.name == "timeout" else METAVARS.get(label.lower())
-            param.metavar = label if "|" in label else placeholder or param.opts[0].rpartition("-")[2].upper()
+            last_word = param.opts[0].rpartition("-")[2]
+            has_choices = "|" in label
+            param.metavar = label if has_choices else placeholder or last_word.upper()

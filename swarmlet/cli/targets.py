@@ -41,7 +41,7 @@ def list_target_tasks(
     """List the tasks that a target matches and that should be running.
 
     `target` is STACK, STACK.SERVICE, STACK.SERVICE.NUMBER or a task ID; None matches all tasks. `everything` includes
-    stopping and stopped tasks. For `latest`, see `ApiClient.latest`.
+    stopping and stopped tasks. With `latest`, the read sees all acknowledged writes, which needs a leader.
     """
     client = client.latest if latest else client
 

@@ -59,6 +59,7 @@ def poll_until_timeout(
             else:
                 yield result
                 last_response_s = progress.elapsed_s
-                if last_response_s >= limit_s or (timeout_s is None and progress.stalled_s >= stall_s):
+                has_stalled = timeout_s is None and progress.stalled_s >= stall_s
+                if last_response_s >= limit_s or has_stalled:
                     return
             time.sleep(POLL_S)

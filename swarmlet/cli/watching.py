@@ -67,5 +67,6 @@ def _fit_to_screen(text: str) -> str:
     # The header takes two lines, and the cursor one more.
     lines_max = max(shutil.get_terminal_size().lines - 3, 2)
     if len(lines) > lines_max:
-        lines[lines_max - 1 :] = [f"{len(lines) - lines_max + 1} more lines: use --filter or --sort"]
+        shown_count = lines_max - 1  # the last line is for the note
+        lines[shown_count:] = [f"{len(lines) - shown_count} more lines: use --filter or --sort"]
     return "\n".join([f"{time.strftime('%H:%M:%S')}, every {WATCH_INTERVAL_S:g} s; Ctrl-C to quit", "", *lines])

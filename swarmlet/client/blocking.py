@@ -204,7 +204,8 @@ class _SlowTolerantResponse(http.client.HTTPResponse):
         silence_s = self._request.silence_s
         last_alive_at = time.monotonic()
         deadline = min(_DEADLINE.get(), last_alive_at + SLOW_RESPONSE_S_MAX)
-        while not self._has_data(silence_s and silence_s / 3):
+        check_interval_s = None if silence_s is None else silence_s / 3
+        while not self._has_data(check_interval_s):
             assert silence_s is not None  # without a timeout, `_has_data` waits until there is data
             if time.monotonic() < deadline and self._is_alive(silence_s * 2 / 3):
                 last_alive_at = time.monotonic()

@@ -78,7 +78,8 @@ def parse_reply(endpoint: Endpoint[Any, Any, ReplyT], content: bytes, address: s
     reply: Any = content
     if get_origin(reply_type) is list:
         # A `list[Model]` is sent as a `Listing[Model]`, which wraps the items.
-        listing: Any = Listing.__class_getitem__(get_args(reply_type)[0])
+        item_model = get_args(reply_type)[0]
+        listing: Any = Listing.__class_getitem__(item_model)
         reply = parse_response(listing, content, address).items
     elif reply_type is not bytes:
         reply = parse_response(reply_type, content, address)

@@ -99,7 +99,8 @@ def read_contexts() -> SavedContexts:
     try:
         with path.open("rb") as file:
             stat = os.fstat(file.fileno())
-            if stat.st_mode & 0o077 or stat.st_uid != os.geteuid():
+            is_open_to_others = stat.st_mode & 0o077 != 0
+            if is_open_to_others or stat.st_uid != os.geteuid():
                 message = f"{path} holds credentials, so it must be owned by you and private: chmod 600 {path}"
                 raise ActionFailed("InsecureContexts", message)
             return SavedContexts.model_validate_json(file.read())
@@ -152,7 +153,8 @@ def _refresh_login(login: SavedLogin) -> SavedLogin:
     try:
         issued = asyncio.run(refresh(OutboundRules.for_cli(os.environ), login.client, login.refresh_token))
     except SwarmletError as error:
-        if not login.is_past_lifetime_fraction(1):
+        has_expired = login.is_past_lifetime_fraction(1)
+        if not has_expired:
             return login  # the provider may recover before the token expires
         raise ActionFailed("LoginEnded", f"your login can't be renewed ({error}): run 'swarmlet auth login'") from error
     return SavedLogin.from_tokens(login.client, issued.id_token, issued.refresh_token)

@@ -105,7 +105,8 @@ class BaseApiClient:
         configured_addresses = tuple(part.strip() for part in parts if part.strip())
         addresses = configured_addresses or local_agent_addresses()
         client = cls(addresses, os.environ.get(TOKEN_VARIABLE))
-        if not configured_addresses and not addresses[0].startswith("unix:"):
+        has_fallen_back_to_tcp = not configured_addresses and not addresses[0].startswith("unix:")
+        if has_fallen_back_to_tcp:
             client._discovery_failures = (_describe_missing_socket(),)
         return client
 
@@ -158,14 +159,15 @@ class FailoverAttempts:
         self._advice = _advise_without_address() if discovery_failures else ""
 
     def sort_by_last_failure(self, addresses: Sequence[ApiAddress]) -> list[ApiAddress]:
-        """Put the addresses that have failed last, so that a lost host delays only one request."""
+        """Move the addresses that have recently failed to the end, so that a lost host delays only one request."""
         return sorted(addresses, key=lambda address: self._failed_at.get(address.text, 0.0))
 
     def record_no_response(self, address: ApiAddress, error: BaseException, was_connected: bool) -> None:
         """Record that a node did not respond. Raises `OutcomeUnknown` if a retry is unsafe."""
         self._failed_at[address.text] = time.monotonic()
         advice = error.advice if isinstance(error, SshFailed) else _port_advice(address)
-        # Once connected, the node may have received and applied the request, so it must not be sent again.
+        # Once connected, the node may have received and applied the request. A request with an outcome command is
+        # unsafe to repeat, so it must not be sent again.
         if was_connected and self._outcome_command is not None:
             cause = _describe_error(error)
             if advice:
@@ -181,7 +183,8 @@ class FailoverAttempts:
         problem = _parse_problem(address, status, reason, body.decode(errors="replace"))
         if status not in FAILOVER_STATUSES:
             raise ApiError(problem)
-        if self._outcome_command is not None and status == HTTPStatus.SERVICE_UNAVAILABLE and not problem.safe_to_retry:
+        may_have_been_applied = status == HTTPStatus.SERVICE_UNAVAILABLE and not problem.safe_to_retry
+        if may_have_been_applied and self._outcome_command is not None:
             raise OutcomeUnknown(address, problem.detail, self._outcome_command)
         # Remember the error and try the next node, which may know the leader or be a voter.
         self._last_api_error = ApiError(problem)

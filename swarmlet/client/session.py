@@ -49,7 +49,8 @@ class OpenSession:
         self._failure: BaseException | None = None
         self.exit_code: int | None = None
         connected.setblocking(False)
-        self.task = escape_unprintable(self._receive().payload.decode(errors="replace"))
+        opening_frame = self._receive()
+        self.task = escape_unprintable(opening_frame.payload.decode(errors="replace"))
         """The id of the session's task."""
 
     def __enter__(self) -> Self:
@@ -114,7 +115,8 @@ class OpenSession:
     def _send_input(self, stdin: Iterable[bytes]) -> None:
         """Send all input and then EOF. Runs in its own thread, and leaves any exception for the reader to raise."""
         try:
-            if all(map(self.write, stdin)):
+            is_still_connected = all(map(self.write, stdin))  # stops at the first write that fails
+            if is_still_connected:
                 self.write_eof()
         except Exception as error:  # noqa: BLE001 - the reader raises it
             self._failure = error

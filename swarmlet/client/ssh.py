@@ -99,7 +99,7 @@ class SshDestination(NamedTuple):
             on_failure.callback(process.terminate)
             threading.Thread(target=process.wait, name="ssh reaper", daemon=True).start()
             if _await_greeting(client_end):
-                on_failure.pop_all()
+                on_failure.pop_all()  # cancels the cleanup, so that the socket and ssh stay open
                 return client_end
 
             # The relay did not start. Give ssh a moment to exit, and explain the failure from its status and stderr.
@@ -160,6 +160,7 @@ def _create_control_directory() -> Path:
     directory.mkdir(mode=0o700, exist_ok=True)
     status = directory.lstat()
     # Another user could have created the path first, and could then use the logged-in connections.
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
+    is_private = status.st_uid == os.geteuid() and status.st_mode & 0o077 == 0
+    if not (stat.S_ISDIR(status.st_mode) and is_private):
         raise SshFailed(f"{directory} is not a private directory of yours", "remove it, or set XDG_RUNTIME_DIR")
     return directory

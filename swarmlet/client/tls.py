@@ -71,7 +71,8 @@ class ClientTls:
     @property
     def uses_system_roots(self) -> bool:
         """True if the server is verified with the system's roots, as a browser would verify it."""
-        return self._files.ca is None and not (self._token_match and self._token_match["pin"])
+        has_pinned_root = bool(self._token_match and self._token_match["pin"])
+        return self._files.ca is None and not has_pinned_root
 
     def should_use_tls(self, address: str, host: str) -> bool:
         """Return True if the address should be reached over TLS.
@@ -81,7 +82,9 @@ class ClientTls:
         if "://" in address:
             return address.startswith("https://")
         is_local = re.fullmatch(r"localhost|::1|127(\.[0-9]+){3}", host) is not None
-        return any(self._files) or (self._token_match is not None and not is_local)
+        has_tls_files = any(path is not None for path in self._files)
+        has_issued_token = self._token_match is not None
+        return has_tls_files or (has_issued_token and not is_local)
 
     def context(self, host: str, port: int, timeout_s: float) -> ssl.SSLContext:
         """Return the TLS context, first fetching the pinned root if needed (blocking).
