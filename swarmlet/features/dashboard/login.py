@@ -94,7 +94,7 @@ async def log_in(request: web.Request) -> web.Response:
     # The API's usual hint is about headers and sockets, so it is replaced with one that suits a login form.
     except Unauthenticated as refusal:
         hint = "paste one from 'swarmlet auth token', or run 'swarmlet dashboard'"
-        raise Unauthenticated(refusal.cause, refusal.hint and hint) from None
+        raise Unauthenticated(refusal.cause, hint if refusal.hint else "") from None
     await authorize(agent, principal, in_any_stack(Permission.READ), {})
 
     # Host clock: a session exists only on this node.
@@ -108,7 +108,8 @@ async def log_in(request: web.Request) -> web.Response:
     site_id = hashlib.sha256(f"{agent.node_id} {origin}".encode()).hexdigest()[:12]
     csrf_token = f"{site_id}.{secrets.token_hex(sessions.SECRET_BYTES)}"
     cookie = secrets.token_hex(sessions.SECRET_BYTES)
-    await authenticator.sessions.remove(sessions.read_session_secret(request.headers) or "")
+    previous_secret = sessions.read_session_secret(request.headers) or ""
+    await authenticator.sessions.remove(previous_secret)  # the new session replaces any that this browser had
     login = replace(login, origin=origin, expires_at=now + SESSION_TTL_S)
     await authenticator.sessions.store(f"{sessions.SESSION_PREFIX}{csrf_token} {cookie}", principal.name, login)
     record_request(agent.audit, principal, request[CALLER].source, "POST", request.path, "done", reason="log in")
@@ -159,7 +160,7 @@ def _admit_login(request: web.Request) -> str:
 async def _obtain_credential(request: web.Request) -> sessions.BrowserLogin:
     """Return the credential for a login request: from a single-use link, an API token or an OIDC device code.
 
-    The caller sets the session's expiry and the renewal times.
+    The expiry and the renewal times are 0 here. The caller sets them once it has authenticated the credential.
     """
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):

@@ -96,11 +96,12 @@ class Watches:
 
     async def _keep_current(self, watch: _Watch, client: SessionClient, path: str) -> None:
         """Repeat the GET request when the cluster changes, and publish each response or error that differs."""
-        factor = FAN_OUT_PAUSE_FACTOR if FAN_OUT_PATHS.match(path) else 1
+        fan_out_factor = FAN_OUT_PAUSE_FACTOR if FAN_OUT_PATHS.match(path) else 1
         previous_body = b""
         with subscribe_to_signals(self._agent.consensus.applied, self._agent.membership.changed) as changed:
             while True:
                 try:
+                    # Requests take turns, but a slow one releases the lock early and finishes outside it.
                     async with self._request_lock:
                         changed.clear()
                         started = time.monotonic()
@@ -121,7 +122,8 @@ class Watches:
                     if error.status in FINAL_STATUSES:
                         return
 
-                pause_s = factor * max(PAUSE_S_MIN, PAUSE_FACTOR * (time.monotonic() - started))
+                # Pause in proportion to the request's duration, so that costly watches run less often.
+                pause_s = fan_out_factor * max(PAUSE_S_MIN, PAUSE_FACTOR * (time.monotonic() - started))
                 await asyncio.sleep(min(pause_s, PAUSE_S_MAX))
                 await wait_for_event(changed, POLL_INTERVAL_S)
 

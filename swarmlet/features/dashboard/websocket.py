@@ -98,7 +98,9 @@ class _Pacer:
 
     async def wait(self, size_bytes: int) -> None:
         """Account for bytes that were just sent, and sleep until the rate limit allows more."""
-        self._next_send_at = max(self._next_send_at, time.monotonic() - 1) + size_bytes / OUTPUT_BYTES_PER_S
+        # Idle time earns credit for a burst, but only the last second of it.
+        one_second_ago = time.monotonic() - 1
+        self._next_send_at = max(self._next_send_at, one_second_ago) + size_bytes / OUTPUT_BYTES_PER_S
         await asyncio.sleep(max(self._next_send_at - time.monotonic(), 0))
 
 
@@ -177,7 +179,7 @@ class _Tab:
             if command.id in self._channels:
                 self._channels[command.id].cancel()
         elif command.id in self._channels:
-            raise msgspec.DecodeError("the id is in use")
+            raise msgspec.DecodeError("the id is in use")  # closes the WebSocket, like any malformed command
         elif self._hub.channel_counts[self._principal_name] >= CHANNELS_MAX:
             await self._send_error(
                 command.id, SubrequestFailed(429, "too many views and logs are open: close some tabs")

@@ -275,7 +275,7 @@ def remove_signer(
 
 
 def _change_all(names: list[str], change: Callable[[str, bool], PolicyReport], dry_run: bool) -> None:
-    """Apply a change for each name, after dry runs so that one misspelled name changes nothing."""
+    """Call `change(name, is_dry_run)` for each name. Dry runs come first, so that one bad name changes nothing."""
     reports = [change(name, True) for name in names]
     if not dry_run:
         reports = [change(name, False) for name in names]

@@ -66,6 +66,7 @@ async def configure_policy(call: Call[PolicySettings]) -> PolicyReport:
     request = call.body
     settings = {}
     for name, value in request:
+        # None normally leaves a setting unchanged. With `reset` it is stored, which restores the inherited value.
         if name != "reset" and (request.reset or value is not None):
             settings[name] = value
     return await _change_policy(call, lambda state, scope: commands.configure_policy(state, scope, **settings))

@@ -62,7 +62,8 @@ def audit(
         follow=follow,
     )
     if follow:
-        if WATCHING.get() or any(ROW_SELECTION.get()):
+        selection = ROW_SELECTION.get()
+        if WATCHING.get() or selection.filters or selection.sort:
             raise typer.BadParameter("--follow prints no table: omit --watch, --sort and --filter")
         _follow_audit_log(client, search)
         return
@@ -84,13 +85,14 @@ def audit(
 
 
 def _follow_audit_log(client: ApiClient, search: AuditLogQuery) -> None:
-    missing: dict[str, str] = {}
+    """Print records as they arrive, and warn once when a node's records become unavailable."""
+    previously_missing: dict[str, str] = {}
     for view in client.stream(READ_AUDIT, query=search):
         for record in view.items:
             print_record(record)
-        for name in view.missing.keys() - missing.keys():
+        for name in view.missing.keys() - previously_missing.keys():
             print(f"warning: {_format_missing_records(name, view.missing[name])}", file=sys.stderr)
-        missing = view.missing
+        previously_missing = view.missing
 
 
 def _format_missing_records(name: str, why: str) -> str:

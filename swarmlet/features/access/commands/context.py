@@ -92,7 +92,7 @@ def create(
         raise ActionFailed(
             "BadToken", f"standard input contains {problem}: expected a token from 'swarmlet auth token'"
         )
-    TlsFiles(context.ca_file, context.cert_file, context.key_file).create_context()
+    TlsFiles(context.ca_file, context.cert_file, context.key_file).create_context()  # validates the files
     ApiClient.from_context(name, context)  # validates the addresses
 
     with edit_contexts() as saved:

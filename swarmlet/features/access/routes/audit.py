@@ -49,11 +49,13 @@ async def read_audit(call: Call[None, AuditLogQuery]) -> AuditView | web.StreamR
 
     async with stream_response(call.request, {"Content-Type": JSON_LINES, "Cache-Control": "no-store"}) as response:
         while names := _node_names(agent, options.node):
+            # The limit applies to each node, so divide the batch among them. Adding 1 keeps it above 0.
             limit = min(STREAM_BATCH_RECORDS_MAX // len(names) + 1, PAGE_MAX)
             gathered = await agent.get(AuditAggregator).gather(names, replace(audit_query, limit=limit), cursors)
             cursors |= gathered.cursors
             await response.write(_view(gathered, names).model_dump_json().encode() + b"\n")
-            if len(gathered.records) < limit:
+            has_caught_up = len(gathered.records) < limit
+            if has_caught_up:
                 await asyncio.sleep(POLL_S)
     return response
 

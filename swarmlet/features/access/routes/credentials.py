@@ -138,7 +138,9 @@ def _add_credential(state: ClusterState, new: Credential) -> Transaction:
         message = f"the cluster has {CREDENTIALS_MAX} credentials already: revoke some"
         raise AdmissionError(AdmissionRefusal("too-many", new.key, message, RefusalKind.CONFLICT))
     transaction = build_write(new, credentials.get(new.name), f"issue the {new.kind} {new.name}")
-    for name in sorted(credentials.keys() - unexpired_names - {new.name})[:PRUNED_MAX]:
+    # An expired credential with the new one's name is overwritten, so it must not be deleted as well.
+    expired_names = credentials.keys() - unexpired_names - {new.name}
+    for name in sorted(expired_names)[:PRUNED_MAX]:
         transaction = transaction.merge(credentials[name].build_delete())
     return transaction
 

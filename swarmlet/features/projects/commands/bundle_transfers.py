@@ -32,19 +32,19 @@ def upload_bundle(client: ApiClient, stack: str, folder: Path, key: str, salt: s
     repository = Repository(client, bundle_repository(stack))
     project = ProjectPaths(folder)
     bundle, listing = project.scan(request)
-    if bundle.fingerprint is None:
+    if bundle.fingerprint is None:  # the path is missing or cannot be sent
         return bundle
-    blobs = list[Descriptor]()
-    sent = list[Descriptor]()
+    all_blobs = list[Descriptor]()
+    sent_blobs = list[Descriptor]()
 
     def upload(content: bytes) -> Chunk:
         """Encrypt one chunk, and upload it unless the repository has it."""
         blob, chunk_key = encrypt_chunk(salt, content)
         descriptor = Descriptor.of(CHUNK_TYPE, blob)
-        blobs.append(descriptor)
+        all_blobs.append(descriptor)
         if not repository.has_blob(descriptor.digest):
             repository.upload_blob(descriptor, io.BytesIO(blob), lambda _done_bytes: None)
-            sent.append(descriptor)
+            sent_blobs.append(descriptor)
         return Chunk(digest=descriptor.digest, key=chunk_key)
 
     # The list of files is uploaded first, then the concatenated contents of the files.
@@ -61,12 +61,12 @@ def upload_bundle(client: ApiClient, stack: str, folder: Path, key: str, salt: s
 
     # A manifest must name the chunks, or garbage collection would delete them. The format requires a configuration, so
     # the first chunk takes that place.
-    config, *layers = (blob.as_json() for blob in blobs)
+    config, *layers = (blob.as_json() for blob in all_blobs)
     document = json.dumps({"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": config, "layers": layers}).encode()
     manifest = Descriptor.of(OCI_MANIFEST, document)
     repository.put_manifest(manifest, document)
 
-    sent_bytes = sum(blob.size_bytes for blob in sent)
+    sent_bytes = sum(blob.size_bytes for blob in sent_blobs)
     progress(request.path, "sent", sent_bytes, sent_bytes)
     index = BundleIndex(
         manifest=manifest.digest, salt=salt, listing=tuple(listing_chunks), contents=tuple(content_chunks)

@@ -113,7 +113,7 @@ def find_default_compose_files(environment: Mapping[str, str] = os.environ) -> l
     override = [Path(name) for name in OVERRIDE_FILES if strict_paths.exists(Path(name))]
     if not base:
         raise typer.BadParameter("there is no compose.yaml in this directory: specify a Compose file with -f")
-    return [base[0], *override[:1]]
+    return [base[0], *override[:1]]  # the preferred file of each kind; the override file is optional
 
 
 def _listed_files(variables: Mapping[str, str]) -> list[Path]:
@@ -132,9 +132,9 @@ def read_compose_files(
 ) -> ComposeProject:
     """Read Compose files, merged in this order, with the variables and files that they need.
 
-    `profiles` default to `COMPOSE_PROFILES`. `stack` defaults to Compose's project name. `fetch_stored` returns a
-    stack's stored variables. It is called when the files first need a variable that the environment lacks. They
-    also stand in for a missing `.env` in `env_file`.
+    `profiles` default to `COMPOSE_PROFILES`. `stack` defaults to Compose's project name. `fetch_stored` returns the
+    variables that the cluster stores for a stack. It is called when the files first need a variable that the
+    environment lacks. The stored variables also stand in for a missing `.env` in `env_file`.
 
     Raises:
         UnreadableFile: If a required file cannot be read.
@@ -170,16 +170,19 @@ def read_compose_files(
     )
     stack = stack or variables.get(STACK_VARIABLE) or _project_name(given)
 
+    # Now that the stack's name is known, extend the lookups with the variables that the cluster stores for it.
     load_stored = cache(lambda: fetch_stored(stack))
 
     def read_file(name: str, on_disk: Mapping[str, str] = given.files) -> str | None:
         text = on_disk.get(name)
-        if text is None and os.path.normpath(name) == ".env":  # bare names take the values of the variables
+        if text is None and os.path.normpath(name) == ".env":
+            # Make up a `.env` that lists only names. The parser then looks up each value among the variables.
             return "".join(f"{variable}\n" for variable in sorted(load_stored())) or None
         return text
 
     @cache
     def load_all() -> dict[str, str]:
+        """Return all variables. The environment overrides the stored variables, which override `.env`."""
         stored = load_stored()
         for name in sorted((stored.keys() & variables.keys()) - environment.keys()):
             if stored[name] != variables[name]:

@@ -41,6 +41,7 @@ def resolve_name(name: str, *, takes_stack: bool = False) -> str:
     Raises:
         ActionFailed: If the name could mean a service of the project as well as something else.
     """
+    # A trailing dot means that the name must not be expanded with the project's stack.
     if literal := re.fullmatch(r"(\w.*)\.", name):
         return literal[1]
 
@@ -60,7 +61,8 @@ def resolve_name(name: str, *, takes_stack: bool = False) -> str:
 
 def resolve_service(context: typer.Context, name: str) -> str:
     """Resolve an argument that names a service, a job, a replica, or the ID of a task or run."""
-    return name if context.resilient_parsing else resolve_name(name)
+    is_shell_completion = context.resilient_parsing
+    return name if is_shell_completion else resolve_name(name)
 
 
 def resolve_target(context: typer.Context, name: str | None) -> str | None:
@@ -113,4 +115,5 @@ def _list_services() -> set[str]:
 
 
 def _is_listed(name: str, services: set[str]) -> bool:
+    """Return whether a name is one of the services, or a replica of one, such as `shop.web.2`."""
     return name in services or _SLOT_SUFFIX.sub("", name) in services

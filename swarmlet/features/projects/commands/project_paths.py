@@ -27,7 +27,7 @@ from swarmlet.model.quantities import format_size
 CHUNK_BYTES_MIN = 256 << 10
 CHUNK_BYTES_AVERAGE = 2 << 20
 CACHE_DIRECTORY = "__pycache__"
-"""Both sides rewrite it all the time, and each can rebuild it."""
+"""Never sent: Python rewrites it all the time, both here and in the container, and can rebuild it."""
 PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
 DATABASE_MARKER = re.compile(
     r"PG_VERSION|ibdata1|aria_log_control|WiredTiger|MANIFEST-\d{6}|schema\.DAT|chunks_head|.*\.aof\.manifest"
@@ -97,7 +97,7 @@ class ProjectPaths:
             with open_regular_file(path) as file:
                 content = file.read(entry.size_bytes)
         except (OSError, _CannotSend):
-            content = b""
+            content = b""  # the comparison below then reports the file as changed
         if bundles.FILE + hashlib.sha256(content).hexdigest() != entry.signature:
             raise ActionFailed("FileChanged", f"{path} changed while it was being sent: stop its writer, and try again")
         return content
@@ -122,6 +122,8 @@ class ProjectPaths:
         for entry in listing.entries:
             if entry.size_bytes:
                 pending += self._read_file(request, entry)
+            # The name's hash acts as a repeatable random number. The chance that a piece ends after a file is then
+            # proportional to its size, which gives one boundary per `CHUNK_BYTES_AVERAGE` on average.
             is_boundary = zlib.crc32(entry.path.encode()) % CHUNK_BYTES_AVERAGE < entry.size_bytes
             while len(pending) >= (CHUNK_BYTES_MIN if is_boundary else CHUNK_BYTES_MAX):
                 yield bytes(pending[:CHUNK_BYTES_MAX])
@@ -141,12 +143,15 @@ class ProjectPaths:
         return real_path
 
     def _list_entries(self, request: BundleRequest) -> list[Entry]:
+        """Walk a path, and return an entry for everything in it, each after its parent. Raises `_CannotSend`."""
         root = self._resolve(request.path)
         entries = list[Entry]()
         disk_bytes = 0
+        # Each item is (path on disk, name in the bundle, whether it is inside a database's directory).
         pending = [(root, "", False)]
-        if not strict_paths.is_dir(root):  # a file, or the missing parent of a volume
-            entries = [Entry("", bundles.DIRECTORY, 0, 0o755, 0, 0, 0)]
+        if not strict_paths.is_dir(root):
+            # A bundle's root is always a directory, so make one up. It holds the file, or nothing if that is missing.
+            entries = [Entry("", bundles.DIRECTORY, size_bytes=0, mode=0o755, uid=0, gid=0, mtime_ns=0)]
             disk_bytes = bundles.BLOCK_BYTES
             pending = [(root, bundles.SINGLE_FILE, False)] if strict_paths.exists(root) else []
         excluded = {os.path.relpath(inner, request.path) for inner in request.excluded}
@@ -182,7 +187,9 @@ class ProjectPaths:
 
             if request.is_seed:
                 entries.append(replace(entry, is_database=is_database))
-            else:  # the agent's sandbox forbids the set-group-id bit, which means nothing where nothing is created
+            else:
+                # Drop the set-group-id bit, which the agent's sandbox forbids it to set. The bit only affects new
+                # files, and a read-only mount gets none.
                 entries.append(replace(entry, mode=entry.mode & ~stat.S_ISGID))
         return entries
 
@@ -192,7 +199,7 @@ class ProjectPaths:
         if stat.S_ISDIR(status.st_mode):
             signature = bundles.DIRECTORY
             size_bytes = 0
-            mode_mask = 0o3777
+            mode_mask = 0o3777  # the permissions, with the sticky and set-group-id bits
         elif stat.S_ISREG(status.st_mode):
             signature = bundles.FILE
             size_bytes = status.st_size
@@ -204,20 +211,26 @@ class ProjectPaths:
         else:
             raise _CannotSend(f"contains {name}, which is a socket, pipe or device")
 
+        # None stands for the deploying user's own id, so that one checkout gives the same bundle for everyone.
         uid = status.st_uid if self._user and status.st_uid != self._user[0] else None
         gid = status.st_gid if self._user and status.st_gid != self._user[1] else None
         return Entry(name, signature, size_bytes, status.st_mode & mode_mask, uid, gid, max(status.st_mtime_ns, 0))
 
 
 def _is_sqlite(path: Path, content: bytes) -> bool:
-    """Return whether a file is a database or one of its journals, which are empty or binary if they are alone."""
+    """Return whether a file is an SQLite database, or a journal of one, such as `app.db-wal`."""
     if not path.name.endswith(SQLITE_SUFFIXES):
         return content.startswith(SQLITE_MAGIC)
-    return not content or b"\0" in content[:32] or Path(str(path).rpartition("-")[0]).is_file()
+    # An ordinary file may have such a suffix too. A journal is empty or binary, or lies next to its database.
+    is_binary = b"\0" in content[:32]
+    database_path = Path(str(path).rpartition("-")[0])
+    return not content or is_binary or database_path.is_file()
 
 
 def _summarize(listing: Listing) -> Bundle:
-    # A fresh checkout has other times, and databases are sent only to new volumes. Neither is a change.
+    """Describe a listing by its totals and by a fingerprint, which tells a deploy whether the files have changed."""
+    # The fingerprint ignores modification times, which differ in a fresh checkout, and database files, which are sent
+    # only to new volumes.
     compared = [replace(entry, mtime_ns=0) for entry in listing.entries if not entry.is_database]
     files = [entry for entry in listing.entries if entry.signature != bundles.DIRECTORY]
     return Bundle(
