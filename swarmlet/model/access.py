@@ -79,10 +79,12 @@ class AccessGrant(FrozenModel):
 
     def covers_stack(self, stack: str | None) -> bool:
         """Return whether the grant applies to a stack, or to the whole cluster if `stack` is None."""
-        # A test restore needs a cluster-wide grant: its name could match a pattern that its original does not.
+        is_cluster_wide = not self.stacks
+        # The temporary stack in which a backup is tested needs a cluster-wide grant. Its name could match a pattern
+        # that the original stack's name does not, and so expose that stack's data.
         if stack is None or is_test_copy(stack):
-            return not self.stacks
-        return not self.stacks or any(fnmatchcase(find_governing_stack(stack), pattern) for pattern in self.stacks)
+            return is_cluster_wide
+        return is_cluster_wide or any(fnmatchcase(find_governing_stack(stack), pattern) for pattern in self.stacks)
 
     def __str__(self) -> str:
         permissions_note = f" with {', '.join(self.permissions)}" if self.permissions else ""
@@ -135,7 +137,8 @@ class Principal(Struct, frozen=True):
 
     def can_read(self, name: str) -> bool:
         """Return whether the principal may read the stack or service with this name or ID."""
-        return self.has_permission(Permission.READ, name.partition(".")[0])
+        stack, _, _ = name.partition(".")  # a service's ID is STACK.SERVICE
+        return self.has_permission(Permission.READ, stack)
 
     def _is_granted(self, permission: Permission, stack: str | None) -> bool:
         """Return whether any grant gives the permission on the stack, ignoring the rule for unsanitized clones."""

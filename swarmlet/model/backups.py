@@ -357,7 +357,7 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
 
     def newest_of(self, volume: VolumeId) -> Backup | None:
         """Return the newest backup of the volume with an id."""
-        return next(reversed(self.backups_of(volume)), None)
+        return next(reversed(self.backups_of(volume)), None)  # backups are listed oldest first
 
     def last_test_of(self, volume: VolumeId) -> RestoreTest | None:
         """Return the result of the test restore of a volume's newest tested backup.
@@ -376,6 +376,8 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
 
         The volume takes over all backups of the restored backup's owner, and keeps those that it already owns.
         """
+        # `heirs` maps the id of the volume that a backup was taken from to its present owner. Backups of `volume`
+        # itself need no entry.
         merged_owners = (self.owner_of(backup), volume)
         owners = {other.volume_id: self.owner_of(other) for other in self.backups if other.volume_id != volume}
         return {former_id: volume if owner in merged_owners else owner for former_id, owner in owners.items()}

@@ -41,9 +41,9 @@ class StateChanges(Struct, frozen=True):
     services: frozenset[ServiceId]
     """Services that were added, removed or changed, including their owned objects and task statuses."""
     nodes: frozenset[NodeId]
-    """Nodes with changes other than to their tasks and images."""
+    """Nodes whose stored record, liveness, address, capacity or the like changed. Tasks and images do not count."""
     updated_nodes: frozenset[NodeId]
-    """Nodes whose observed state changed in any way."""
+    """Nodes whose gossiped records changed in any way, even if only in a task's status."""
     cluster: bool
     """Whether committed state changed that belongs to no service or node."""
 
@@ -125,7 +125,7 @@ _SERVICE_FIELD_BY_PREFIX = _map_service_fields()
 
 def diff_keys(before: Mapping[Key, object], after: Mapping[Key, object]) -> set[Key]:
     """Return the keys that were added, removed or replaced, comparing values by identity."""
-    keys = {key for key, value in after.items() if before.get(key) is not value}
+    keys = {key for key, value in after.items() if before.get(key) is not value}  # added or replaced
     added_count = sum(key not in before for key in keys)
     # Look for removed keys only if the sizes show that there are some, which saves a second pass over all keys.
     if len(before) + added_count > len(after):

@@ -86,9 +86,10 @@ def list_command_arguments(template: TaskTemplate) -> list[str]:
     is_shell = bool(arguments) and arguments[0].endswith("sh")
     script = ""
     if is_shell:
+        # The script follows `-c`, which may be combined with other flags, as in `-ec`.
         scripts = (argument for flag, argument in pairwise(arguments) if re.fullmatch(r"-\w*c", flag))
         script = next(scripts, "")
-    with suppress(ValueError):
+    with suppress(ValueError):  # without a script, or with unbalanced quotes in it, the arguments stay as they are
         arguments = shlex.split(script) or arguments
 
     words = []

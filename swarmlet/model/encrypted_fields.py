@@ -77,7 +77,7 @@ def build_encrypted_update(field: SensitiveField, value: FieldValue, ciphertext:
     """
     placeholder: object
     if isinstance(value, dict):
-        placeholder = {name: item and ENCRYPTED_PLACEHOLDER for name, item in value.items()}
+        placeholder = {name: ENCRYPTED_PLACEHOLDER if item else "" for name, item in value.items()}
     else:
         placeholder = (ENCRYPTED_PLACEHOLDER,)
     return {field.value: placeholder, field.ciphertext_field: ciphertext}
@@ -115,6 +115,7 @@ def convert_sensitive_texts(value: T, convert: Callable[[str], str], *, is_sensi
             # A field with its default value is not stored, so it needs no encryption.
             if item and item != sensitive_defaults.get(name):
                 converted_fields[name] = convert_sensitive_texts(item, convert, is_sensitive=name in sensitive_defaults)
+        # The subset test holds if every converted field still has its original value.
         is_unchanged = converted_fields.items() <= vars(value).items()
         result = value if is_unchanged else value.model_copy(update=converted_fields)
     converted: T = result
@@ -190,4 +191,5 @@ def _decrypt_mount(mount: Mount, find: Callable[[str], str | None]) -> Mount:
 
 def _decrypt_own_text(owner: str, find: Callable[[str], str | None], text: str) -> str:
     """Return the plaintext if the text is encrypted for `owner` and `find` has it. Otherwise return the text."""
-    return (is_encrypted_text(text, owner) and find(text)) or text
+    plaintext = find(text) if is_encrypted_text(text, owner) else None
+    return plaintext or text

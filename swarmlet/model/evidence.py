@@ -41,7 +41,10 @@ def strip_terminal_escapes(text: str) -> str:
 
 
 Text = Annotated[str, AfterValidator(lambda text: strip_terminal_escapes(text[: 4 * TEXT_CHARS_MAX])[:TEXT_CHARS_MAX])]
-"""A string that validation strips of terminal escapes and cuts to `TEXT_CHARS_MAX`."""
+"""A string that validation strips of terminal escapes and cuts to `TEXT_CHARS_MAX`.
+
+The first, longer cut bounds the work of stripping, and leaves room for the escapes.
+"""
 Count = Annotated[int, Field(ge=0, lt=2**63)]
 WallTime = Annotated[float, Field(ge=0, lt=1e11)]
 _BOUNDED_LIST = Field(default=(), max_length=ITEMS_MAX)
@@ -88,7 +91,8 @@ class TaskTermination(_Evidence):
     @property
     def is_failure(self) -> bool:
         """Whether the termination was neither a requested stop nor an exit with status 0."""
-        return self.by is not TerminationCause.STOP and (self.by is not TerminationCause.EXIT or self.exit_code != 0)
+        is_clean_exit = self.by is TerminationCause.EXIT and self.exit_code == 0
+        return self.by is not TerminationCause.STOP and not is_clean_exit
 
 
 class TaskGauges(_Evidence):

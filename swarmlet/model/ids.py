@@ -128,6 +128,7 @@ def identify_original(stack: str) -> str:
 
     Given such a copy, it returns the same value as for the original stack.
     """
+    # A copy is named `restore-test--STACK-DIGEST`, with STACK cut to `TEST_COPY_STEM_MAX` characters.
     name = stack.removeprefix(TEST_COPY_PREFIX).rpartition("-")[0] if is_test_copy(stack) else stack
     return name[:TEST_COPY_STEM_MAX]
 

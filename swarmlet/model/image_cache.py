@@ -54,7 +54,9 @@ def pin_image_digest(name: str, digest: str) -> str:
 
 def _add_default_tag(name: str) -> str:
     """Append `:latest` to an image name that has neither a tag nor a digest."""
-    return name if "@" in name or ":" in name.rpartition("/")[2] else f"{name}:latest"
+    has_digest = "@" in name
+    has_tag = ":" in name.rpartition("/")[2]  # a colon before the last slash belongs to the registry's port
+    return name if has_digest or has_tag else f"{name}:latest"
 
 
 def sort_and_limit_keys(keys: Iterable[str]) -> tuple[str, ...]:

@@ -32,5 +32,6 @@ class ImageFacts(Struct, frozen=True):
         If no group is given and the user is unknown, the GID is empty.
         """
         name, _, group = user.partition(":")
-        uid, gid = self.users.get(name, (name, ""))
-        return str(uid), str(self.groups.get(group, group or gid))
+        uid, primary_gid = self.users.get(name, (name, ""))
+        gid = self.groups.get(group, group or primary_gid)
+        return str(uid), str(gid)

@@ -165,4 +165,4 @@ def owning_stack(repository: str) -> StackName | None:
     """Return the stack that owns a repository, or None if it belongs to the cluster (upstream and system)."""
     if not is_pushed(repository) or f"{repository}/".startswith(f"{SYSTEM_NAMESPACE}/"):
         return None
-    return StackName(repository.split("/")[1])
+    return StackName(repository.split("/")[1])  # a pushed repository is named REGISTRY/STACK/NAME

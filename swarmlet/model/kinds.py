@@ -239,7 +239,7 @@ KINDS: Mapping[str, ObjectKind] = {
         ),
         ObjectKind(images.IMAGE_ROOTS, images.ImageRoots),
         ObjectKind(images.REGISTRY_LOGINS, images.RegistryLogin, encrypted="password"),
-        # Scans are omitted on restore and repeated, because backups lack the reports and the vulnerability database.
+        # `is_node_bound` omits scans on restore, so that they are repeated: backups lack the reports and the database.
         ObjectKind(scans.IMAGE_SCANS, scans.ImageScan, is_node_bound=True),
         ObjectKind(scans.SCANNER, scans.ScannerState, is_node_bound=True),
         ObjectKind(RELEASES, ClusterReleases, is_node_bound=True),  # backups lack the archives
@@ -259,7 +259,12 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(objects.ASLEEP, objects.ScaledToZero, owners=(OWNED_BY_SERVICE,)),
         ObjectKind(ROLLOUTS, Rollout, owners=(OWNED_BY_SERVICE,)),
         ObjectKind(
-            HISTORY, Revision, (FieldIndex("service", by="number"),), (OWNED_BY_SERVICE,), SPEC_PARTS, stack=OF_SERVICE
+            HISTORY,
+            Revision,
+            indexes=(FieldIndex("service", by="number"),),
+            owners=(OWNED_BY_SERVICE,),
+            parts=SPEC_PARTS,
+            stack=OF_SERVICE,
         ),
         ObjectKind(AUTOSCALING, AutoscalerState, owners=(OWNED_BY_AUTOSCALED_SERVICE,)),
         ObjectKind(POLICIES, SecurityPolicy),
@@ -299,7 +304,7 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(ACCOUNTS, AcmeAccount, encrypted="private_key", writer=AllowedWriter.LEADER),
     )
 }
-"""Keyed by prefix."""
+"""Keyed by prefix. Objects with `is_node_bound` are left out when a cluster is restored from a backup."""
 
 
 def _collect_shared_prefixes() -> frozenset[str]:

@@ -145,7 +145,8 @@ class Task(StoredModel, key=TASKS + "{id}"):
         A name without a digest usually exists only on the nodes, so there is nothing to pull.
         """
         is_service_task = self.may_start and not self.run
-        return is_service_task and "@" in successor.image and successor.image != self.template.image
+        has_digest = "@" in successor.image
+        return is_service_task and has_digest and successor.image != self.template.image
 
     @property
     def may_start(self) -> bool:

@@ -176,11 +176,12 @@ class TaskStatus(FrozenModel):
     @property
     def failure_summary(self) -> str:
         """A one-line cause of the task's failure; empty if it is not failing or the cause is unknown."""
-        # In these phases a task that has crashed before, and is not ready, has not recovered from that crash.
-        has_failed = self.phase in (Phase.STARTING, Phase.RUNNING, Phase.BACKOFF) or self.never_ready
+        # The last crash explains a task that is being restarted and is not ready yet, a task that was never ready, and
+        # a task that has exited with an error.
+        may_be_failing = self.phase in (Phase.STARTING, Phase.RUNNING, Phase.BACKOFF) or self.never_ready
         if self.phase is Phase.EXITED:
-            has_failed = self.exit_code != 0
-        if self.last_crash is None or self.ready or not has_failed:
+            may_be_failing = self.exit_code != 0
+        if self.last_crash is None or self.ready or not may_be_failing:
             return ""
         verdict = strip_terminal_escapes(self.last_crash.verdict[:VERDICT_CHARS_MAX])
         return " ".join(verdict.split())

@@ -31,6 +31,7 @@ def expand_placeholders(value: str, variables: Mapping[str, str]) -> str:
 
     def expand(placeholder: re.Match[str]) -> str:
         variable_name = VARIABLES.get(placeholder[1], "")
-        return variables.get(variable_name, placeholder[0])
+        unexpanded_text = placeholder[0]
+        return variables.get(variable_name, unexpanded_text)
 
     return PLACEHOLDER.sub(expand, value)

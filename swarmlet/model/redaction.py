@@ -155,7 +155,7 @@ class Redactor:
 
         # Collect the values to search for: each secret, its lines, and the passwords within it.
         placeholders_by_secret = secrets if isinstance(secrets, Mapping) else dict.fromkeys(secrets, "")
-        values: dict[str, str] = {}
+        values: dict[str, str] = {}  # maps each value to its placeholder ("label"); an empty one means the default
         self.is_complete = True
         """False if there are more values than `values_max`, so that the result may still contain some."""
         for value, label in _list_values(placeholders_by_secret):
@@ -302,7 +302,8 @@ def list_credentials(text: str) -> list[str]:
         part = text[span.start : span.end]
         # The user name in a URL may be a token. But if it is an ordinary word like 'postgres', hiding that word
         # everywhere would garble messages.
-        is_plain_user = text.endswith("//", 0, span.start) and _ORDINARY_WORD.fullmatch(part)
+        is_url_user = text.endswith("//", 0, span.start)
+        is_plain_user = is_url_user and _ORDINARY_WORD.fullmatch(part)
         if not is_plain_user:
             credentials.append(part)
     return credentials
@@ -388,7 +389,7 @@ def _list_base64_spellings(value: str) -> list[str]:
         encoded = b64encode(bytes(offset_bytes) + raw).decode()
         # A base64 character holds 6 bits, so the first and last characters also depend on the neighbouring bytes. Keep
         # only the characters that depend on the value alone.
-        first = (offset_bytes * 8 + 5) // 6
+        first = (offset_bytes * 8 + 5) // 6  # rounded up
         end = (offset_bytes + len(raw)) * 8 // 6
         spellings.append(encoded[first:end])
     url_safe = [spelling.replace("+", "-").replace("/", "_") for spelling in spellings]
@@ -419,6 +420,7 @@ def _find_by_patterns(text: str) -> list[_Span]:
     spans = []
     for words, pattern in _FORM_PATTERNS:
         if any(word in lower_case for word in words):
+            # The last group that has matched is the credential itself, without the name before it.
             spans += [_Span(*match.span(match.lastindex or 0)) for match in pattern.finditer(lower_case)]
     return spans
 
@@ -455,7 +457,8 @@ def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
     address = None if login_ends else _HOST_AND_PORT.fullmatch(authority[0])
     # If the text before the path is a valid host and port, a later `@` is usually just part of the path or query. The
     # exception is a URL like `db://a:12/b@c`, which is no web URL and where '12/b' is probably a password.
-    if address and (is_web or not address["port"] or "=" in tail[: at_signs[0]]):
+    is_at_sign_in_query = "=" in tail[: at_signs[0]]
+    if address and (is_web or not address["port"] or is_at_sign_in_query):
         return
 
     first_login_end = login_ends[0] if login_ends else at_signs[0]
@@ -464,9 +467,10 @@ def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
         # A password with unencoded characters may reach up to the last `@` of the whole URL.
         login_ends.append(at_signs[-1])
     for end in login_ends:
-        has_password = end > len(user) + 1
+        password_start = len(user) + len(":")
+        has_password = end > password_start
         if has_password:
-            yield len(user) + 1, end
+            yield password_start, end
         if scheme.endswith(_SSH_SCHEMES):
             continue  # SSH never takes a credential as the user
         # The user name is secret too if there is no password, or in a web URL: many web services take a token as the

@@ -73,10 +73,11 @@ class _ReferenceBuilder:
         precondition that the referrer is unchanged, unless the transaction has such a precondition already.
         """
         referrers = self._state.references.referrers_of(key)
-        if key in self.puts or not self._guarded_keys.isdisjoint(referrers):
+        has_guarded_referrer = not self._guarded_keys.isdisjoint(referrers)
+        if key in self.puts or has_guarded_referrer:
             return True
         if referrers:
-            referrer = min(referrers)
+            referrer = min(referrers)  # any one will do, and `min` makes the choice deterministic
             self._guarded_keys.add(referrer)
             self.compares.append(RevisionPrecondition(referrer, self._state.revision_of(referrer)))
         return bool(referrers)

@@ -40,6 +40,7 @@ def _with_links(service: ServiceSpec, linked_revisions: Mapping[str, RevisionHas
     rollout = service.rollout
     template = service.template
     if is_init:
+        # A parallelism of 0 replaces all tasks at once.
         policy = UpdatePolicy(order=UpdateOrder.STOP_FIRST, failure_action=FailureAction.CONTINUE, parallelism=0)
         rollout = RolloutPolicy(update=policy)
     if template.pod:
@@ -72,7 +73,9 @@ def find_dependency_cycle(depends_on: Mapping[str, Iterable[str]]) -> tuple[str,
     except CycleError as error:
         # graphlib lists each service before its dependent, and repeats the first at the end. Reverse the list and drop
         # that repetition.
-        cycle: list[str] = error.args[1][:0:-1]
+        reported_cycle: list[str] = error.args[1]
+        cycle = list(reversed(reported_cycle[1:]))
+        # Rotate the cycle so that it starts and ends with the member that comes first in `depends_on`.
         start = cycle.index(next(name for name in depends_on if name in cycle))
         return (*cycle[start:], *cycle[: start + 1])
     return ()

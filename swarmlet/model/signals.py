@@ -21,7 +21,7 @@ def signal_number(written: str) -> int | None:
         offset = int(real_time["offset"])
         number = SIGNAL_MAX - offset if real_time["from_max"] else _RTMIN + offset
     else:
-        number = int(signal.Signals.__members__.get(name, 0))
+        number = int(signal.Signals.__members__.get(name, 0))  # an unknown name gets 0, which fails the check below
     return number if 1 <= number <= SIGNAL_MAX else None
 
 

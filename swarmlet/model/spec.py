@@ -163,6 +163,7 @@ class Mount(FrozenModel):
             return None
         if self.is_shared:
             return VolumeClass.NETWORK
+        # Any other driver options name a host path or a device, which the user manages.
         return VolumeClass.HOST if self.driver_options else VolumeClass.LOCAL
 
     @property
@@ -187,7 +188,7 @@ class Mount(FrozenModel):
     @property
     def is_writable_host_path(self) -> bool:
         """Whether this is a writable bind mount of a non-system host path."""
-        return self.kind is MountKind.BIND and self.has_overlapping_writes(replicas=1)
+        return self.kind is MountKind.BIND and not self.read_only and not self.is_system_path
 
     @property
     def may_create_source_directory(self) -> bool:

@@ -45,7 +45,8 @@ def _measure(values: Iterable[object]) -> int:
         if isinstance(value, str):
             size_bytes += len(value.encode(errors="replace"))
         elif isinstance(value, dict):
-            size_bytes += len("".join(value).encode(errors="replace")) + _measure(value.values())
+            keys_bytes = len("".join(value).encode(errors="replace"))
+            size_bytes += keys_bytes + _measure(value.values())
         elif isinstance(value, tuple):
             size_bytes += _measure(value)
     return size_bytes

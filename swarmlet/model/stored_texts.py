@@ -87,7 +87,8 @@ class ObjectTexts:
         self._decoded = msgpack.unpackb(value) if paths else None
         for path in paths:
             for container, index in _follow_path(self._decoded, path.steps):
-                # Strings without a declared protection are encrypted too. All others must be encrypted already.
+                # `AT_COMMIT` strings are encrypted here, and to be safe so are strings with no declared protection.
+                # Any other string must already have been encrypted by the deploy.
                 if path.protection in (Encrypted.AT_COMMIT, None):
                     self._plaintext_locations += _locate_strings(container, index)
                 elif not _is_encrypted_by_deploy(path.protection, container[index]):
@@ -164,6 +165,7 @@ def _walk_annotated(annotation: Any, metadata: Iterable[object], path: TextPath)
 
 def _is_textless(annotation: object) -> bool:
     """Return whether a type certainly holds no free text. An unknown type is assumed to hold some."""
+    # `...` is the second argument of a type like `tuple[str, ...]`.
     return annotation is ... or (isinstance(annotation, type) and issubclass(annotation, int | float | Enum | None))
 
 

@@ -105,7 +105,8 @@ class Versioned(Struct, Generic[ModelT], frozen=True):
 
 def build_write(after: FrozenModel, before: Versioned[Any] | None, reason: str = "") -> Transaction:
     """Build a compare-and-swap transaction that replaces `before`, or creates the object if `before` is None."""
-    written = Versioned(after, before.revision if before else 0)
+    expected_revision = before.revision if before else 0  # 0 requires that the key does not exist
+    written = Versioned(after, expected_revision)
     return Transaction((written.unchanged_precondition,), (put(written.key, after),), reason=reason)
 
 

@@ -109,9 +109,9 @@ def claims_of(
     # at which the service mounts something itself is skipped.
     anonymous_volumes = state.tables[VOLUMES].by["service"].get(service.id)
     if anonymous_volumes and keeps_anonymous_volumes(service):
-        targets = {volume.value.target for volume in anonymous_volumes.values()} - {
-            normpath(mount.target) for mount in mounts
-        }
+        image_targets = {volume.value.target for volume in anonymous_volumes.values()}
+        mounted_targets = {normpath(mount.target) for mount in mounts}
+        targets = image_targets - mounted_targets
         anonymous_claims = (anonymous_claim(state, service, target, slot, node) for target in sorted(targets))
         claims += [claim for claim in anonymous_claims if claim.name in state.volumes]
     return claims
@@ -145,7 +145,8 @@ def host_path_of(mount: Mount, slot: int) -> str:
     """Return the host path that a mount of a replica binds, directly or through `driver_opts`; otherwise empty."""
     if mount.kind is MountKind.BIND:
         return normpath(SLOT_PLACEHOLDER.sub(str(slot), mount.source))
-    is_bind = not {"bind", "rbind"}.isdisjoint(mount.driver_options.get("o", "").split(","))
+    mount_flags = mount.driver_options.get("o", "").split(",")
+    is_bind = "bind" in mount_flags or "rbind" in mount_flags
     return normpath(mount.driver_options.get("device", "/")) if is_bind else ""
 
 
@@ -179,6 +180,7 @@ def blocking_operation(state: ClusterState, names: Iterable[str]) -> str:
         if unrestored_names:
             return f"volume {min(unrestored_names)} is not restored yet (see 'swarmlet volume backup ls')"
         operation = state.operation_of(volume)
+        # Early steps of an operation let tasks run, unless the volume has no copy yet that they could mount.
         if operation and (operation.blocks_tasks or not volume.is_provisioned):
             return f"volume {name} has a {operation.kind} in progress"
     return ""
@@ -250,7 +252,8 @@ class VolumeUsage:
         """Yield the replicas that must run on the node that has the named volume."""
         for replica, claim in self._claimants.get(name, ()):
             # A global service that only reads the volume runs on every node anyway, so it is not pinned.
-            is_global_reader = replica.node and claim.mount.read_only
+            is_global = replica.node != NO_NODE
+            is_global_reader = is_global and claim.mount.read_only
             if is_node_local(self._state, claim) and not is_global_reader:
                 yield replica
 
@@ -326,7 +329,8 @@ def unassigned_host_paths(state: ClusterState) -> frozenset[str]:
     paths = set()
     for replica, claims in VolumeUsage(state).claims.items():
         # A global service uses the path on every node, so there is nothing to choose.
-        if replica.node:
+        is_global = replica.node != NO_NODE
+        if is_global:
             continue
         for claim in claims:
             is_provisioned = claim.name in state.volumes and state.volumes[claim.name].value.is_provisioned
@@ -358,7 +362,7 @@ def _is_claimed(state: ClusterState, service: Service, mount: Mount) -> bool:
         return not mount.read_only or _has_volume(state, service, mount)
     if mount.volume_class is None:
         return False
-    if not mount.source:
+    if not mount.source:  # an anonymous volume
         return keeps_anonymous_volumes(service)
     if mount.seed:
         return True  # only the cluster can fill a volume with the files of a project directory
@@ -389,6 +393,7 @@ def _build_claim(state: ClusterState, service: Service, mount: Mount, slot: int,
     if service.spec.mode is ServiceMode.GLOBAL:
         return _build_global_claim(state, service, mount, node)
     name = _base_name(service, mount, slot)
+    # With `{{.Task.Slot}}` in the source, the name already differs for each replica and needs no suffix.
     if SLOT_PLACEHOLDER.search(mount.source):
         return VolumeClaim(name, mount, slot)
     if not _is_per_replica(state, service, mount):
@@ -407,6 +412,7 @@ def _build_global_claim(state: ClusterState, service: Service, mount: Mount, nod
     first_copy = state.volumes.get(name)
     per_node_name = f"{name}~node-{node}"
     is_first_copy_here = first_copy is not None and first_copy.value.node == node
+    # If this node has both copies, a writer keeps the node's own copy, and a reader gets the one with the plain name.
     if is_first_copy_here and (mount.read_only or per_node_name not in state.volumes):
         return VolumeClaim(name, mount)
     may_become_first_copy = first_copy is None and per_node_name not in state.volumes and not mount.read_only

@@ -81,7 +81,9 @@ class VolumeOptions(FrozenModel):
     @property
     def volume_class(self) -> VolumeClass:
         """The class that a managed volume needs for these settings."""
-        return VolumeClass.BTRFS if self.btrfs or self.replicas > 1 or self.size_bytes else VolumeClass.LOCAL
+        has_quota = self.size_bytes != 0
+        needs_btrfs = self.btrfs or self.replicas > 1 or has_quota
+        return VolumeClass.BTRFS if needs_btrfs else VolumeClass.LOCAL
 
 
 class VolumeRef(FrozenModel):
@@ -270,7 +272,9 @@ class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):
 
     def next_ref(self, ref: VolumeRef) -> VolumeRef:
         """Return one of the operation's volumes at the epoch that a move, failover or restore commits."""
-        return VolumeRef(name=ref.name, id=ref.id, epoch=max(ref.epoch, self.adopted.get(ref.name, 0)) + 1)
+        # A failover may adopt data that the target node already has. The new epoch must exceed that data's epoch too.
+        adopted_epoch = self.adopted.get(ref.name, 0)
+        return VolumeRef(name=ref.name, id=ref.id, epoch=max(ref.epoch, adopted_epoch) + 1)
 
 
 class CopyRole(StrEnum):

@@ -61,7 +61,8 @@ def _downgrade(value: Any, newer_features: Mapping[str, VersionedFeature]) -> An
             }
             return value.model_copy(update=changes) if changes else value
         case Enum() if (feature := newer_features.get(f"{type(value).__name__}.{value.value}")) is not None:
-            return type(value)(_fallback_value(feature, None))
+            enum_class = type(value)
+            return enum_class(_fallback_value(feature, default=None))
         case tuple():
             items = [_downgrade(item, newer_features) for item in value]
             is_unchanged = all(new_item is old_item for new_item, old_item in zip(items, value, strict=True))
@@ -81,7 +82,8 @@ def _downgrade_fields(value: FrozenModel, newer_features: Mapping[str, Versioned
         feature = newer_features.get(f"{type(value).__name__}.{name}")
         default = declared.get_default(call_default_factory=True)
         # A new field counts as used if it differs from its default. An existing field has a test for new values.
-        if feature is not None and (feature.is_new(current) if feature.is_new else current != default):
+        is_feature_used = feature is not None and (feature.is_new(current) if feature.is_new else current != default)
+        if feature is not None and is_feature_used:
             downgraded = _fallback_value(feature, default)
         else:
             downgraded = _downgrade(current, newer_features)

@@ -60,4 +60,4 @@ class Upgrade(StoredModel, key=UPGRADE_KEY):
     def problem(self) -> str:
         """The message about a failed upgrade; empty if it has not failed."""
         outcome = "is being rolled back" if self.is_active else "was rolled back"
-        return self.failure and f"the upgrade to {self.release.id} {outcome}: {self.failure}"
+        return f"the upgrade to {self.release.id} {outcome}: {self.failure}" if self.failure else ""

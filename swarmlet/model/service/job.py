@@ -147,7 +147,8 @@ class JobRun(StoredModel, key=JOB_RUNS + "{id}"):
     @property
     def completions(self) -> int:
         """The number of successful tasks that this run needs."""
-        return len(self.nodes) or self.policy.completions
+        is_global = bool(self.nodes)
+        return len(self.nodes) if is_global else self.policy.completions
 
 
 class OneOffOverrides(FrozenModel):

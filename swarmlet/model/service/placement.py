@@ -100,7 +100,8 @@ class Constraint(FrozenModel):
     def is_satisfied_by(self, node_value: str) -> bool:
         """Return whether a node's attribute value satisfies the constraint. Architectures use image naming."""
         expected = normalize_architecture(self.value) if self.attribute == ARCHITECTURE else self.value
-        return (node_value.casefold() == expected.casefold()) is self.equal
+        is_match = node_value.casefold() == expected.casefold()
+        return is_match if self.equal else not is_match
 
     def __str__(self) -> str:
         return f"{self.attribute}{'==' if self.equal else '!='}{self.value}"

@@ -63,7 +63,8 @@ class UpdatePolicy(FrozenModel):
         """Return how many of `desired` replicas may be updated at the same time."""
         if self.parallelism is None:
             return max(1, math.ceil(desired / 3))
-        return self.parallelism or max(1, desired)
+        updates_all_at_once = self.parallelism == 0
+        return max(1, desired) if updates_all_at_once else self.parallelism
 
 
 class CanaryAnalysis(FrozenModel):
@@ -104,7 +105,7 @@ class RolloutPolicy(FrozenModel):
 
     def effective_update_policy(self, is_rollback: bool) -> UpdatePolicy:
         """Return the effective policy for an update or rollback. A failed rollback pauses instead of rolling back."""
-        policy = (self.rollback if is_rollback else None) or self.update
+        policy = self.rollback if is_rollback and self.rollback is not None else self.update
         changes: dict[str, object] = {}
         if is_rollback and policy.failure_action is FailureAction.ROLLBACK:
             changes["failure_action"] = FailureAction.PAUSE

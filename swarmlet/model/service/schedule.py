@@ -52,7 +52,8 @@ class Schedule(Struct, frozen=True):
     def next_after(self, moment: float) -> float | None:
         """Return the first scheduled Unix time after the given one, or None if there is none within 50 years."""
         # Start just before the current minute, which may still have a scheduled second left. If not, take the next.
-        minute = self._next_minute(moment // 60 * 60 - 1)
+        current_minute_start = moment // 60 * 60
+        minute = self._next_minute(current_minute_start - 1)
         if minute is not None and minute + self.seconds[-1] <= moment:
             minute = self._next_minute(minute)
         if minute is None:
