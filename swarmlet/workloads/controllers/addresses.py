@@ -106,7 +106,8 @@ def _allocate(state: ClusterState, pool: _AddressPool) -> list[Transaction]:
         former_owners[record.value.address] = record.value.owner
     out_of_range_addresses = {stored.value.key.removeprefix(pool.prefix) for stored in out_of_range}
     taken_addresses = table.objects.keys() - out_of_range_addresses
-    new_addresses = _pick_free_addresses(pool, owners_in_need & existing_owners, taken_addresses, former_owners)
+    recipients = owners_in_need & existing_owners  # the owner of an out-of-range address may have been deleted
+    new_addresses = _pick_free_addresses(pool, recipients, taken_addresses, former_owners)
 
     steps = [stored.build_delete() for stored in out_of_range]
     for owner, address in new_addresses.items():
@@ -159,7 +160,7 @@ def _pick_free_addresses(
         offset = int(IPv4Address(address)) - int(network.network_address)
         if offset in pool.offsets:
             released_addresses.append(address)
-            previous_address_of[owner] = [address]
+            previous_address_of[owner] = [address]  # a list, so that it can be chained with other candidates
 
     def generate_unused_addresses(owner: str) -> Iterator[str]:
         """Yield the addresses that have no former owner, starting at the hash of the owner's name."""

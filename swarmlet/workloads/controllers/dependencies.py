@@ -59,7 +59,8 @@ class DependencyWait(Struct, frozen=True):
 def unmet_dependencies(view: ClusterView, service: Service, *, ignore_own_tasks: bool = False) -> DependencyWait | None:
     """Return what the service's new tasks must wait for, or None if they may start.
 
-    With `ignore_own_tasks`, as for a one-off command, the service is treated as if it had never started.
+    With `ignore_own_tasks`, as for a one-off command, the service is treated as if it had never started, and its hold
+    does not apply.
     """
     # A hold is a stored reason why the service must not start yet, such as a pending snapshot of its volumes.
     if service.hold and not ignore_own_tasks:
@@ -181,14 +182,14 @@ def _wait_for_dependency(view: ClusterView, service: Service, name: str, is_firs
     if dependency.is_skipped:
         return None  # it has already run to completion on this data, and does not run again
 
-    # A long-running dependency, such as a database, is always awaited in three cases: its only task is being replaced,
-    # the service starts for the first time, or the service is an init service, which gets only one attempt.
+    # Wait for a long-running dependency, such as a database, if its only task is being replaced, if the service starts
+    # for the first time, or if the service is an init service, which gets only one attempt.
     is_long_running = condition is not DependencyCondition.COMPLETED
     is_being_replaced = is_long_running and _is_only_task_being_replaced(view, dependency)
-    is_always_awaited = is_long_running and (is_being_replaced or is_first_start or is_init_service(service.spec))
+    must_wait_for_start = is_long_running and (is_being_replaced or is_first_start or is_init_service(service.spec))
     # In any other case, the service waits only if a deploy has linked its revision to the dependency's. Without this
     # rule, the failed migration of a newer release would keep the older release from starting after a rollback.
-    if not is_always_awaited and not _blocks_new_revision(service, dependency, condition):
+    if not must_wait_for_start and not _blocks_new_revision(service, dependency, condition):
         return None
 
     # A job must have a run that meets the condition. The failure of an optional job does not block the service.
@@ -225,7 +226,7 @@ def _wait_for_tasks(
         if not has_completed:
             return None if is_optional else DependencyWait(f"{name}, which is stopped")
     if is_optional and any(_is_failing(record) for record in tasks):
-        return None
+        return None  # an optional dependency is awaited only while it is not failing
     if condition is DependencyCondition.COMPLETED:
         failure = _wait_for_failed_init_task(name, tasks)
         if failure is not None:
@@ -260,13 +261,14 @@ def _wait_for_failed_init_task(name: str, tasks: list[TaskRecord]) -> Dependency
 
 def _blocks_new_revision(service: Service, dependency: Service, condition: DependencyCondition) -> bool:
     """Return whether a new revision of a running service must wait for this dependency."""
-    # A deploy records in an init service's template the revision of each service that depends on it. The service waits
-    # only if the init service was deployed together with the service's current revision.
+    # Wait for an init service only if it was deployed together with the service's current revision. Its template
+    # records which revision that was, in `linked_revisions`.
     if condition is DependencyCondition.COMPLETED:
         linked_revision = dependency.spec.template.linked_revisions.get(service.spec.name)
         return linked_revision == declared_revision(service.spec.template)
 
-    # With `restart: true`, it is the service's template that records the revision of the dependency.
+    # Wait for any other dependency only if it has `restart: true`, and was deployed together with the service. Here the
+    # service's template has the record.
     if dependency.spec.name not in service.spec.restarts_with:
         return False
     linked_revision = service.spec.template.linked_revisions.get(dependency.spec.name)
@@ -276,7 +278,9 @@ def _blocks_new_revision(service: Service, dependency: Service, condition: Depen
 def _is_only_task_being_replaced(view: ClusterView, service: Service) -> bool:
     """Return whether a single-replica service is in a stop-first rollout, and so is about to be unavailable."""
     spec = service.spec
-    if spec.job or spec.mode is ServiceMode.GLOBAL or view.state.desired_replicas_of(service) != 1:
+    is_replicated = not spec.job and spec.mode is not ServiceMode.GLOBAL
+    has_single_replica = is_replicated and view.state.desired_replicas_of(service) == 1
+    if not has_single_replica:
         return False
     rollout = view.state.rollouts.get(service.id)
     if rollout and rollout.value.revision == service.revision and rollout.value.state is not RolloutState.RUNNING:
@@ -412,8 +416,7 @@ def _record_exit(view: ClusterView, record: TaskRecord) -> Transaction | None:
         return record.stored.build_update(final_exit_code=record.exit_code)
 
     # Count this replica's earlier reruns. Each has left a stopped task with the code `UNKNOWN_EXIT`.
-    # The service's real mode is not needed: `slot_key` recognizes a global task by its replica index 0 in any mode.
-    slot = slot_key(record.task, ServiceMode.REPLICATED)
+    slot = slot_key(record.task, ServiceMode.REPLICATED)  # this gives a global service's task the right key too
     rerun_count = 0
     for sibling in view.tasks_of(record.task.service):
         task = sibling.task

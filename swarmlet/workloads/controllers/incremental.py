@@ -168,10 +168,10 @@ class IncrementalReconciler:
         """
         allocations = Allocations()
         result, view, decisions = run_full_pass(inputs, allocations)
-        if view is None or decisions is None or result.node_transactions:
-            # The pass ended early to repair timestamps, and so has no view, or it updates nodes. Either write
-            # invalidates everything that could be cached, so the next pass will be a full one as well.
-            return result
+        if view is None or decisions is None:
+            return result  # the pass only repaired timestamps, and has computed nothing to cache
+        if result.node_transactions:
+            return result  # a changed node forces another full pass, so a cache would not be used
 
         # Build the capacity ledger only for its side effect: `allocations` then caches each node's reserved resources,
         # so that the next incremental pass need not add them up for the whole cluster.
@@ -207,6 +207,7 @@ class IncrementalReconciler:
         # If the due services start or stop tasks, the pass also covers the services that compete for the capacity:
         # those that wait for a node, and pods, which reserve room for their missing members.
         competing_services = cache.awaiting_capacity | cache.services_in_pods
+        # Only a commit can create garbage, so look for it only if there was one since the last search found none.
         may_have_garbage = cache.garbage_free_revision != inputs.state.revision
         try:
             decisions = plan_and_place_services(cache.view, cache.allocations, due_services, competing_services)
@@ -229,7 +230,8 @@ class IncrementalReconciler:
 def _is_cache_valid(cache: _PassCache, inputs: ReconcileInput, changes: StateChanges) -> bool:
     """Return whether an incremental pass is possible, which requires that no cluster-wide input has changed."""
     previous = cache.inputs
-    if changes.cluster or changes.nodes or inputs.settings != previous.settings:
+    has_shared_state_changed = changes.cluster or changes.nodes
+    if has_shared_state_changed or inputs.settings != previous.settings:
         return False
 
     # Failure reports and Raft membership determine the nodes' statuses and roles, on which every service depends.
@@ -302,7 +304,8 @@ def _find_due_services(cache: _PassCache, inputs: ReconcileInput, changes: State
     # changed services.
     services_with_fired_timer = set()
     for id_, wake_at in view.wake_times.items():
-        if id_ is not None and wake_at <= inputs.now:
+        is_service_timer = id_ is not None  # the key None holds the timer of the whole cluster
+        if is_service_timer and wake_at <= inputs.now:
             services_with_fired_timer.add(id_)
     revisited_services = cache.services_to_revisit | services_with_fired_timer
     due_services = services_to_refresh | revisited_services
@@ -373,8 +376,8 @@ def _previous_observation(view: ClusterView, node: ObservedNode) -> ObservedNode
 
 def _images_changed(view: ClusterView, node: ObservedNode) -> bool:
     """Return whether the list of images that the node has cached has changed since the previous pass."""
-    # `facts` is the node's immutable report of its hardware and images. A change to anything but the images forces a
-    # full pass, so here a new object means that the images have changed.
+    # `facts` is the node's report of its hardware and images, and is replaced by a new object when it changes. Only
+    # the images can differ here, because any other change would have forced a full pass.
     previous = _previous_observation(view, node)
     return previous is not None and previous.facts is not node.facts
 

@@ -183,8 +183,8 @@ def _compute_budget(plan: ServicePlan, groups: EvictionGroups) -> DisruptionBudg
         spec.max_unavailable, plan.slots.values(), plan.desired_replicas, plan.budget_exempt_task_ids
     )
 
-    # An unavailable replica of an evicted pod cannot recover before the pod has moved. If it counted against the
-    # budget, two evicted pods could each block the other's move forever.
+    # Count the service's unavailable replicas that are in an evicted pod, and so cannot recover before it has moved.
+    # If they used up the budget, two evicted pods could each block the other's move forever.
     stuck_count = 0
     for key in groups:
         is_own_pod = key.stack == plan.service.stack and key.pod == spec.template.pod

@@ -357,9 +357,10 @@ def add_service_transactions(view: ClusterView, plan: ServicePlan, decisions: Se
     )
     progress = plan.progress
     rollout_step = progress.to_transaction()  # stores the rollout's progress, or else rolls the service back
+    is_rollback = bool(progress.rollback_transaction)
 
     # Store the rollout's progress before the task changes that follow from it. A rollback is handled below.
-    if rollout_step and not progress.rollback_transaction:
+    if rollout_step and not is_rollback:
         reason = f"{progress.describe()}; {summary}" if steps.independent else progress.describe()
         transactions = batch_transactions([rollout_step, *steps.independent], reason)
     else:
@@ -375,7 +376,7 @@ def add_service_transactions(view: ClusterView, plan: ServicePlan, decisions: Se
 
     # A rollback changes the stored service. It comes last, because the other transactions require the service to be
     # unchanged.
-    if rollout_step and progress.rollback_transaction:
+    if rollout_step and is_rollback:
         transactions += batch_transactions([rollout_step], progress.describe())
 
     decisions.node_dependent_steps += steps.node_dependent_steps

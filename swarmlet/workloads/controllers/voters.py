@@ -190,7 +190,7 @@ class _MembershipSnapshot:
             if members.liveness.get(node) is Liveness.LEFT and absent_for_s >= settings.left_after_s:
                 self.departed.add(node)
 
-        # Workers never vote, so they do not raise the number of voters either.
+        # The number of voters depends on the cluster's size. Workers never vote, so they do not count towards it.
         eligible = all_nodes - members.workers
         live_count = len(eligible & self.live)
         not_dead_count = len(eligible - self.dead)

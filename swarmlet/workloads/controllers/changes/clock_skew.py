@@ -72,6 +72,7 @@ def reset_future_timestamps(state: ClusterState, now: float) -> list[Transaction
         read_timestamps = attrgetter(fields[0], *fields)
         for stored in objects:
             latest = max(read_timestamps(stored.value))
+            # An object from a newer version is left alone, since writing it would drop the fields unknown here.
             if is_in_future(latest, now) and stored.value.key not in state.unreadable:
                 furthest_timestamp = max(furthest_timestamp, latest)
                 steps.append(_build_reset(stored, fields, now))
@@ -111,6 +112,7 @@ def _timestamp_fields(state: ClusterState, now: float) -> Iterator[tuple[Iterabl
 
 def _was_scheduled_by_fast_clock(job: Job, now: float) -> bool:
     """Return whether the job's schedule is in the future because its writer's clock was ahead."""
-    # A clock that jumps forward skips scheduled runs and records them as missed, so a missed run in the future reveals
-    # such a jump. So does a gap that is too large to be explained by this leader's clock being behind.
-    return job.missed_last > now or job.scheduled_until > now + BEHIND_MAX_S
+    # A leader whose clock jumps forward records the runs that it jumps over as missed.
+    has_missed_future_run = job.missed_last > now
+    is_implausibly_far_ahead = job.scheduled_until > now + BEHIND_MAX_S
+    return has_missed_future_run or is_implausibly_far_ahead

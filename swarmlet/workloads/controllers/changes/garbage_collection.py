@@ -51,8 +51,10 @@ def _delete_orphans(
         if stored_owner is None and owner_key in state.unreadable:
             # The owner still exists. A newer swarmlet version wrote it, so this leader cannot decode it.
             continue
-        if stored_owner is not None and ownership.needs(stored_owner.value):
-            continue  # an existing owner can stop needing an object, as when a job is redeployed as a plain service
+        # An owner may exist and yet no longer need its objects, as when a job is redeployed as a plain service.
+        is_still_needed = stored_owner is not None and ownership.needs(stored_owner.value)
+        if is_still_needed:
+            continue
 
         # The deletion fails if the owner is created or changed meanwhile. Revision 0 stands for an absent key.
         owner_guard = RevisionPrecondition(owner_key, stored_owner.revision if stored_owner else 0)

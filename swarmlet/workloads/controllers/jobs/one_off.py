@@ -94,7 +94,7 @@ def plan_one_off_runs(view: ClusterView, service: Versioned[Service]) -> dict[Ru
         # the service's store revision, so the task is created only if the real service is unchanged.
         job = service.value.model_copy(update={"spec": _as_job(service.value, stored.value)})
         versioned_job = replace(service, value=job)
-        versioned_run: Versioned[JobRun] = Versioned(stored.value, stored.revision)
+        versioned_run: Versioned[JobRun] = Versioned(stored.value, stored.revision)  # only widens the type
         plan = plan_run(view, versioned_job, versioned_run, is_latest=True, is_redeployed=False)
 
         # When the run ends, store the exit code of its only task in it.
@@ -130,6 +130,7 @@ def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
         "options": template.options.model_copy(update=options),
     }
     replica_affinity = ServiceAffinity(service=service.id, required=False)  # a replica's node already has the image
+    # Lift the limit on tasks per node (0 means none), which the replicas may have used up.
     placement = spec.placement.model_copy(update={"affinities": (replica_affinity,), "per_node_max": 0})
     return spec.model_copy(
         update={

@@ -229,7 +229,8 @@ def _must_evict_now(record: TaskRecord, job: Service) -> bool:
     if node is None:
         return False
     awaits_container = record.status is not None and record.status.is_awaiting_container
-    if record.eviction_reason and node.disk_failed and awaits_container:
+    cannot_start_here = node.disk_failed and awaits_container
+    if record.eviction_reason and cannot_start_here:
         return True
     return find_evicting_taint(node.node, job.spec) is not None
 
@@ -240,7 +241,7 @@ def _classify_failure(view: ClusterView, plan: JobRunPlan, record: TaskRecord) -
     assert status is not None, "exited, as reported by its node"
     if status.exit_code is not None:
         return _stop_with_outcome(record, TaskOutcome.FAILED, f"exit status {status.exit_code}")
-    if status.never_ready:  # the container could not be started at all
+    if status.never_ready:  # without an exit code, this means that the container could not be started
         return _stop_with_outcome(record, TaskOutcome.FAILED, status.message)
 
     # The exit code was lost, as in a reboot, so the task is run again. Such reruns do not count against the job's
@@ -321,12 +322,14 @@ def _decide_run_state(
     if policy.deadline_s:
         view.schedule_reconcile(deadline_at)
 
-    # `run.succeeded` and `run.lost` are counts: of successful completions, and of interrupted tasks.
-    if not has_work_left and run.succeeded > 0:
+    # With no work left, each completion has succeeded or, in a global job, is skipped because its node is gone.
+    has_any_success = run.succeeded > 0
+    was_any_task_interrupted = run.lost > 0
+    if not has_work_left and has_any_success:
         plan.end(RunState.SUCCEEDED, now)
     elif not has_work_left:
         plan.end(RunState.FAILED, now, "all of its nodes were lost or are no longer eligible")
-    elif run.cause is RunTrigger.ONE_OFF and run.lost > 0:  # a one-off command never gets a second task
+    elif run.cause is RunTrigger.ONE_OFF and was_any_task_interrupted:  # a one-off command never gets a second task
         plan.end(
             RunState.FAILED,
             now,

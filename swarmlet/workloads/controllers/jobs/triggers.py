@@ -114,9 +114,9 @@ def _run_for_deploy(view: ClusterView, versioned: Versioned[Service], job: Job) 
         return job, None
     if service.is_skipped:  # this revision has already run on the stack's data, for example before a rollback
         return job.model_copy(update={"deployed": service.revision}), None
-    nodes = global_job_nodes(view, service)  # empty if the job is not global
+    nodes = global_job_nodes(view, service)
     if nodes is None:
-        return job, None  # the run stays due until the global job has a node
+        return job, None  # the job is global, but no node is eligible, so its run stays due
 
     job = skip_used_run_numbers(view.state, job)
     job = job.model_copy(update={"deployed": service.revision})

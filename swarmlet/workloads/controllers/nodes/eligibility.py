@@ -175,13 +175,15 @@ def find_eviction_reason(
     if service is None:
         return requested_reason
 
-    # Evict the task if the node no longer matches the service's constraints. A task of an older revision is left to the
-    # rollout, which replaces it anyway. That does not work for a global task, which gets no replacement on another
-    # node, or for a pod member, which can move only with its whole pod.
-    is_current = task.revision == service.revision
-    if is_current or service.spec.mode is ServiceMode.GLOBAL or task.template.pod:
-        return eligibility.misplacement_reason(service.id, service.spec, node.id) or requested_reason
-    return requested_reason
+    # A task of an older revision needs no eviction, because the rollout puts its replacement on a suitable node. But a
+    # rollout cannot move a global task, nor a pod member without the rest of its pod.
+    is_outdated = task.revision != service.revision
+    can_rollout_move_it = service.spec.mode is not ServiceMode.GLOBAL and not task.template.pod
+    if is_outdated and can_rollout_move_it:
+        return requested_reason
+
+    # Evict the task if the node no longer matches the service's constraints.
+    return eligibility.misplacement_reason(service.id, service.spec, node.id) or requested_reason
 
 
 def is_stop_first(spec: ServiceSpec) -> bool:

@@ -172,7 +172,8 @@ class HostReachabilityTracker:
             return False
         # A refused connection proves that the host is up. If the port accepts connections after that, the agent is
         # restarting. If it has accepted them all along, the agent hangs, which is treated like a failed host.
-        is_restarting = probe is TcpProbeResult.TAKEN and host.is_up_without_agent
+        is_accepted = probe is TcpProbeResult.TAKEN
+        is_restarting = is_accepted and host.is_up_without_agent
         is_host_up = probe is TcpProbeResult.REFUSED or is_restarting
         has_changed = host.probed_at is None or host.is_up_without_agent != is_host_up
         host.probed_at = now

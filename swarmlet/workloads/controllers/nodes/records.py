@@ -272,7 +272,7 @@ def merge_pod_request(first_request: PlacementRequest, members: Iterable[Service
         reservations=sum_resources(reservations),
         placement=_merge_placements(first_request.placement, placements),
         host_ports=tuple(sorted(set(host_ports))),
-        is_global=False,
+        is_global=False,  # only replicated services form pods
     )
 
 

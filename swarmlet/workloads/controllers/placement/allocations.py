@@ -134,8 +134,8 @@ class Allocations:
 
         # Sum the reservations on a copy of the node. The order is fixed, because floating-point sums depend on it, and
         # an incremental pass must get exactly the same result as a full one.
-        node_total = replace(node)  # a shallow copy, which the next line gives reservation tables of its own
-        node_total.copy_reservations_from(node)
+        node_total = replace(node)
+        node_total.copy_reservations_from(node)  # `replace` alone would share the reservation tables with `node`
         for _, allocations in sorted(self._by_node[node_id].items()):
             for allocation in allocations:
                 if id(allocation) not in excluded_ids:
@@ -198,6 +198,7 @@ def _allocate_run_tasks(view: ClusterView, service_id: ServiceId) -> Iterator[Al
         if record.readiness is TaskReadiness.ENDED or record.is_gone or view.is_task_dead(record):
             continue
         request = build_placement_request(service_id, record.task.template, spec)
+        # `leaving` keeps a task from counting for spreading, and a one-off command is no replica to spread.
         yield Allocation(
             record,
             _with_task_devices(record, request),
@@ -255,6 +256,7 @@ def explain_task_placement(
     def allocate(quarantined: Mapping[ServiceId, str]) -> tuple[ClusterView, list[Allocation], Allocations]:
         view = ClusterView.from_input(replace(inputs, quarantined=quarantined))
         allocations = build_allocations(view, ReconcilePlans.build(view))
+        # `all` computes the allocations. It must run in here, so that a service for which it fails is left out.
         return view, allocations.all(view), allocations
 
     view, all_allocations, allocations = run_with_fault_isolation(allocate)

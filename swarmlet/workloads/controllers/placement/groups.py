@@ -42,8 +42,9 @@ def group_refusals(
     # Work on copies of the nodes' reservations, so that the ledger stays unchanged.
     trial_nodes = {}
     for node, scheduler_node in ledger.cluster.nodes.items():
-        shallow_copy = replace(scheduler_node)
-        trial_nodes[node] = shallow_copy.copy_reservations_from(scheduler_node)
+        trial_node = replace(scheduler_node)
+        trial_node.copy_reservations_from(scheduler_node)  # `replace` alone would share the reservation tables
+        trial_nodes[node] = trial_node
 
     # Release the resources of the tasks that would not be in the group's way: the members' own current tasks, tasks
     # that could be preempted, and tasks that are stopping.
@@ -74,7 +75,8 @@ def group_refusals(
 def _build_member_requests(state: ClusterState, group: PlacementGroup) -> list[PlacementRequest]:
     """Return a placement request for each member of the group.
 
-    Affinities between members are dropped, because members that run on one node always satisfy them.
+    Affinities between members are dropped, because members that run on one node always satisfy them. Anti-affinities
+    are kept.
     """
     member_services = group.services
     requests = []

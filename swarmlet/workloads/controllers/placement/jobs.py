@@ -156,6 +156,7 @@ def _place_run_tasks(plan: JobRunPlan, placer: TaskPlacer) -> None:
     limit_by_size = max(BYTES_MAX // template_bytes, 1)
     limit = min(limit_by_count, limit_by_size)
 
+    # `total_text` completes messages such as "no node can run 2 of 5 tasks of run 7".
     is_one_off = plan.run.cause is RunTrigger.ONE_OFF
     total_text = "1 task" if is_one_off else f"{plan.run.completions} tasks of run {plan.run.number}"
     placer.place(plan, plan.vacancies[:limit], total_text)

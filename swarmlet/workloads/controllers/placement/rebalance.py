@@ -100,7 +100,7 @@ def _plan_moves(view: ClusterView, moves_max: int, batch_offset: int | None = No
     transactions = batch_transactions(evictions, f"rebalance: {len(moves)} tasks will move")
     if not transactions:
         return RebalancePlan(moves, Transaction((), (), reason="the cluster is balanced"))
-    # `MOVES_MAX` evictions normally fit into one transaction. Any further transactions are not proposed.
+    # `MOVES_MAX` evictions normally fit into one transaction. If they do not, the rest are left to a later request.
     return RebalancePlan(moves, transactions[0])
 
 

@@ -32,7 +32,7 @@ ServiceSlot = tuple[ServiceId, int]
 """One replica: its service and its index."""
 
 EXTRA_NODE_SEARCHES_MAX = 32
-"""How many more searches for preemption victims a pass may make than the cluster has nodes.
+"""A pass may make one search for preemption victims per node in the cluster, plus this many.
 
 Each search covers one node and blocks the agent for about 0.25 ms.
 """
@@ -115,7 +115,7 @@ class CapacityReservations(Struct):
         Returns whether capacity was reserved. `required_node` is None if the task may run on any node.
         """
         if request.priority <= lowest_priority(self.view.state, self.view.quarantined):
-            return False
+            return False  # no task has a lower priority, so none can be preempted
         if not self.is_full_pass:
             raise NeedsFullPass  # the victim may belong to a service outside this incremental pass
 
@@ -158,7 +158,7 @@ class CapacityReservations(Struct):
             projection.candidates[node].remove(victim)
 
             record = projection.allocations[victim.task].task
-            if record.task.run:
+            if record.task.run:  # the victim belongs to a job run rather than to a service
                 self.plans.runs[record.task.run].preempt(record, reason, preemptor.service_guard)
             else:
                 self.plans.services[record.task.service].stop_task(record, reason, preemptor.service_guard)
@@ -195,7 +195,7 @@ class CapacityReservations(Struct):
         for placement in self._placements:
             ledger.assign(placement.node, placement.request)
         for hold in self._holds.values():
-            ledger.assign(hold.node, hold.request, leaving=True)
+            ledger.assign(hold.node, hold.request, leaving=True)  # a placeholder does not count for spreading
 
         self._projection = _Projection(ledger, candidates, remaining, Preemption(ledger, candidates))
         return self._projection

@@ -155,11 +155,11 @@ class TaskPlacer:
             if needs is None:
                 # The task's volumes are not available yet, so a later pass places it.
                 continue
-            # `assigned` has the volumes that already have a node. The task may also mount new volumes (`claims`), or
-            # have nodes ruled out by the volumes of related tasks (`refusals`).
-            if needs.assigned:
+            has_volumes_on_a_node = bool(needs.assigned)
+            is_affected_by_new_volumes = bool(needs.claims or needs.refusals)  # its own, or those of related tasks
+            if has_volumes_on_a_node:
                 self._place_with_existing_volumes(plan, vacancy, request, needs)
-            elif needs.claims or needs.refusals:
+            elif is_affected_by_new_volumes:
                 results = self._place_with_new_volumes(plan, vacancy, request, needs)
                 failures.add(results)
             else:
@@ -176,8 +176,8 @@ class TaskPlacer:
         service = self.view.state.services[vacancy.service.id].value
         slot, bound_node = vacancy.key
         has_volumes_per_node = service.spec.mode is ServiceMode.GLOBAL and service.id in self.view.volumes.users
-        # The service's own replicas are always bound to a node, so an unbound vacancy is that of a one-off command.
-        if bound_node or not has_volumes_per_node:
+        is_replica = bool(bound_node)  # a global service's replicas are bound to a node, but its commands are not
+        if is_replica or not has_volumes_per_node:
             return vacancy
         return replace(vacancy, key=(slot, node_for_one_off(self.view, service)))
 
@@ -257,8 +257,8 @@ class TaskPlacer:
         """
         results = _PlacementResults()
         ledger = self.reservations.ledger
-        # Preempted tasks release their resources only later. So once all nodes have refused one task, they will refuse
-        # the following ones too, and that result is reused instead of searching again.
+        # Once all nodes have refused one task, they will refuse the identical ones after it, so the refusal is reused.
+        # Preemption does not change that, because its victims release their resources only after this pass.
         earlier_refusal: Unplaceable | None = None
         for index, vacancy in enumerate(vacancies):
             if self.reservations.is_preemption_exhausted:
@@ -270,7 +270,7 @@ class TaskPlacer:
             elif vacancy.pod:
                 placement = self._place_in_pod(vacancy.pod, vacancy.service, request)
             elif request.data_nodes:
-                # There is normally one such node. If the volumes are on several, each of them rejects the task.
+                # The volumes are normally on one node. If they are on several, none fits, so it is enough to try one.
                 placement = ledger.place_on(min(request.data_nodes), request)
             else:
                 placement = earlier_refusal or ledger.place(request)
@@ -293,13 +293,13 @@ class TaskPlacer:
             if may_preempt and self.reservations.reserve(plan, request, vacancy.node):
                 results.waiting_count += 1
                 if not vacancy.node:
-                    earlier_refusal = placement
+                    earlier_refusal = placement  # all nodes have refused, so the next task need not ask them again
                 continue
 
             results.refusals.append(placement)
             results.unplaced_count += 1
-            # A task that is bound to a node or a pod says nothing about the others, which are bound elsewhere.
-            if vacancy.node is None and not vacancy.pod:
+            could_use_any_node = vacancy.node is None and not vacancy.pod
+            if could_use_any_node:
                 # No node fits this task, so none fits the identical ones after it.
                 untried_count = len(vacancies) - index - 1
                 results.unplaced_count += untried_count
@@ -348,7 +348,7 @@ class TaskPlacer:
             return
 
         # If tasks that are already stopping will make room, report the wait as temporary. That does not apply to a task
-        # that starts alongside its old one, or to one that the other users of its volumes rule out.
+        # that starts alongside its old one, or if no node suits the whole group of tasks that share its volumes.
         subject = f"{results.unplaced_count} of {total_text}"
         refusing_rule = results.refusals[-1].rule
         is_group_refused = refusing_rule == rule_display_name(placement_group)
@@ -451,7 +451,9 @@ class TaskPlacer:
         slot, node = vacancy.key
         if plan.run_id:
             return f"run {plan.run_id} completion {slot}"
-        if node:  # the slot of a global service
+        if node:
+            # A global service's task is deleted when its node is lost. `status_since` keeps the task that follows the
+            # node's return from getting the same id.
             return f"node {node} up since {self.view.nodes[node].node.status_since}"
         return f"slot {slot}"
 

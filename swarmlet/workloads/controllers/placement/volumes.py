@@ -92,7 +92,7 @@ class VolumeAssigner:
         local_names = tuple(claim.name for claim in claims if is_node_local(state, claim))
         group = self._group_of(local_names)
         if replica not in group.replicas:
-            # Those volumes do not lead to this replica, so extend the group by the replica and all that is tied to it.
+            # The volumes' group lacks this replica, as when it mounts no local volume. Add it, with its pod.
             group = self._group_of(local_names, (replica,))
         needs = VolumeNeeds(service, claims, group)
         volume_names = [*group.volumes, *(claim.name for claim in claims)]
@@ -117,7 +117,7 @@ class VolumeAssigner:
             wait_reason = self._describe_earlier_writer(claims, refilled_replica)
         if not wait_reason:
             if replica.node:
-                # The replica belongs to a global service, so its node is fixed. Only its volumes' names are open.
+                # The replica belongs to a global service, so there is no node to choose, only volume names.
                 needs.claims = [self._first_copy_if_suitable(claim, node) for claim in claims]
             elif not needs.assigned and group.volumes:
                 if not self._assigned_in_this_pass.isdisjoint(self._host_paths(group)):
@@ -142,11 +142,11 @@ class VolumeAssigner:
         for name, claim in claims_by_name.items():
             stored = state.volumes.get(name)
             if stored and (stored.value.is_provisioned or self._find_assigned([name])):
-                # The volume already has a node. Require it to be unchanged, so that a leader with outdated state cannot
-                # start the task on a node from which the volume has since moved. Require the same of a running
-                # operation on the volume, whose progress is stored separately.
+                # The volume exists, or its node is about to create it. Require it to be unchanged, so that a leader
+                # with outdated state cannot start the task on a node from which the volume has since moved.
                 volumes[name] = stored.value
                 guards = [stored.unchanged_precondition]
+                # The progress of an operation on the volume is stored separately, so it needs its own guard.
                 if operation := state.volume_operations.get(stored.value.operation):
                     guards.append(operation.unchanged_precondition)
                 step = step.with_preconditions(*guards)
@@ -297,12 +297,13 @@ class VolumeAssigner:
         name only if it is still free and the node accepts all those services.
         """
         view = self._view
-        # `first_copy` is NAME while no node has taken that name, and otherwise empty.
-        if claim.first_copy:
-            for service in view.volumes.usage.group_of([claim.first_copy]).services:
-                spec = view.state.services[service].value.spec
-                if not view.eligibility.accepts_new_tasks(node, spec):
-                    return claim
+        free_plain_name = claim.first_copy  # NAME, or empty if that is not on offer
+        if not free_plain_name:
+            return claim
+        for service in view.volumes.usage.group_of([free_plain_name]).services:
+            spec = view.state.services[service].value.spec
+            if not view.eligibility.accepts_new_tasks(node, spec):
+                return claim
         return claim.as_first_copy()
 
     def _hold_capacity(self, needs: VolumeNeeds, node: NodeId) -> None:

@@ -44,7 +44,7 @@ from swarmlet.workloads.controllers.scaling.stabilization import (
 )
 
 WRITE_INTERVAL_MIN_S = 5.0
-"""The least time between writes of a new recommendation. Nodes report this often, but not at the same moment."""
+"""The least time between writes of a new recommendation, so that not every node's metrics report causes a write."""
 HEARTBEAT_INTERVAL_S = 30.0
 """How often the history is written while a scale-down is pending, to show that a leader is watching the metrics."""
 CHANGES_KEPT_MAX = 20
@@ -147,7 +147,8 @@ def assess_autoscaling(
     else:
         stabilized = apply_stabilization_window(scaling, recommendations, current, recommended, now)
         rules = scaling.scale_up if stabilized.replicas > current else scaling.scale_down
-        rate_limited = apply_rate_policies(rules, old_history.moves, current, stabilized.replicas, now)
+        past_changes = old_history.moves
+        rate_limited = apply_rate_policies(rules, past_changes, current, stabilized.replicas, now)
         desired = rate_limited.replicas
         for limit in (stabilized, rate_limited):
             if limit.reason:

@@ -22,7 +22,7 @@ from swarmlet.model.service.autoscale import Autoscale, ReplicaRecommendation, S
 RECOMMENDATIONS_MAX = 64
 """How many past recommendations are stored per service."""
 SLICES_PER_WINDOW = 60
-"""The number of time slices per window for merging. With a little slack, one entry each fits in the history."""
+"""A history that is too long is merged into one entry per time slice. This is a little below `RECOMMENDATIONS_MAX`."""
 RATE_HISTORY_MAX = 128
 """How many past changes of the replica count are stored for the rate policies."""
 
@@ -95,9 +95,10 @@ def apply_stabilization_window(
     # the next one begins.
     last_recommended_at: dict[int, float] = {}
     for recommendation, successor in pairwise(recommendations):
-        if successor.since > now - window_s:
+        replaced_at = successor.since
+        if replaced_at > now - window_s:
             count = recommendation.low if is_scale_up else recommendation.high
-            last_recommended_at[count] = max(successor.since, last_recommended_at.get(count, -math.inf))
+            last_recommended_at[count] = max(replaced_at, last_recommended_at.get(count, -math.inf))
 
     # Use the most cautious count: the lowest for scaling up, the highest for scaling down. But never go past the
     # current count in the opposite direction. The limit ends when the recommendations that cause it leave the window.

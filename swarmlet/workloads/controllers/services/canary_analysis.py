@@ -45,7 +45,7 @@ class CanaryAnalysisRun(Struct, frozen=True):
         if rollout.rollback or rollout.state is RolloutState.DONE or rollout.revision != service.revision:
             return None
         if state.last_healthy_revision(service.id, service.revision) is None:
-            return None
+            return None  # there is no healthy revision to return to, as in a first deploy
 
         # Nodes count requests per named window, so changing the name resets the counts. The name includes the latency
         # limit, because a different limit changes which requests count as slow.
@@ -97,8 +97,9 @@ def _evaluate(total: CanaryCounts, limits: CanaryAnalysis) -> CanaryVerdict:
     )
     for bad_count, percent_max, symptom in checks:
         percent = 100 * bad_count / total.requests
-        if round(percent - percent_max, PERCENT_DIGITS) > 0:
+        excess_percent = round(percent - percent_max, PERCENT_DIGITS)  # rounding removes floating-point noise
+        if excess_percent > 0:
             figures = f"{percent:.3g} %, the limit is {percent_max:g} %"
             reason = f"{bad_count} of {total.requests} requests to the canary {symptom} ({figures})"
             return CanaryVerdict(reason, has_failed=True)
-    return CanaryVerdict()
+    return CanaryVerdict()  # the canary has passed

@@ -79,10 +79,9 @@ def stop_orphaned_tasks(view: ClusterView, service: ServiceId) -> list[StopDecis
     for record in orphaned_tasks:
         guards: tuple[RevisionPrecondition, ...] = (service_guard,)
         if record.should_run:
-            # A lost node cannot confirm the stop, so its task may be deleted at once. The extra guard makes the
-            # transaction fail if the node has returned meanwhile.
             if record.on_lost_node:
-                guards += (record.node_unchanged_precondition,)
+                guards += (record.node_unchanged_precondition,)  # do not commit if the node has returned meanwhile
+            # `drop` deletes the task at once if it no longer runs, as on a lost node, which cannot confirm a stop.
             stop = StopDecision(record, "service removed", guards, drop=record.is_gone, code=StopCode.SERVICE_REMOVED)
             stops.append(stop)
         elif view.is_task_dead(record):

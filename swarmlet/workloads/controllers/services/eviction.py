@@ -31,15 +31,17 @@ from swarmlet.workloads.controllers.view.pods import pod_key_of
 from swarmlet.workloads.controllers.view.task import ReplicaSlot, TaskReadiness, TaskRecord
 
 AVAILABLE_STATES = (TaskReadiness.READY, TaskReadiness.ENDED)
-"""The states in which a task does not count as unavailable for a disruption budget."""
+"""The states that use up no disruption budget. An exited task is not restarted, so there is no recovery to wait for."""
 
 
 class DisruptionBudget(Struct):
     """The number of a service's replicas that voluntary disruptions may make unavailable.
 
     `max_unavailable` applies to evictions and stop-first rollouts. Slots that are already unavailable count against it.
-    An unready task may stop at any time. A task of unknown status needs budget to stop, and its slot counts as
-    unavailable. Scale-downs and overdue drains ignore the budget.
+    Scale-downs and overdue drains ignore the budget.
+
+    An unready task may stop at any time. A task of unknown status is treated with caution both ways: it may be down,
+    so its slot counts as unavailable, and it may be serving, so stopping it needs budget.
     """
 
     allowed: int
@@ -120,8 +122,8 @@ def is_evicted_with_pod(view: ClusterView, service: Service, slot: ReplicaSlot) 
     evicted = evicted_tasks(slot)
     if not evicted:
         return False
-    # `view.pods.leaving` has the pod instances that are being evicted.
-    return pod_key_of(evicted[0].task) in view.pods.leaving and view.requires_stop_first(service)
+    is_pod_evicted = pod_key_of(evicted[0].task) in view.pods.leaving
+    return is_pod_evicted and view.requires_stop_first(service)
 
 
 def slots_needing_replacement(
@@ -133,9 +135,9 @@ def slots_needing_replacement(
     slots_with_evicted_task = []
     for slot in slots:
         evicted = evicted_tasks(slot)
-        # Besides the evicted task, the slot may have one task that cannot take over, such as a failed task of the new
-        # revision. With more tasks than that, no further one is started.
-        if len(evicted) != 1 or len(slot) > 2:
+        # One other task is tolerated, since it may be unable to take over, like a failed task of the new revision.
+        other_task_count = len(slot) - len(evicted)
+        if len(evicted) != 1 or other_task_count > 1:
             continue
         if find_replacement_task(slot, context) is None and not is_stopped_by_blue_green_switch(slot, context):
             slots_with_evicted_task.append((slot, evicted[0]))

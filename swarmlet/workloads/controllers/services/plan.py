@@ -49,7 +49,8 @@ class MissingTask(Struct, frozen=True):
         """The pod instance that the new task belongs to, if any."""
         slot_index, _ = self.key
         spec = self.service.spec
-        if slot_index and is_pod_member(spec):
+        is_replicated = slot_index != 0  # the slots of a global service have index 0
+        if is_replicated and is_pod_member(spec):
             return PodKey(self.service.stack, spec.template.pod, slot_index)
         return None
 
@@ -74,7 +75,7 @@ class Plan(Struct, kw_only=True):
     """The newest stored task of each slot, running or not."""
     run_id: RunId = NO_RUN
     started_at: float = 0.0
-    """Lower bound for the creation time of new tasks."""
+    """When the service's rollout started. New tasks are dated no earlier, so that they count as part of it."""
     stops: dict[TaskId, StopDecision] = field(default_factory=dict)
     vacancies: list[MissingTask] = field(default_factory=list)
     """The slots that need a new task. Placement turns them into `creations`."""

@@ -26,7 +26,7 @@ from swarmlet.workloads.controllers.dependencies import (
     unmet_dependencies,
 )
 from swarmlet.workloads.controllers.services import eviction, rollout, silence
-from swarmlet.workloads.controllers.services.plan import ServicePlan, replica_index
+from swarmlet.workloads.controllers.services.plan import MissingTask, ServicePlan, replica_index
 from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_stuck_since_creation
 from swarmlet.workloads.controllers.services.rollout_progress import RolloutProgress
 from swarmlet.workloads.controllers.services.stop_first import stop_next_batch
@@ -120,13 +120,17 @@ def _plan_vacancies(
         if dependency_wait.is_first_start:
             plan.vacancies = []  # before its first start, the service starts no task of any revision
         else:
-            # Only tasks of the current revision wait for the dependencies. Keep the vacancies that have an earlier
-            # revision, so that lost tasks are still replaced. Their `service` is a copy with that revision's spec.
-            plan.vacancies = [vacancy for vacancy in plan.vacancies if vacancy.service is not plan.service]
+            # Only the current revision waits for the dependencies, so lost tasks of earlier ones are still replaced.
+            plan.vacancies = [vacancy for vacancy in plan.vacancies if _starts_earlier_revision(vacancy, plan)]
         plan.report.add_message(dependency_wait.description)
         plan.report.awaited.update(dependency_wait.dependency_names)
     elif exclusive_wait and len(plan.slots) < plan.desired_replicas:
         plan.report.add_message(exclusive_wait)
+
+
+def _starts_earlier_revision(vacancy: MissingTask, plan: ServicePlan) -> bool:
+    # A vacancy holds the plan's own service object, unless it was given a copy with an earlier revision's spec.
+    return vacancy.service is not plan.service
 
 
 def _describe_exclusive_wait(view: ClusterView, service: Service) -> str:
@@ -146,7 +150,8 @@ def _describe_exclusive_wait(view: ClusterView, service: Service) -> str:
 
 def finalize_plan(plan: ServicePlan) -> None:
     """Fail a rollout that has been blocked past its deadline, and report its status. Call once, after placement."""
-    if plan.blocked_reason and plan.progress.rollback_transaction is None and not plan.is_interrupted_by_volume:
+    is_already_rolled_back = plan.progress.rollback_transaction is not None
+    if plan.blocked_reason and not is_already_rolled_back and not plan.is_interrupted_by_volume:
         plan.progress.fail_if_stalled(plan.blocked_reason)
     plan.report.add_message(plan.progress.message)
 
@@ -248,7 +253,8 @@ def _scale_down(view: ClusterView, plan: ServicePlan) -> None:
         surplus_slots = [slot for slot in slots if replica_index(slot) > replicas]
     elif plan.service.id in view.volumes.pinned or plan.service.id in view.volumes.writers:
         # Each replica index has its own data, so keep exactly the lowest indexes. If replica 3 were kept instead, its
-        # eventual replacement would get the free index 1, and with it different data.
+        # eventual replacement would get the free index 1, and with it different data. Index 0 is a slot left over from
+        # when the service was global.
         surplus_slots = [slot for slot in slots if not 1 <= replica_index(slot) <= replicas]
     else:
         surplus_slots = _choose_slots_to_remove(slots, count=len(slots) - replicas)
@@ -320,7 +326,7 @@ def _stop_evicted_tasks(view: ClusterView, plan: ServicePlan, context: RolloutCo
 def _evict_task(
     view: ClusterView, plan: ServicePlan, context: RolloutContext, slot: ReplicaSlot, task: TaskRecord
 ) -> None:
-    """Stop an evicted task now, queue it for the disruption budget, or let it serve until it is replaced."""
+    """Stop an evicted task now, queue it for the disruption budget, or by default let it serve until it is replaced."""
     guards = (plan.service_guard, task.node_unchanged_precondition)
     if eviction.is_drain_overdue(view, task):
         plan.stop_task(task, f"{task.eviction_reason}, past its deadline", *guards)

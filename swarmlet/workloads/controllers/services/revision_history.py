@@ -58,7 +58,7 @@ def service_at_last_healthy(state: ClusterState, service: Service) -> Service | 
 def service_at_revision(state: ClusterState, service: Service, revision: RevisionHash) -> Service | None:
     """Return the service at an earlier revision, to replace one of its tasks; None if unknown or incompatible."""
     if revision == service.revision:
-        return None
+        return None  # the current revision is not an earlier one
     # The history can have the same revision hash several times, because a rollback adds it again under a new number.
     history = revisions_of(state, service.id)
     matches = [stored.value for stored in history.values() if stored.value.revision == revision]
@@ -202,8 +202,7 @@ def build_rollback(
     target = revisions_of(state, current.id)[target_number]
     spec = restrict_earlier_service(state, current.stack, target.value.spec)
 
-    # The replica count is not part of a revision. If the service was scaled after the rollout began, the rollback keeps
-    # the current count.
+    # A rollback restores the old replica count too, unless the service was scaled after its current rollout began.
     current_rollout = state.rollouts.get(current.id)
     was_scaled = current_rollout is not None and current_rollout.value.replicas != current.spec.replicas
     replicas = _replicas_after_rollback(state, current, spec, keep_replicas=keep_replicas or was_scaled)
@@ -245,7 +244,7 @@ def _replicas_after_rollback(state: ClusterState, current: Service, spec: Servic
     for member in services_by_pod(state).get((current.stack, spec.template.pod), ()):
         if member.id != current.id:
             return member.spec.replicas
-    return replicas_after_deploy(spec, current.spec)
+    return replicas_after_deploy(spec, current.spec)  # an autoscaled service keeps its current count
 
 
 def _revisions_to_prune(history: History) -> Iterator[Versioned[Revision]]:

@@ -127,15 +127,15 @@ def _stop_replaced_tasks(
 ) -> Iterator[StopDecision]:
     """Yield stop decisions for the old tasks in one slot (replica) that are no longer needed to serve traffic."""
     # Find the old tasks that stop as soon as this slot's new task takes over. Normally these are all of them.
-    # In a blue-green rollout, the tasks of earlier revisions stop together instead, when the traffic switches. That
-    # leaves the tasks that already run the new revision, and are outdated only because they are being evicted.
     replaceable_tasks = slot.outdated
     if context.is_blue_green:
         replaceable_tasks = []
         for old_task in slot.outdated:
             if old_task.task.revision == context.revision:
+                # This task has the new revision, and counts as old only because it is being evicted.
                 replaceable_tasks.append(old_task)
             elif context.has_switched_traffic:
+                # In a blue-green rollout, the tasks of earlier revisions all stop when the traffic switches.
                 yield StopDecision(old_task, "replaced by a new revision", (service_guard,))
 
     new_task = slot.new_task
@@ -222,7 +222,8 @@ def has_replaced_old_task(
         return True
     if new_task.readiness is not TaskReadiness.ENDED:
         return False
-    # The new task has exited and serves nothing, so it must not displace an old task that may be serving.
+    # The new task has exited and serves nothing. It replaces only an old task that serves nothing either: one that has
+    # exited too, or an unready one if the new task has succeeded.
     if old_task.readiness is TaskReadiness.ENDED:
         return True
     return new_task.succeeded and old_task.readiness is TaskReadiness.UNREADY
@@ -261,6 +262,7 @@ def _primary_task(slot: ReplicaSlot, outdated: list[TaskRecord], context: Rollou
     new_task = slot.new_task
     if old_task is None:
         return new_task
+    # In a blue-green rollout, readiness alone gives a new task no traffic.
     is_new_serving = new_task is not None and not context.is_blue_green and new_task.readiness is TaskReadiness.READY
     if is_new_serving and old_task.readiness is not TaskReadiness.READY:
         return new_task
@@ -330,7 +332,7 @@ def next_slots_to_update(
 
 
 def remaining_new_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
-    """Return how many more slots may get a task of the new revision now."""
+    """Return how many more slots may change over to the new revision; none before a blue-green switch."""
     if context.is_halted or context.awaits_blue_green_switch:
         return 0
     remaining = context.desired_replicas if context.canary_slots_max is None else context.canary_slots_max
@@ -412,7 +414,8 @@ def is_available(
     available_at = task_changed_at(view, record) + required_ready_s
     # No event occurs when this time has passed, so a timer must trigger the reconcile pass that continues the rollout.
     view.schedule_reconcile(available_at)
-    return required_ready_s <= 0 or view.now >= available_at
+    needs_no_wait = required_ready_s <= 0  # decided without the time, since the node's clock may be ahead
+    return needs_no_wait or view.now >= available_at
 
 
 def rollout_failure_reason(

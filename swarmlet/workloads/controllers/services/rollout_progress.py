@@ -172,7 +172,7 @@ class RolloutProgress(Struct):
         )
 
     def _may_fall_back(self) -> bool:
-        """Return whether lost tasks may be replaced with the last healthy revision while the rollout is partial."""
+        """Return whether lost tasks may be replaced with the last healthy revision during the rollout."""
         if is_init_service(self.service.value.spec):
             # An init service is typically a migration, and running an older migration would not undo a newer one.
             return False
@@ -327,9 +327,8 @@ class RolloutProgress(Struct):
         and while a dependency is being replaced. In those cases the task gets further attempts.
         """
         counted_from = max(self.rollout.started_at, self.rollout.failures_count_from)
-        if self.rollout.rollback or record.task.created_at < counted_from:
-            # The strict rule does not apply to a rollback, or to a task from before the rollout was started or last
-            # resumed.
+        predates_start_or_resume = record.task.created_at < counted_from
+        if self.rollout.rollback or predates_start_or_resume:
             return False
         if self._rollback_target() is None:
             return False  # no earlier revision was healthy, as in a first deploy
@@ -403,9 +402,11 @@ class RolloutProgress(Struct):
         state = self.view.state
         service = self.service.value
         stored = state.current_stack_revision(service.stack)
-        if stored is None or stored.value.rollback_to:
-            return False  # a rollback of a stack is never rolled back
+        if stored is None:
+            return False
         deploy = stored.value
+        if deploy.rollback_to:
+            return False  # the deploy is itself a rollback, which is never rolled back
         deployed_revision = deploy.changed.get(service.spec.name)
         if deployed_revision != service.revision:
             return False  # this revision of the service does not come from that deploy
@@ -456,7 +457,7 @@ class RolloutProgress(Struct):
 
         are_all_available = len(available_tasks) == len(slots) and len(slots) >= self.desired_replicas
         is_complete = are_all_available and not any(slot.outdated for slot in slots)
-        # A canary analysis can still fail the rollout when every slot has been updated.
+        # While a canary analysis is running, the rollout is not done even if complete, since the analysis may fail it.
         if self.rollout.state is not RolloutState.DONE and is_complete and self._canary_analysis is None:
             self._update_rollout(state=RolloutState.DONE, serving=NO_REVISION)
             self.message = ""
@@ -569,8 +570,9 @@ def _diagnosis_suffix(failed_tasks: Iterable[TaskRecord]) -> str:
 
 def _end_blue_green_if_disabled(rollout: Rollout, service: Service) -> Rollout:
     """Turn a blue-green rollout into a normal one if blue-green was disabled before the traffic switched."""
-    # `serving` is the revision that has the traffic: none in a normal rollout, and the new one after the switch.
-    awaits_switch = rollout.serving not in (NO_REVISION, rollout.revision)
+    # Only a blue-green rollout sets `serving`, the revision that has all the traffic.
+    is_blue_green = rollout.serving != NO_REVISION
+    awaits_switch = is_blue_green and rollout.serving != rollout.revision
     if service.spec.rollout.blue_green or not awaits_switch:
         return rollout
     return rollout.model_copy(update={"serving": NO_REVISION})

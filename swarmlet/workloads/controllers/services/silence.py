@@ -57,7 +57,8 @@ def classify_lost_tasks(view: ClusterView, service: Service, running_tasks: Sequ
             serving_slots.add(key)
     has_all_replicas = mode is ServiceMode.REPLICATED and len(serving_slots) >= view.state.desired_replicas_of(service)
 
-    # A stateless service that is completely down does not wait for the node: one task is replaced at once.
+    # A stateless service that is completely down does not wait for the node: one task is replaced at once. The
+    # exception is a task with a lease, which must never run twice.
     urgent_task = None
     is_stateless = not (view.volumes.concerns(service.id) or _is_in_leased_pod(view, service))
     if is_stateless and not serving_slots and not _needs_any_lease(lost_tasks):
@@ -96,8 +97,8 @@ def _is_lost(record: TaskRecord, service: Service) -> bool:
     """Return whether a task must be treated as lost with its node."""
     if record.readiness is TaskReadiness.LOST:
         return True
-    # An exited task has the readiness ENDED instead of LOST, even on a lost node. That is right for a replicated
-    # service. But a global service has slots only on live nodes, so its exited task must be cleaned up.
+    # That leaves exited tasks, whose readiness stays ENDED on a lost node. They count as lost only in a global
+    # service, which has no slot for them there.
     if service.spec.mode is not ServiceMode.GLOBAL or not record.on_lost_node:
         return False
     # A task that has succeeded is kept for as long as its node may return, so that the node does not repeat the work.
@@ -128,10 +129,11 @@ def _must_vacate(view: ClusterView, service: Service, record: TaskRecord, slot_t
         # The replacement cannot start without the data on the lost node. Placing it anyway reports that to the user.
         return True
 
-    # Waiting for the node gains nothing once a replacement has been created. The same holds once another member of the
-    # task's pod runs on a live node, which the pod then has as its "anchor". `status_since` is when the node was lost.
-    has_replacement = any(other.task.created_at >= node.status_since for other in slot_tasks if other is not record)
-    if has_replacement or pod_key_of(record.task) in view.pods.anchors:
+    # Waiting for the node gains nothing once the task has a replacement, or its pod runs on another node.
+    lost_at = node.status_since
+    has_replacement = any(other.task.created_at >= lost_at for other in slot_tasks if other is not record)
+    is_pod_running_elsewhere = pod_key_of(record.task) in view.pods.anchors
+    if has_replacement or is_pod_running_elsewhere:
         return True
     return not _is_in_leased_pod(view, service) and view.is_overdue(record.node, service)
 
@@ -145,8 +147,9 @@ def _is_in_leased_pod(view: ClusterView, service: Service) -> bool:
 def _is_serving(view: ClusterView, record: TaskRecord) -> bool:
     """Return whether a task is ready or has succeeded, and its revision is not waiting for a blue-green switch."""
     rollout = view.state.rollouts.get(record.task.service)
-    # `serving` is the only revision that gets traffic in a blue-green rollout. Without it, all revisions get traffic.
-    has_traffic = rollout is None or rollout.value.serving in (NO_REVISION, record.task.revision)
+    # In a blue-green rollout, only the `serving` revision gets traffic. Otherwise it is unset, and all revisions do.
+    serving_revision = NO_REVISION if rollout is None else rollout.value.serving
+    has_traffic = serving_revision in (NO_REVISION, record.task.revision)
     return has_traffic and (record.readiness is TaskReadiness.READY or record.succeeded)
 
 

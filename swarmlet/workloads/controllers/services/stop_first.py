@@ -24,7 +24,8 @@ def stop_next_batch(view: ClusterView, plan: ServicePlan, context: RolloutContex
 
     # Stop nothing if no node would accept the new tasks. This check does not apply to replicas with local data: each of
     # them has only one possible node, which is checked separately in the loop below.
-    outdated_count = sum(not slot.updated and not eviction.evicted_tasks(slot) for slot in slots)
+    outdated_slots = [slot for slot in slots if not slot.updated and not eviction.evicted_tasks(slot)]
+    outdated_count = len(outdated_slots)
     is_pinned = has_volumes and any(view.data_of(plan.service, replica_index(slot)) for slot in slots)
     needs_eligible_node = outdated_count > 0 and not plan.is_global and not is_pinned
     if needs_eligible_node and not eviction.has_eligible_node(view, _placement_group_services(view, plan)):
@@ -50,10 +51,10 @@ def stop_next_batch(view: ClusterView, plan: ServicePlan, context: RolloutContex
         code = StopCode.OTHER if record.eviction_reason else StopCode.STOP_FIRST
         plan.stop_task(record, reason, plan.service_guard, if_others_stay=True, code=code)
 
-    # If old tasks remain but none was stopped, and neither a canary step nor a reported obstacle is the cause, then
-    # report the disruption budget as the reason.
-    is_blocked_without_reason = not tasks_to_stop and not plan.blocked_reason and context.canary_slots_max is None
-    if is_blocked_without_reason and any(slot.outdated for slot in candidate_slots):
+    # If old tasks remain, none was stopped and nothing else explains that, report the disruption budget as the reason.
+    is_in_canary_step = context.canary_slots_max is not None
+    has_other_reason = bool(plan.blocked_reason) or is_in_canary_step
+    if not tasks_to_stop and not has_other_reason and any(slot.outdated for slot in candidate_slots):
         plan.blocked_reason = str(budget)
     plan.remove_stopping_tasks()
 
@@ -97,7 +98,8 @@ def _is_waiting_for_image_pull(view: ClusterView, plan: ServicePlan, old_task: T
     plan.report.add_message(f"the old task keeps running while {plan.blocked_reason}")
 
     # A failing pull gets the same grace period as a failing task.
-    if pull_error and progress.rollback_transaction is None:
+    is_already_rolled_back = progress.rollback_transaction is not None
+    if pull_error and not is_already_rolled_back:
         counted_from = max(progress.rollout.started_at, progress.rollout.failures_count_from)
         grace_ends_at = counted_from + spec.rollout.failure_grace_period_s
         view.schedule_reconcile(grace_ends_at)
@@ -122,7 +124,7 @@ def _is_replacement_blocked_by_volumes(view: ClusterView, plan: ServicePlan, slo
     """
     old_task = slot.best_task
     if old_task.eviction_reason:
-        return False
+        return False  # the task must leave its node, whether or not it can be replaced
     obstacle = waits.replacement_obstacle(view, plan.service, old_task)
     node_name = view.node_name(old_task.task.node)
     if obstacle.description:

@@ -45,6 +45,7 @@ class VacancyFinder(Struct, frozen=True):
         fallbacks = list(islice(self._fallback_vacancies(), max(0, remaining_surge)))
 
         refills = list(self._empty_slot_vacancies())
+        # The rollout's next batch comes last, and gets the surge that the extra tasks above leave.
         next_batch = list(self._next_batch(used_surge=len(replacements) + len(fallbacks)))
         return refills + replacements + fallbacks + next_batch
 
@@ -59,7 +60,8 @@ class VacancyFinder(Struct, frozen=True):
         # Start with the slots whose last task had the new revision, so that those do not go back to the old revision.
         for key in sorted(self._fillable_slots(), key=lambda key: not self._had_new_revision(key)):
             was_updated_before_halt = self.context.is_halted and self._had_new_revision(key)
-            if fallback is None or remaining_new_slots > 0 or was_updated_before_halt:
+            gets_new_revision = remaining_new_slots > 0 or was_updated_before_halt
+            if fallback is None or gets_new_revision:
                 remaining_new_slots -= 1
                 yield MissingTask(key, self.plan.service, overlaps_old_task=False)
             else:
@@ -107,13 +109,14 @@ class VacancyFinder(Struct, frozen=True):
     def _service_for_replacement(self, slot: ReplicaSlot, evicted: TaskRecord) -> Service | None:
         """Return the service at the revision for an evicted task's replacement, or None if it is unavailable."""
         current = self.plan.service
-        # Keep the evicted task's revision if this slot already has a new task that cannot take over, or if new tasks
-        # have failed elsewhere. If that revision is unavailable, a slot that already has a new task gets no
-        # replacement.
-        has_new_task = bool(slot.updated)
-        if has_new_task or self.context.failed_task_ids:
+        # If the slot already has a new task that cannot take over, only the evicted task's own revision can help.
+        if slot.updated:
+            return revision_history.service_at_revision(self.view.state, current, evicted.task.revision)
+
+        # If new tasks have failed in other slots, prefer the evicted task's own revision.
+        if self.context.failed_task_ids:
             same_revision = revision_history.service_at_revision(self.view.state, current, evicted.task.revision)
-            if same_revision is not None or has_new_task:
+            if same_revision is not None:
                 return same_revision
 
         # While the rollout is limited to some slots, an eviction must not spread the new revision any further. So the

@@ -144,7 +144,7 @@ def _truncate_change(change: FieldChange) -> FieldChange:
     after = _truncate_text(change.after)
     # Two values that differ look the same if they are hidden, or differ only in the part that was cut off.
     if before == after:
-        after = f"{after}, another"
+        after = f"{after}, another"  # tells the reader that the value has changed nonetheless
     return FieldChange(change.key, before, after)
 
 
@@ -205,7 +205,7 @@ def _describe_route(route: HttpRoute) -> tuple[str, dict[str, Any]]:
     if route.policy is not None:
         if route.policy.is_exact:
             location += " (exact)"
-        settings["plain"] = route.policy.plain
+        settings["plain"] = route.policy.plain  # the handling of plain HTTP is included even at its default
         settings |= route.policy.model_dump(mode="json", exclude_defaults=True)
     return location, settings
 
@@ -215,12 +215,10 @@ def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
     if before == after:
         return
 
-    # A file from the project directory, or the initial content of a volume (`seed_value`), has changed. Report only
-    # that fact, because the contents are never shown.
-    # Here `path` locates the field in the spec, whereas a file's "path" is its source in the project, if it has one.
-    is_file_in_both = _is_file(path) and before and after
-    is_same_project_file = is_file_in_both and before["path"] and before["path"] == after["path"]
-    if is_same_project_file or path.endswith(".seed_value"):
+    # File contents are never shown, so report only the fact that they have changed.
+    is_same_project_file = _is_file(path) and _have_same_source(before, after)
+    is_initial_volume_content = path.endswith(".seed_value")
+    if is_same_project_file or is_initial_volume_content:
         key = _compose_name(path.removesuffix(".seed_value"))
         yield FieldChange(key, "the files sent earlier", "the changed files")
         return
@@ -238,6 +236,13 @@ def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
             yield from _diff_values(f"{path}.{key}".lstrip("."), before.get(key), after.get(key))
         return
     yield FieldChange(_compose_name(path), _display_value(path, before), _display_value(path, after))
+
+
+def _have_same_source(old_file: Any, new_file: Any) -> bool:
+    """Return whether both files exist and were read from the same path in the project directory."""
+    if not old_file or not new_file:
+        return False
+    return bool(old_file["path"] and old_file["path"] == new_file["path"])
 
 
 def _find_identity_key(before: list[Any], after: list[Any]) -> str:

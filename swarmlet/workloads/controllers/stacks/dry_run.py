@@ -58,14 +58,14 @@ class DryRun(Struct):
         """Apply a transaction to the simulated state. Guards are not checked, as there is no other writer."""
         revision = self.after.revision + 1
         for operation in transaction.operations:
-            # If the operation writes a task, remember that task as it was. For any other key, `previous` is unused.
+            is_task = operation.key.startswith(TASKS)
             task_id = TaskId(operation.key.removeprefix(TASKS))
-            previous = self.after.tasks.get(task_id)
+            previous = self.after.tasks.get(task_id) if is_task else None
             if isinstance(operation, Put):
                 self.after.put(operation.key, operation.value, revision)
             else:
                 self.after.delete(operation.key, revision)
-            if operation.key.startswith(TASKS):
+            if is_task:
                 self._record_task_change(task_id, previous.value if previous else None)
 
     def _record_task_change(self, task_id: TaskId, previous: Task | None) -> None:
@@ -157,7 +157,8 @@ def simulate_deploy(
         now = result.wake_at
 
     # The pass limit was reached. If a watched service has a problem, that explains the result instead of the limit.
-    dry_run.truncated = dry_run.problems.keys().isdisjoint(watched)
+    has_problem = any(service in dry_run.problems for service in watched)
+    dry_run.truncated = not has_problem
     return dry_run
 
 

@@ -112,7 +112,7 @@ def _start_services(
     state: ClusterState, services: Collection[Service], now: float, restarted: Iterable[Service] = ()
 ) -> Iterator[Transaction]:
     """Yield the transactions that start those of `services` that are stopped, and restart those in `restarted`."""
-    restarted_ids = {service.id for service in restarted if service.spec.job is None}
+    restarted_ids = {service.id for service in restarted if service.spec.job is None}  # jobs are not restarted
     yield from rerun_failed_jobs(state, services)
     for service in services:
         is_restarted = service.id in restarted_ids

@@ -130,7 +130,8 @@ class ClusterView(Struct):
             # The tasks of a stopped agent count as lost when its grace period ends.
             if node.status is NodeStatus.LEFT:
                 self.schedule_reconcile(node.status_since + self.settings.agent_grace_s)
-            # A node that is stored as UP but was never heard from may be marked down once its time to start is over.
+            # A node that is stored as UP but was never heard from gets some time to start before it is marked down.
+            # That time runs only while the leader receives gossip, which it has done since `listening_since`.
             if listening_since is not None and record.is_up and record.observed is None:
                 self.schedule_reconcile(node_startup_grace_deadline(node, listening_since, self.settings))
 
@@ -212,9 +213,10 @@ class ClusterView(Struct):
             self.services_in_pods.add(service)
         if task.template.needs_lease:
             self.services_with_leases.add(service)
-        # Storing the exit code makes `may_start` false, so until then the success is known only from the node's report.
-        is_success_unrecorded = record.succeeded and task.may_start
-        if task.run == NO_RUN and is_success_unrecorded:
+        # A replica's exit code has yet to be stored. A job's task is left out, since its run records its outcome.
+        is_replica = task.run == NO_RUN
+        is_stored_as_unfinished = task.may_start
+        if is_replica and record.succeeded and is_stored_as_unfinished:
             self.services_with_new_successes.add(service)
 
     def _build_task_record(
@@ -316,7 +318,7 @@ class ClusterView(Struct):
         if not record.is_lost:
             return False
         if record.node.status is NodeStatus.LEFT and service.spec.replace_after_s is None:
-            # Only the node's agent has stopped. Its grace period, which is over, took the place of the default wait.
+            # A node whose agent has stopped counts as lost only after `agent_grace_s`, so it has had its wait already.
             return True
         # The wait counts from the node's last sign of life, which was shortly before it was declared down.
         silent_since = record.node.status_since - FAILURE_DETECTION_S

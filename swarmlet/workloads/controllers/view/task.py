@@ -173,6 +173,7 @@ class ReplicaSlot(Struct):
     @property
     def new_task(self) -> TaskRecord | None:
         """The slot's best task of the desired revision, if any."""
+        # The usual single task needs no ranking.
         return self.updated[0] if len(self.updated) == 1 else max(self.updated, key=task_rank, default=None)
 
     @property

@@ -22,7 +22,7 @@ class VolumeRelations(Struct, frozen=True):
     This overrides the order in their rollout policy.
     """
     pinned: frozenset[ServiceId]
-    """Replicated services whose local volumes tie them to particular nodes, and the services in a pod with them."""
+    """Replicated services, but not jobs, that local volumes tie to particular nodes, and the rest of their pods."""
     stacks_by_node: Mapping[NodeId, frozenset[StackName]]
     """The stacks whose replicated services have a volume on each node."""
 
@@ -43,10 +43,11 @@ class VolumeRelations(Struct, frozen=True):
                     writers.add(service)
 
                 # Only a node-local volume ties a replica to a node. A global service's tasks have fixed nodes anyway.
-                is_global = bool(replica.node)
+                is_global = bool(replica.node)  # only a global service's replicas name a node
                 if is_global or not is_node_local(state, claim):
                     continue
-                if state.services[service].value.spec.job is None:
+                is_job = state.services[service].value.spec.job is not None
+                if not is_job:
                     pinned.add(service)
                 if stored := state.volumes.get(claim.name):
                     node = stored.value.node

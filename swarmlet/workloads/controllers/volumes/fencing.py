@@ -93,7 +93,7 @@ def _stopped_at(inputs: ReconcileInput, task: Task) -> float | None:
         return inputs.leases.expiry_of(task.id)
 
     # A task that its node does not report counts as stopped after a delay, but only if the node is alive and its agent
-    # has been running for long enough to report all tasks.
+    # is not so new (`is_new`) that some of its reports may still be missing.
     node = inputs.observed.nodes.get(task.node)
     is_reporting = node is not None and node.liveness is Liveness.ALIVE and node.facts and not node.facts.is_new
     if is_reporting and status is None:

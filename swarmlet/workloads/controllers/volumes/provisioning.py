@@ -82,7 +82,8 @@ def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | N
         return None
     most_replicated = max(btrfs_options, key=lambda options: options.replicas)
 
-    # The named volume's size and backup settings are not inherited.
+    # The named volume's size and backup settings are not inherited. Its size limit may be all that made it a btrfs
+    # volume, so ask for btrfs explicitly.
     overrides = {"backup": None, "is_left_out_of_backups": False, "size_bytes": 0, "btrfs": True}
     return most_replicated.model_copy(update=overrides)
 
@@ -155,7 +156,8 @@ def unregistered_targets(state: ClusterState, task: Task, image_volumes: Collect
     and services with disposable data, whose anonymous volumes the container engine manages.
     """
     stored = state.services.get(task.service)
-    if task.run or (stored is not None and not keeps_anonymous_volumes(stored.value)):
+    is_job_or_one_off = bool(task.run)
+    if is_job_or_one_off or (stored is not None and not keeps_anonymous_volumes(stored.value)):
         return []
     targets = {normpath(target) for target in image_volumes}
     for target in task.volumes:
@@ -171,8 +173,8 @@ def build_provisioning(
     """Return the transaction for a node's next step towards mounting a task's volumes; empty if none is left.
 
     If `image_volumes` has targets without a volume, they are registered as unprovisioned anonymous volumes and added to
-    `Task.volumes`. The node must then create their copies and call again. Otherwise all the task's volumes are marked
-    as provisioned, so the node must have created their copies before the call.
+    `Task.volumes`. The node must then create them on its disk and call again. Otherwise all the task's volumes are
+    marked as provisioned, so the node must have created them before the call.
 
     Raises:
         AdmissionError: If the task is not the caller's or should not run, or if one of its volumes has changed.
@@ -237,8 +239,8 @@ def _register_image_volumes(
         claim = anonymous_claim(state, service, target, task.slot, task.node)
         stored = state.volumes.get(claim.name)
         if stored and not stored.value.service and stored.value.stack == service.stack:
-            # The volume was imported before the service existed, and has no owning service yet. Assign it to this
-            # service. The leader then replaces this task with one that mounts it.
+            # The stack has this volume, but no service owns it: it was imported before the service existed. Assign it
+            # to this service. The leader then replaces this task with one that mounts it.
             return stored.build_update(service=service.id, slot=claim.slot, target=target)
         if stored:
             # Another task has registered the volume first. Once no other task writes to it, the leader replaces this

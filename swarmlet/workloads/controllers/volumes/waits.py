@@ -54,7 +54,7 @@ def replacement_obstacle(view: ClusterView, service: Service, old_task: TaskReco
     if not volumes:
         return ReplacementObstacle()
     data_nodes = frozenset(volume.node for volume in volumes)
-    data_node = view.nodes.get(min(data_nodes))
+    data_node = view.nodes.get(min(data_nodes))  # normally the only one
     refusal = _node_refusal(view, service, old_task, data_node, data_nodes) if data_node else REMOVED
     if not refusal:
         return ReplacementObstacle()
@@ -67,8 +67,8 @@ def describe_unusable_claim(state: ClusterState, claims: Iterable[VolumeClaim]) 
         name = claim.name
         stored = state.volumes.get(name)
         if stored is None or not (stored.value.is_provisioned or stored.value.operation):
-            # The volume does not exist yet. That is a problem only for an external volume, because all others are
-            # created together with the task.
+            # No node has created the volume, and no operation is working on it. That is a problem only for an external
+            # volume, because all others are created together with the task.
             if claim.mount.is_external:
                 commands = f"'swarmlet volume create {name}' or 'swarmlet volume import {name}'"
                 return f"its external volume {name} does not exist: run {commands}"
@@ -113,7 +113,8 @@ def immovable_reason(state: ClusterState, group: PlacementGroup) -> str:
         if stored is not None and stored.value.volume_class is VolumeClass.HOST:
             return f"volume {stored.value.name} is a host path or device, which cannot be moved"
     for replica in group.replicas:
-        if replica.node:
+        is_global = bool(replica.node)
+        if is_global:
             return f"{replica.service} is a global service, whose volumes belong to their node"
     return ""
 

@@ -42,8 +42,9 @@ def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) 
         if operation := blocking_operation(state, volume_names):
             return operation
 
-    # Only tasks of global services have slot 0, so a mismatch means that the service has changed its mode.
-    has_mode_changed = (task.slot == 0) != (service.spec.mode is ServiceMode.GLOBAL)
+    was_created_as_global = task.slot == 0  # replicas are numbered from 1
+    is_global_now = service.spec.mode is ServiceMode.GLOBAL
+    has_mode_changed = was_created_as_global != is_global_now
     if task.run or has_mode_changed:
         # A job's task or a one-off command ends by itself, and a task of the former mode is replaced anyway.
         return ""
@@ -162,14 +163,15 @@ def _is_superseded(view: ClusterView, task: Task, claim: VolumeClaim, replica: R
     # Job runs and one-off commands may write concurrently with other tasks. So may a task that reaches the files only
     # through their host path.
     mounts_volume_by_name = any(ref.name == claim.name for ref in task.volumes.values())
-    if task.run or not mounts_volume_by_name:
+    is_job_or_one_off = bool(task.run)
+    if is_job_or_one_off or not mounts_volume_by_name:
         return False
 
     service = view.state.services[task.service].value
     is_global = service.spec.mode is ServiceMode.GLOBAL
     task_replica = Replica(service.id, 0, task.node) if is_global else Replica(service.id, task.slot)
     if task_replica == replica:
-        return True
+        return True  # the new task replaces this one
     if service.spec.job is not None:
         return True  # the task is left over from before its service became a job
     if replica is not None and replica.service == service.id:
