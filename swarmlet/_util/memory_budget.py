@@ -13,7 +13,10 @@
 from typing import Protocol
 
 BASE_BYTES = 40 << 20
-"""The lowest limit. The process can grow by twice as much, since Python and malloc do not share freed memory."""
+"""The lowest limit.
+
+The process can grow by twice the limit, because Python's allocator and malloc each keep their freed memory.
+"""
 ALLOWANCE_BYTES = 224 << 10
 """How much each connection adds to the limit: enough for a slow HTTP/2 download from a task on another node."""
 HOST_MEMORY_FRACTION = 0.1

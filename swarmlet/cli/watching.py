@@ -43,9 +43,10 @@ def watch(show: Callable[[], None]) -> None:
             with redirect_stdout(captured_stdout), redirect_stderr(captured_stderr), suppress(typer.Exit):
                 show()
         except SwarmletError as error:
-            # An error is fatal only in the first round. Later ones are shown, so that the user sees the cluster
-            # recover.
-            if previous_output is None and not captured_stdout.getvalue():
+            # An error is fatal only if there has been nothing to show yet. Otherwise it is shown, so that the user sees
+            # the cluster recover.
+            is_first_round = previous_output is None
+            if is_first_round and not captured_stdout.getvalue():
                 raise
             captured_stderr.write(f"swarmlet: {escape_unprintable(str(error))}\n")
 

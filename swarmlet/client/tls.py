@@ -103,7 +103,7 @@ def describe_tls_error(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
             f"its certificate is not trusted ({error.verify_message}): use the node's own address or one of its "
-            f"api.names, and a new token or {VARIABLES[0]} with the output of 'swarmlet auth roots'"
+            "api.names, and a new token or SWARMLET_CA_FILE with the output of 'swarmlet auth roots'"
         )
     if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
         return "it has no TLS certificate: see its 'swarmlet status', or use http://… on a trusted network"

@@ -88,4 +88,6 @@ def resolve_relative_path(folder: str, path: str) -> str:
 def _assignment_to_entry(item: Scalar) -> MappingEntry:
     """Convert `NAME=value` to a mapping entry. A bare `NAME` gets a null value."""
     name, equals, value = item.text.partition("=")
-    return MappingEntry(name, item.place, replace(item, text=value, plain=False) if equals else null_node_at(item))
+    # With `plain=False` the value counts as quoted, so that `NAME=` and `NAME=null` stay strings.
+    value_node = replace(item, text=value, plain=False) if equals else null_node_at(item)
+    return MappingEntry(name, item.place, value_node)

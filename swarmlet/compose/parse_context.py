@@ -237,9 +237,9 @@ class ComposeInputs:
     built: Mapping[str, str] = field(default_factory=dict)
     """The digests of the images of services with `build`, by service. Without one, a service gets its newest build."""
     proxy: str | None = None
-    """The user's own reverse proxy, if one publishes the cluster's HTTP ports. It then handles proxy labels.
+    """The user's own reverse proxy that publishes the cluster's HTTP ports. Proxy labels are left to that proxy.
 
-    Empty if there is none. None when the CLI parses, because it does not know the other stacks.
+    "" means that there is none. None means unknown: the CLI does not see the other stacks when it parses.
     """
     encrypted_sizes: Mapping[str, int] = field(default_factory=dict)
     """Sizes of the configs and secrets that are sent encrypted, by id. They are parsed as that many zero bytes."""
@@ -341,13 +341,14 @@ class ParseContext:
     placeholder_content: str | None = None
     """If set, stands in for the content of the config or secret being parsed, which is encrypted or unused."""
     ports: ParseBudget = field(default_factory=lambda: ParseBudget(PORTS_MAX, _MANY_PORTS))
+    """How many more ports the stack may publish."""
     env_text_budget: ParseBudget = field(default_factory=lambda: ParseBudget(ENV_TEXT_LENGTH_MAX, _LONG_ENV_FILES))
     used_contents: frozenset[tuple[str, str]] = frozenset()
     """The section and name of each config and secret that a deployed service uses. No others are read."""
     is_inactive: bool = False
     """True while parsing a service whose profiles are not active. Its files may be missing."""
     secret_sources: dict[str, SecretSource] = field(default_factory=dict)
-    """Where the client finds each secret that is not external. Filled during parsing."""
+    """Like `content_sources`, but for builds: only the secrets, by their key in the Compose file."""
     relative_mounts: list[RelativeMount] = field(default_factory=list)
     """Every mount of a relative path. Filled during parsing."""
     relative_paths: dict[str, RelativePath] = field(default_factory=dict)

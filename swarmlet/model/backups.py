@@ -42,6 +42,7 @@ REPOSITORY_URL_PATTERN = (
     rf"^({NODES_URL}|(/\w[\w.~-]*)+"
     r"|s3:(https?://)?[\w.:\[\]-]+(/[\w.~-]+)+|sftp://\w[\w.-]*@[\w\[][\w.:\[\]-]*/(/?[\w.~-]+)+)$"
 )
+"""Matches `nodes`, an absolute path, `s3:[http[s]://]HOST/BUCKET[/PATH]` or `sftp://USER@HOST/PATH`."""
 KEPT_MAX = 100
 """The most backups that one retention rule may keep."""
 BACKUPS_MAX = 500
@@ -229,12 +230,13 @@ class BackupRequest(FrozenModel):
 
     repository: PublicName = ""
     is_tested: bool = False
+    """Follow the backup with a test restore."""
     avoids_dump: bool = False
     """Back up the files instead of a database dump, because an automatic dump has failed."""
 
 
 class BackupRun(FrozenModel):
-    """One volume's part of a backup in progress. The parts of a set have the same id."""
+    """One volume's part of a backup in progress. Volumes that are backed up together have the same `id`."""
 
     id: PublicName
     started_at: float
@@ -252,6 +254,7 @@ class BackupRun(FrozenModel):
     operation: PublicName = ""
     """The snapshot operation that the run still waits for."""
     is_tested: bool = False
+    """A test restore will follow this backup."""
     is_requested: bool = False
     """A user has requested this backup, and thereby accepts a size that was reported as suspicious before."""
 

@@ -61,7 +61,7 @@ def get_field_ciphertexts(template: TaskTemplate) -> dict[SensitiveField, str]:
 
 
 def get_plaintext_fields(template: TaskTemplate) -> dict[SensitiveField, FieldValue]:
-    """Return the private fields that still hold a plaintext value."""
+    """Return the sensitive fields that still hold a plaintext value."""
     plaintexts = {}
     for field in SensitiveField:
         is_encrypted = bool(getattr(template, field.ciphertext_field))
@@ -112,13 +112,13 @@ def convert_sensitive_texts(value: T, convert: Callable[[str], str], *, is_sensi
         sensitive_defaults = _find_sensitive_fields(type(value))
         converted_fields = {}
         for name, item in vars(value).items():
-            # A field with its default value is not stored, so it needs no encryption.
+            # Skip empty fields, and sensitive ones with their default value, which is not stored.
             if item and item != sensitive_defaults.get(name):
                 converted_fields[name] = convert_sensitive_texts(item, convert, is_sensitive=name in sensitive_defaults)
         # The subset test holds if every converted field still has its original value.
         is_unchanged = converted_fields.items() <= vars(value).items()
         result = value if is_unchanged else value.model_copy(update=converted_fields)
-    converted: T = result
+    converted: T = result  # for the type checker
     return converted
 
 

@@ -44,13 +44,14 @@ class PreviewOptions(FrozenModel):
     data_from: PublicName | None = Field(default=None, pattern=NAME_PATTERN)
     """The stack whose data, secrets and variables are copied. By default volumes are empty."""
     sanitizer: tuple[Text, ...] = Field(default=(), max_length=64)
-    """A service and a command that removes personal data from that copy."""
+    """A service's name, followed by a command that runs there to remove personal data from that copy."""
 
 
 class FollowOptions(FrozenModel):
     """The files that a stack follows, and how they are deployed."""
 
     url: Text
+    # The pattern refuses a leading `-`, and the characters that Git forbids in a branch name.
     branch: PublicName = Field(default="", max_length=200, pattern=r"^([^\x00-\x20~^:?*\[\\-][^\x00-\x20~^:?*\[\\]*)?$")
     """Default: the repository's default branch."""
     path: Text = "."
@@ -62,8 +63,9 @@ class FollowOptions(FrozenModel):
     builds: bool = False
     """Whether images may be built on a node, where a build can become root."""
     rehearses: bool = False
+    """Whether a commit is first tried on a copy of the stack (a rehearsal)."""
     check: tuple[Text, ...] = Field(default=(), max_length=64)
-    """A service and a command that must succeed in a rehearsal."""
+    """A service's name, followed by a command that must succeed there in a rehearsal."""
     redeploy_interval_s: float | None = Field(default=None, ge=1, le=365 * 86_400.0)
     """How often the same commit is deployed again, to pick up moved tags."""
     previews: PreviewOptions | None = None

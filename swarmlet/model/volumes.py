@@ -65,7 +65,7 @@ class VolumeOptions(FrozenModel):
     """Number of copies, including the primary."""
     sync_interval_s: float = Field(default=5.0, ge=1)
     max_lag_s: float = Field(default=60.0, ge=0)
-    """Failover is automatic only if it loses at most this many seconds of writes, which include the lease."""
+    """Failover is automatic only if it loses at most this many seconds of writes. `lease_s` counts as part of them."""
     lease_s: float = Field(default=LEASE_S, ge=LEASE_MIN_S, le=LEASE_S)
     """The longest that a writer may run without the leader's confirmation, and thus the wait before a failover."""
     backup: BackupPolicy | None = None

@@ -77,7 +77,8 @@ class TrustStore:
         if not new.roots:
             return  # the first snapshot has not arrived
         has_trust_changed = (new.identities, new.roots) != (old.identities, old.roots)
-        # A confirmed state with a lower revision must reset the bundle's revision, or later states would be ignored.
+        # A state that is behind gets here only if a leader has confirmed it. The bundle must then take its lower
+        # revision, or the following states would be ignored as outdated.
         if is_behind or has_trust_changed:
             self.replace_bundle(new)
 

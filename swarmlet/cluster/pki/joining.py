@@ -109,6 +109,7 @@ class JoinResponse(FrozenModel):
     is_final: bool = False
     """Whether the refusal is permanent, so that the client should not retry."""
     is_removed: bool = False
+    """Whether the node is refused because it was removed from the cluster."""
 
 
 def verify_join_greeting(greeting: JoinGreeting, tls_key: str, roots: Sequence[str], now: float) -> NodeCertificate:
@@ -149,7 +150,8 @@ def validate_public_keys(keys: PublicKeys, relay_key: str) -> None:
         parse_p256_public_key(relay_key)
         # Encrypting an empty message tests the wrapping key.
         wrap_for_node(keys, SIGNATURE_PURPOSE, b"")
-        # Keys are compared as strings, so each must have only one spelling: the base64 of at most a compressed point.
+        # Keys are compared as strings, so each must have only one spelling. Encoding a key again exposes unusual
+        # base64, and the cut exposes an uncompressed point, which is longer.
         for encoded in (*dict(keys).values(), relay_key):
             canonical = b64encode(b64decode(encoded)[:COMPRESSED_POINT_BYTES]).decode()
             if canonical != encoded:

@@ -167,7 +167,8 @@ class StateDivergenceGuard:
         epoch = machine.epoch  # increases whenever the whole state is replaced
         store, index = await self._transfer.fetch(peer, machine.applied_index)
         await self._transfer.replay_log(store, index)
-        if machine.epoch != epoch or machine.received is not None:
+        is_snapshot_pending = machine.received is not None
+        if machine.epoch != epoch or is_snapshot_pending:
             raise StateTransferFailed("a leader's snapshot replaced the state meanwhile")
         machine.replace_diverged_state(store)
         self.counters["heals"] += 1

@@ -139,7 +139,7 @@ class VoterClocks:
         )
 
     async def fetch_clock_offsets_s(self) -> list[float]:
-        """Return the clock offsets of the responding voters, or none if this process stalled meanwhile."""
+        """Wait for all other voters and return their clock offsets, for alerts. Return none if this process stalled."""
         started_at = time.monotonic()
         others = self._consensus.raft.membership.voters - {self._consensus.node_id}
         responses = await asyncio.gather(*map(self._fetch_offset_s, others))

@@ -51,22 +51,23 @@ class TransactionResult(Struct, frozen=True, array_like=True, forbid_unknown_fie
     """The outcome of applying a transaction to the store."""
 
     succeeded: bool
-    """Whether all comparisons held and the operations were applied."""
+    """Whether all preconditions held and the operations were applied."""
     revision: int
     """The new revision, or the store's current revision if nothing changed."""
     failed: tuple[RevisionPrecondition, ...] = ()
-    """The comparisons that did not hold, limited to the first `FAILED_COMPARES_MAX`."""
+    """The preconditions that did not hold, limited to the first `FAILED_COMPARES_MAX`."""
     duplicate: bool = False
     """Whether the request was a retry, which returns the earlier result and changes nothing."""
 
     @property
     def superseded(self) -> bool:
         """Whether this retry arrived after a later request of its client, so its outcome is unknown."""
+        # A request that really failed lists the preconditions that did not hold.
         return self.duplicate and not self.succeeded and not self.failed
 
 
 FAILED_COMPARES_MAX = 16
-"""Maximum number of failed comparisons in a result. Results are kept for retries, so they must stay small."""
+"""Maximum number of failed preconditions in a result. Results are kept for retries, so they must stay small."""
 
 DIGEST_MODULUS = 1 << 128
 DIGEST_SIZE_BYTES = 16

@@ -44,6 +44,7 @@ class RedialPolicy:
         self._failures += 1
         # The random factor keeps nodes from redialling in lockstep.
         self._retry_at = now + BACKOFF.delay_s(self._failures) * self._rng.uniform(0.5, 1.0)
+        # A refusal shows that the peer's process is gone.
         if refused or not self._redials_left:
             self._redials_left = 0
             return False
@@ -61,7 +62,8 @@ class RedialPolicy:
 
     def reset_backoff(self, now: float) -> bool:
         """End the backoff because the peer is known to be up. Return whether a pending dial should restart."""
-        if not self._failures or now - self._reset_at < BACKOFF_MAX_S:
+        was_reset_recently = now - self._reset_at < BACKOFF_MAX_S  # frequent resets would defeat the backoff
+        if not self._failures or was_reset_recently:
             return False
         self._reset_at = now
         self._retry_at = now

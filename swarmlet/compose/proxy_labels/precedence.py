@@ -35,6 +35,7 @@ _RESTRICTIONS = (
 
 def resolve_precedence(routes: Sequence[LabelledRoute], warn: Warn) -> list[LabelledRoute]:
     """Return the routes for the ingress, and warn about routes that deny requests and routers without effect."""
+    # `SOME_HOSTS` marks a host pattern that the ingress cannot express, which therefore gets no routes of its own.
     hosts = dict.fromkeys(route.url_scope.host for route in routes if not route.url_scope.host.startswith(SOME_HOSTS))
     resolved: list[LabelledRoute] = []
     for host in hosts:
@@ -42,7 +43,8 @@ def resolve_precedence(routes: Sequence[LabelledRoute], warn: Warn) -> list[Labe
     _warn_about_routes(routes, resolved, warn)
     # Drop a denying route for all hosts and paths. No less specific route could receive its requests, and another stack
     # may need to serve that catch-all.
-    return [route for route in resolved if not (route.problem and route.url_scope == HostAndPath())]
+    catch_all = HostAndPath()
+    return [route for route in resolved if not (route.problem and route.url_scope == catch_all)]
 
 
 def _resolve_host(host: str, routes: Sequence[LabelledRoute]) -> Iterator[LabelledRoute]:
@@ -101,7 +103,7 @@ def _choose_winner(matching: Sequence[LabelledRoute]) -> LabelledRoute:
         return replace(uncovered, problem=problem)
 
     # The ingress serves every route over HTTPS too, where clients would bypass a redirect that is only for plain HTTP.
-    has_only_plain_http = public_winners is plain_http_routes
+    has_only_plain_http = not winners[Exposure.HTTPS]
     if has_only_plain_http and any(map(_may_redirect_only_plain_http, plain_http_routes)):
         return replace(chosen, problem="it redirects plain HTTP, and nothing serves HTTPS in its place")
     mode = _choose_plain_http_mode(plain_http_routes, chosen)
@@ -135,7 +137,7 @@ def _winners_by_exposure(matching: Sequence[LabelledRoute]) -> dict[Exposure, li
     winners = defaultdict(list)
     top_ranks: dict[Listener, tuple[float, ...]] = {}
     for route in sorted(matching, key=lambda route: route.rank, reverse=True):
-        is_outranked = top_ranks.get(route.listener, route.rank) != route.rank
+        is_outranked = route.listener in top_ranks and top_ranks[route.listener] != route.rank
         if not is_outranked:
             winners[route.listener.exposure].append(route)
             # A route whose rule is only partly understood may not match, so lower-ranked routes can still win.
@@ -147,7 +149,9 @@ def _winners_by_exposure(matching: Sequence[LabelledRoute]) -> dict[Exposure, li
 def _are_restrictions_covered(other_route: LabelledRoute, chosen: LabelledRoute) -> bool:
     """Return whether `chosen` enforces every access restriction of `other_route`."""
     has_other_backend = (other_route.service, other_route.port) != (chosen.service, chosen.port)
-    if other_route.problem or (other_route.uncertainty and has_other_backend):
+    # If the other route is only partly understood, it is unknown which requests Traefik would send to its backend.
+    may_divert_requests = other_route.uncertainty and has_other_backend
+    if other_route.problem or may_divert_requests:
         return False
     for name in _RESTRICTIONS:
         restriction = getattr(other_route.policy, name)

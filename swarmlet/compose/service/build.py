@@ -76,7 +76,7 @@ def _read_context(node: Node) -> str:
 
 
 def rebase_context(folder: str, path: str) -> str:
-    """Rebase the context of an included or extended file, unless it is a URL or in the home directory."""
+    """Rebase the context of an included or extended file, if it is a relative path."""
     return path if _REMOTE_CONTEXT.match(path) else resolve_relative_path(folder, path)
 
 
@@ -108,7 +108,7 @@ def _read_name_value_mapping(node: Node) -> dict[str, str | None]:
 class BuildSecretFields(ComposeMapping):
     """The keys of an item in `build.secrets`."""
 
-    source = required_key(string, "its-name")
+    source = required_key(string, example="its-name")
     """The name of a top-level secret with `file` or `environment`. Required."""
     target = key(pattern_reader(r"[\w./-]+", "is not a valid id, write letters, digits and _ . - /"), "")
     """The id in `RUN --mount=type=secret,id=ID`. Default: the secret's name."""
@@ -166,7 +166,7 @@ class BuildFields(ComposeMapping):
     provenance = ignored_key("has no effect, no attestations are stored")
     sbom = ignored_key("has no effect, the cluster makes an SBOM when it scans the image")
     shm_size = ignored_key("has no effect, the engine's default applies")
-    ulimits = ignored_key("have no effect, the engine's defaults apply", ".*.hard .*.soft")
+    ulimits = ignored_key("have no effect, the engine's defaults apply", parts=".*.hard .*.soft")
     isolation = ignored_key("has no effect on Linux")
     ssh = unsupported_key("write a key or a token in `secrets` instead")
     privileged = unsupported_key("build the image yourself and push it with `swarmlet image push`")
@@ -175,6 +175,7 @@ class BuildFields(ComposeMapping):
     def check(self) -> None:
         """Reject two Dockerfiles."""
         if self.dockerfile:
+            # This reports nothing unless the key `dockerfile_inline` is present too.
             self.report_error("dockerfile_inline", "contradicts 'dockerfile', remove one of the two")
 
     def to_build_spec(self, service: str, service_platform: str, image: str) -> BuildSpec:

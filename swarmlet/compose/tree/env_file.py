@@ -34,12 +34,18 @@ TEXT_LENGTH_MAX = 4 * 1024 * 1024
 
 _SPACES = " \t\v\f\r\x85\xa0"
 _TRAILING_SPACES = _SPACES + "\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
+"""What is stripped from the end of an unquoted value: also the other Unicode spaces."""
 _BLANK = re.compile(r"[^\S\n]*(?:#[^\n]*)?(?:\n|\Z)")
+"""Matches the rest of a line, with its line break, if it has only spaces and a comment."""
 _NAME = re.compile(r"[^\S\n]*(?:export[^\S\n]+)?(?P<name>[\w.\[\]-]+)[^\S\n]*(?P<separator>[=:]?)")
+"""Matches `[export] NAME[=|:]` at the start of an assignment."""
 _QUOTED = {"'": re.compile(r"'((?:[^'\\]|\\.)*)'", re.DOTALL), '"': re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)}
+"""By quote character, the pattern of a quoted value, in which a backslash escapes the next character."""
 _LINE = re.compile(r"[^\n]*")
 _ESCAPE = re.compile(r"\\(0[0-9]{0,3}|.)", re.DOTALL)
+"""Matches a backslash with an octal code that starts with 0, or with any one character."""
 _ESCAPES = dict(zip('abfnrtv"\\', '\a\b\f\n\r\t\v"\\', strict=True)) | {"$": "$$"}
+"""The replacement for each escape. `$$` is how the later interpolation spells a literal dollar sign."""
 
 
 Assignment = tuple[str, SourceLocation, str | None]
@@ -53,7 +59,10 @@ def parse_env_file(
     on_unset: OnUnset = lambda place, name: None,
     earlier: Mapping[str, str] = MappingProxyType({}),
 ) -> dict[str, str]:
-    """Parse an env file into its variables. Raises `ComposeError` with a location in that file."""
+    """Parse an env file into its variables. Raises `ComposeError` with a location in that file.
+
+    A `${NAME}` is looked up in `variables`, then in the lines above, then in `earlier`, the values of earlier files.
+    """
     values: dict[str, str] = {}
     scope = chain_variables(variables, values, earlier)
     budget = ParseBudget(TEXT_LENGTH_MAX, "more than {limit} characters with its variables, write shorter values")
@@ -112,16 +121,17 @@ def _parse_assignments(text: str, filename: str) -> Iterator[Assignment]:
 def _parse_assignment(text: str, offset: int, place: SourceLocation) -> tuple[Assignment, int]:
     """Parse the assignment at `offset` and return it with the offset of the next line."""
     head = _NAME.match(text, offset)
-    bare_name = _BLANK.match(text, head.end()) if head and not head["separator"] else None
-    if head is None or not (head["separator"] or bare_name):
+    # A name without `=` or `:` is valid only if the rest of its line is blank or a comment.
+    bare_name_tail = _BLANK.match(text, head.end()) if head and not head["separator"] else None
+    if head is None or not (head["separator"] or bare_name_tail):
         raise ComposeError(
             place,
             "",
             f"{quote_for_message(_rest_of_line(text, offset).strip())} is not a valid variable, write NAME=value",
         )
     name = head["name"]
-    if bare_name:
-        return (name, place, None), bare_name.end()
+    if bare_name_tail:
+        return (name, place, None), bare_name_tail.end()
 
     # The value starts after any spaces. Unless it is quoted, it ends at a ` #` comment or at the end of the line.
     rest_of_line = _rest_of_line(text, head.end())
@@ -160,7 +170,7 @@ def _parse_quoted_value(text: str, start: int, name: str, place: SourceLocation)
 def _unescape(escape: re.Match[str]) -> str:
     """Return the replacement for one backslash escape in a double-quoted value. Unknown escapes are kept."""
     code = escape[1]
-    if re.fullmatch("0[0-3][0-7]{2}", code):
+    if re.fullmatch("0[0-3][0-7]{2}", code):  # a 0, and then one byte in three octal digits
         return chr(int(code, 8))
     # Compose drops the zero of an incomplete octal escape.
     return _ESCAPES.get(code, "\\" + code.removeprefix("0"))

@@ -61,6 +61,10 @@ def render_transparent_proxy_rules(subnet: str, container_range: str) -> str:
     """
     # Undo `task_ip_alias` by restoring the first octet of the container range.
     original_task_ip = f"ip saddr & 0.255.255.255 | {container_range.partition('.')[0]}.0.0.0"
+    # `calls`: the proxy connects to a local task from an alias, and the task sees the client's real IP. Its priority
+    # puts it before the standard source NAT (100).
+    # `answers`: a task's reply that belongs to a transparent socket gets the mark, and so is delivered locally. Its
+    # priority puts it after the standard destination NAT (-100), which turns the client's IP back into the alias.
     return f"""
   chain calls {{
     type nat hook postrouting priority 89;
@@ -91,17 +95,18 @@ def has_return_route(family: socket.AddressFamily = socket.AF_INET) -> bool:
     # Ask the kernel how it would route a marked packet to an address that no host has.
     destination = socket.inet_pton(family, PROBE_ADDRESSES[family])
     prefix_bits = 8 * len(destination)
-    body = ROUTE.pack(family, prefix_bits, 0, 0, 0, 0, 0, 0, 0)
+    unused_fields = (0,) * 7
+    body = ROUTE.pack(family, prefix_bits, *unused_fields)
     body += pack_attribute(DESTINATION_KIND, destination) + pack_attribute(MARK_KIND, struct.pack("I", MARK))
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
         netlink.settimeout(TIMEOUT_S)
-        netlink.send(HEAD.pack(HEAD.size + len(body), GETROUTE, REQUEST, 1, 0) + body)
+        netlink.send(HEAD.pack(HEAD.size + len(body), GETROUTE, REQUEST, 1, 0) + body)  # sequence number 1, port ID 0
         response = netlink.recv(RESPONSE_BYTES_MAX)
 
-    message_type = HEAD.unpack_from(response)[1]
+    _length, message_type, *_ = HEAD.unpack_from(response)
     if message_type != NEWROUTE:
         return False  # no route at all
-    route_type = ROUTE.unpack_from(response, HEAD.size)[7]
+    *_, route_type, _flags = ROUTE.unpack_from(response, HEAD.size)
     return bool(route_type == LOCAL)
 
 

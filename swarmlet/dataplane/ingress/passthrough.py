@@ -76,9 +76,10 @@ class ServerNameReader:
         incoming.write(hello)
         try:
             self._context.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
-        except ssl.SSLError as error:
-            if isinstance(error, ssl.SSLWantReadError):
-                return None
+        except ssl.SSLWantReadError:
+            return None
+        except ssl.SSLError:
+            pass  # `_record_name` has aborted the handshake, or the message is invalid
         return self._name
 
     def _record_name(self, _connection: ssl.SSLObject, name: str | None, _context: ssl.SSLContext) -> int:

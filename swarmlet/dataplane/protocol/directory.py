@@ -60,6 +60,11 @@ class ServiceEntry(NamedTuple):
         stack, _, name = self.id.partition(".")
         return stack.lower(), name.lower()
 
+    @property
+    def stack(self) -> str:
+        """The lowercase stack name."""
+        return self.id.partition(".")[0].lower()
+
 
 ANONYMOUS_CLIENT = ServiceEntry(ServiceId(""), "", {})
 """A placeholder client that has no name and can resolve no service."""
@@ -160,9 +165,9 @@ class ServiceDirectory:
         """Resolve a name of tasks to a selector (`ALL_TASKS`, a slot or a task ID) and a service, which may be None."""
         name = _normalize_name(name)
         # `tasks.SERVICE` or `SLOT.SERVICE`.
-        prefix, _, rest = name.partition(".")
-        if (prefix == ALL_TASKS or prefix.isdecimal()) and (service := self.resolve_service(rest, client)):
-            return prefix, service
+        selector, _, rest = name.partition(".")
+        if (selector == ALL_TASKS or selector.isdecimal()) and (service := self.resolve_service(rest, client)):
+            return selector, service
 
         # The name of one container, optionally followed by `.NETWORK`. Compose's container names are tried first.
         short_names = [short_name for _, short_name in _strip_networks(name, client)]
@@ -206,12 +211,12 @@ class ServiceDirectory:
             linked_id = {alias.lower(): service_id for alias, service_id in client.links.items()}.get(name)
             if linked_id in self._services:
                 yield self._services[linked_id]
-            client_stack, _ = client.names
+            client_stack = client.stack
             if (own_stack_service := self._by_name.get((client_stack, name))) is not None:
                 yield own_stack_service
             for network in sorted(client.networks):
                 neighbors += self._by_network_name.get((network, name), ())
-            yield from (candidate for candidate in neighbors if candidate.names[0] == client_stack)
+            yield from (candidate for candidate in neighbors if candidate.stack == client_stack)
 
         # Qualified names precede the aliases of other stacks, so that a neighbor cannot impersonate a third stack.
         service, _, stack = name.rpartition(".")
@@ -244,7 +249,7 @@ def list_task_endpoints(service: ServiceEntry, routes: RoutesByPort, selector: s
 
 def _own_stack_first(services: Iterable[ServiceEntry], client: ServiceEntry | None) -> list[ServiceEntry]:
     """Move the services of the client's stack to the front, keeping their order otherwise."""
-    return sorted(services, key=lambda service: client is None or service.names[0] != client.names[0])
+    return sorted(services, key=lambda service: client is None or service.stack != client.stack)
 
 
 def _strip_networks(name: str, client: ServiceEntry | None) -> Iterator[tuple[str, str]]:

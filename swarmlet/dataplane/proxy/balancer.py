@@ -20,15 +20,16 @@ from swarmlet.dataplane.protocol.port_stats import EndpointStats
 from swarmlet.dataplane.protocol.table import DEFAULT_BALANCING, BalancingOptions, RoutedEndpoint
 
 FAILURE_BACKOFF = Backoff(initial_s=1.0, max_s=30.0)
-"""Short at first, because it only avoids known-bad attempts. Health checks are the job of the task's own node."""
+"""How long an endpoint is avoided after a failed connection. It starts short: the task's node judges its health."""
 
 SILENCE_BACKOFF = Backoff(initial_s=15.0, max_s=120.0)
-"""Longer, because the kernel accepts connections for a hung task, so each new attempt makes a client wait."""
+"""How long an endpoint is avoided after it failed to respond. Each new attempt on a hung task makes a client wait."""
 
 EWMA_WEIGHT = 0.1
 """Weight of the latest sample in the moving average of connect times."""
 
 WEIGHT_MIN = 0.05
+"""The fraction of its full weight with which an endpoint begins its slow start."""
 
 REFUSED_S = 1.0
 """How long all endpoints must refuse a port before it counts as closed. A task's exit is reported within this time."""
@@ -140,6 +141,7 @@ class Balancer:
         loads = {load.key: load for load in map(EndpointLoad, endpoints)}
         for position, (key, load) in enumerate(loads.items()):
             existing = self._loads.get(key)
+            # An endpoint keeps its state only while its address stays the same.
             if existing is not None and existing.endpoint.local_address == load.endpoint.local_address:
                 if existing.endpoint.is_unready and not load.endpoint.is_unready:
                     # Failures from before it was ready are irrelevant.
@@ -235,7 +237,7 @@ class Balancer:
             return False
         for load in self._loads.values():
             has_refused_long_enough = load.refused_since + REFUSED_S <= now
-            was_ever_open = load.connected > 0
+            was_ever_open = load.connected > 0  # then the task does use the port, and may open it again
             if not has_refused_long_enough or was_ever_open or not has_finished_starting(load.endpoint, wall_time):
                 return False
         return True
@@ -273,11 +275,12 @@ class Balancer:
 
 def has_finished_starting(endpoint: RoutedEndpoint, wall_time: float) -> bool:
     """Return whether a task is known to have been ready for long enough to have opened its ports."""
-    return not endpoint.is_unconfirmed and 0 < endpoint.ready_at <= wall_time - OPEN_AFTER_S
+    is_known_ready = not endpoint.is_unconfirmed and endpoint.ready_at > 0
+    return is_known_ready and endpoint.ready_at <= wall_time - OPEN_AFTER_S
 
 
 def _drawbacks(load: EndpointLoad, now: float) -> tuple[bool, bool, bool]:
-    """Return a sort key that puts penalized endpoints last, after unconfirmed ones, after far ones."""
+    """Return a sort key for the order: endpoints without a drawback, far ones, unconfirmed ones, penalized ones."""
     return load.penalized_until > now, load.endpoint.is_unconfirmed, load.endpoint.is_far
 
 
@@ -291,7 +294,10 @@ def _avoidance_reason(load: EndpointLoad, now: float) -> str:
 
 
 def _rendezvous_score(client: str, load: EndpointLoad) -> float:
-    """Hash a client and an endpoint to an exponentially distributed score. The lowest score gets the client."""
+    """Hash a client and an endpoint to an exponentially distributed score. The lowest score gets the client.
+
+    With this distribution, dividing the scores by the weights gives each endpoint its proportional share of clients.
+    """
     digest = int.from_bytes(blake2b(f"{client} {load.endpoint.task}".encode(), digest_size=8).digest())
     uniform = (digest + 1) / (1 << 64)  # in (0, 1], so that the logarithm is defined
     return -math.log(uniform)

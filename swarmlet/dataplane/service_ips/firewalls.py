@@ -66,8 +66,8 @@ def _evaluate_chain(chains: Mapping[str, str], name: str, packet: _Packet, jumps
         conditions = rule[1]
         verdict = rule[2]
         target = rule[3]
-        # An `accept` counts only if it can apply to tasks: it is in a chain that was jumped to, is unconditional, or
-        # matches on source addresses, ports or the tasks' interfaces.
+        # An `accept` counts only if it seems meant for tasks: the rule has no condition, or one on source addresses,
+        # ports or the tasks' interfaces. For a jump, the target chain's rules are put to this test instead.
         is_for_tasks = (
             target or not conditions or re.search(f'ip6? saddr|dport|iifname !=|"{TASK_BRIDGE_PREFIX}', conditions)
         )
@@ -78,6 +78,7 @@ def _evaluate_chain(chains: Mapping[str, str], name: str, packet: _Packet, jumps
             verdict = _evaluate_chain(chains, target, packet, jumps_left - 1)
         if verdict == "accept" and is_for_tasks:
             return verdict
+        # Other conditions are not evaluated, so only a rule without any is known to block the packet.
         is_drop_or_reject = verdict not in ("accept", "")
         if is_drop_or_reject and not conditions:
             return "drop"
@@ -86,12 +87,14 @@ def _evaluate_chain(chains: Mapping[str, str], name: str, packet: _Packet, jumps
 
 def _excludes(conditions: str, packet: _Packet) -> bool:
     """Return whether a rule is for other sources, interfaces or ports."""
+    # The rule lists source addresses, as `{ A, B }` or singly, and none of them overlaps the tasks' subnet.
     sources = re.search(r"ip6? saddr (\{[^}]*\}|[\da-f.:/]+(?!\S))", conditions)
     if sources and not any(_overlaps(source, packet.subnet) for source in re.split(r"[\s,]+", sources[1])):
         return True
     # The rule names an input interface that is not a task bridge.
     if re.search(rf'iif(name)? "(?!{TASK_BRIDGE_PREFIX})', conditions):
         return True
+    # The rule lists destination ports or ranges, such as `{ 22, 8000-8100 }`, which may not include the packet's.
     if ports := re.search(r"dport (\{[^}]*\}|\S+)", conditions):
         ranges = re.findall(r"(\d+)(?:-(\d+))?", ports[1])
         return not any(int(first) <= packet.port <= int(last or first) for first, last in ranges)

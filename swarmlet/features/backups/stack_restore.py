@@ -137,12 +137,13 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
     for secret_id, file in files_by_secret_id.items():
         if not file.is_external:
             envelopes[secret_id] = saved_cluster.load_envelope(file.value)
-    deployment = _RestoringDeployment(agent, call.principal, ParsedStack(stack, specs, (), ()), envelopes, ())
+    parsed = ParsedStack(stack, specs, errors=(), warnings=())
+    deployment = _RestoringDeployment(agent, call.principal, parsed, secrets=envelopes, certificates=())
     deployment.saved_bundles = {}
     for name, value in _find_bundles(saved_cluster.state, stack).items():
         deployment.saved_bundles[name] = saved_cluster.vault.load_envelope(saved_cluster.state, value)
     deployment.backups = _select_newest_backups(saved_stack)
-    deployment.images.refuses_missing = False
+    deployment.images.refuses_missing = False  # an image that was deleted upstream must not block the restore
     reply = await deployment.apply(partial(note_for_audit, call.request))
     call.revision = reply.revision
 
@@ -203,9 +204,10 @@ async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: S
 def _warn_about_backups(saved: SavedStack, *, is_copy: bool = False) -> Iterator[str]:
     """Yield a warning for each volume whose newest backup is suspect, or that had data but has no backup."""
     for volume, backups in saved.volumes:
+        had_data = bool(volume.node)
         if backups and (warning := describe_suspect_backup(volume.name, backups[-1])):
             yield warning
-        elif volume.node and not backups:
+        elif had_data and not backups:
             policy = volume.options.backup
             place = f" here (its policy names the repository {policy.repository})" if policy else ""
             outcome = (
@@ -257,10 +259,10 @@ async def _fetch_saved_stack(call: Call, stack: StackName, request: StackRestore
         saved, saved_at = await asyncio.to_thread(_load_saved_cluster, file)
         await _restore_images(call, saved.state, stack, partial(fetch_images, restic, snapshot))
 
-    # Find the volumes' backups. Unless the user chose an older state, add the backups made after the state was saved.
-    # Unless the user chose a repository either, also add the backups in this cluster's other repositories.
+    # Find the volumes' backups. The saved state may know this repository by another name.
     former_name = find_repository_by_password(saved.state, saved.vault, access, repository.name).name
     records = select_saved_records(saved.state, stack, former_name, repository.name, inputs.state.nodes)
+    # Unless the user chose an older state, add the backups made after the state was saved.
     if not request.state:
         records = await add_unrecorded_backups(
             records,
@@ -270,6 +272,7 @@ async def _fetch_saved_stack(call: Call, stack: StackName, request: StackRestore
                 network, agent.outbound, access, record, repository.name, storage_node
             ),
         )
+    # Unless the user chose a repository either, also add the backups in this cluster's other repositories.
     if not (request.state or request.repository):
         records = [add_known_backups(inputs.state, record) for record in records]
     return SavedStack(saved, saved_at, list(find_stack_volumes(saved.state, stack, records)))
@@ -299,7 +302,8 @@ async def _restore_images(
             lacking_digests.add(digest)
     if lacking_digests:
         await fetch(FileRestorer(store, lacking_digests).write)
-    for digest in lacking_digests - (await store.list_blobs()).keys():
+    if unrestored_digests := lacking_digests - (await store.list_blobs()).keys():
+        digest = next(iter(unrestored_digests))
         raise BackupFailed(
             f"the backup lacks an image of {backed_up_files.get(digest)}: push it again, and repeat this"
         )
@@ -322,7 +326,7 @@ def _find_bundles(state: ClusterState, stack: StackName) -> dict[str, SecretValu
     for stored in services_of_stack(state, stack).values():
         template = stored.value.spec.template
         for file in template.files:
-            if file.path:
+            if file.path:  # only a file from a bundle has a path, and its `value` is the bundle's id
                 bundles[file.source] = values[file.value].value
         for mount in template.mounts:
             if mount.seed_value:

@@ -23,6 +23,7 @@ from swarmlet.features.dashboard.subrequests import SessionClient, SubrequestFai
 PAUSE_S_MIN = 0.25
 PAUSE_S_MAX = 10.0
 PAUSE_FACTOR = 2.0
+"""After a request, a watch pauses for this multiple of the request's duration, within the two limits above."""
 FAN_OUT_PATHS = re.compile(r"/v1/(diagnose|crashes|audit|doctor|traffic|metrics|voters|tasks/[^/]+/snapshot)")
 FAN_OUT_PAUSE_FACTOR = 12
 """How many times longer a watch pauses if its route sends requests to other nodes."""

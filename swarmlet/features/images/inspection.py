@@ -91,6 +91,7 @@ def read_layers(facts: ImageFacts, layers: Sequence[Path]) -> ImageFacts:
     # The entries are read backwards, so that the first entry for a name wins. Numeric names are skipped, so that they
     # cannot redefine an ID.
     passwd, group = (files.get(path, "") for path in ACCOUNT_FILES)
+    # A line of /etc/passwd starts with `NAME:PASSWORD:UID:GID:`, and one of /etc/group with `NAME:PASSWORD:GID:`.
     users = {}
     for name, uid, gid in reversed(re.findall(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):([0-9]{1,10}):", passwd)):
         if not name.isdecimal():

@@ -86,14 +86,16 @@ def parse_report(inventory: bytes, output: bytes, debug_log: bytes, platform: st
 
     # grype also reports no findings when it could not check anything. `gap` explains why the result may be incomplete,
     # so that such an image is not mistaken for a clean one.
+    has_os_packages = bool(package_types & OS_PACKAGE_TYPES)
+    should_have_os_packages = parsed.distro.name not in ("", "busybox")  # BusyBox has no package manager
     gap = ""
     if not package_types:
         gap = "syft recognized no package in it: keep the package manager's metadata in the image"
-    elif not package_types & OS_PACKAGE_TYPES and parsed.distro.name not in ("", "busybox"):
+    elif should_have_os_packages and not has_os_packages:
         gap = "syft recognized its distribution but none of its packages: keep the package manager's metadata"
-    elif package_types & OS_PACKAGE_TYPES and not parsed.distro.name:
+    elif has_os_packages and not parsed.distro.name:
         gap = "its distribution is not recognized: keep /etc/os-release, or use another base image"
-    elif package_types & OS_PACKAGE_TYPES and UNSUPPORTED_DISTRIBUTION_LOG in debug_log:
+    elif has_os_packages and UNSUPPORTED_DISTRIBUTION_LOG in debug_log:
         name = quote_for_message(f"{parsed.distro.name} {parsed.distro.version}".strip()[:60])
         gap = f"the vulnerability database does not cover its distribution {name}: use another base image"
     findings = (_to_finding(match, platform) for match in parsed.matches)

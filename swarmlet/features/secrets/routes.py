@@ -56,7 +56,7 @@ routes = Routes()
 async def encryption_keys(call: Call) -> EncryptionKeysView:
     """Return the public keys for which clients encrypt secret values."""
     agent = call.agent
-    await wait_for_feature_level(agent)
+    await wait_for_feature_level(agent)  # so that a write just after an upgrade can use the new features
     state = (await call.read_snapshot()).state
     keys = agent.vault.voter_wrapping_keys(state)
     return EncryptionKeysView(keys=keys)
@@ -94,7 +94,7 @@ def _view(
         SecretVersionView.from_sources(
             version,
             is_current=version.id == secret.current,
-            is_lost=version.value_key.by in lost_data_keys,
+            is_lost=version.value_key.by in lost_data_keys,  # `by` is the data key that encrypted it
             services=sorted(services_by_value.get(version.id, ())),
         )
         for version in changes.secret_values_of(state, secret.id)
@@ -131,7 +131,7 @@ async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
     if call.is_dry_run:
         # A dry run uses a random value. With the real value, the reply "nothing would change" would let a caller
         # confirm a guess of the secret without leaving an audit record.
-        envelope = SecretEnvelope.encrypt(os.urandom(max(envelope.size_bytes, 16)))
+        envelope = SecretEnvelope.encrypt(os.urandom(max(envelope.size_bytes, 16)))  # 16 bytes cannot be guessed
     await call.commit(
         lambda state: changes.build_secret_rotation(
             state, SecretWrites(state, vault, call.now()), id_, envelope, request.signal
@@ -194,7 +194,9 @@ async def set_recipients(call: Call[BackupRecipientsRequest]) -> WriteReply:
     def build_transaction(state: ClusterState) -> transaction.Transaction:
         before = state.tables[RECIPIENTS].objects.get("backup")
         change = transaction.build_write(BackupRecipients(recipients=recipients), before, "set the backup recipients")
-        return change.merge(vault.wrap_data_keys_for(state, people=recipients) or changes.NOTHING)
+        # The recipients can decrypt a backup only if the data keys are encrypted ("wrapped") for them.
+        key_sharing = vault.wrap_data_keys_for(state, people=recipients)
+        return change.merge(key_sharing or changes.NOTHING)
 
     return await call.commit(build_transaction)
 

@@ -48,7 +48,8 @@ class TextDecryptor:
                 raise KeysRefused("the voter did not decrypt them")
             missing -= decrypted.keys()
 
-            # Forget the texts that are no longer in use, in memory and on disk.
+            # Forget the texts that are no longer in use, in memory and on disk. Those of ingress rules are kept whether
+            # or not this node serves ingress.
             needed = self._list_allowed_ciphertexts(self._voter_rpc.node_id, serves_ingress=True) | decrypted.keys()
             self._plaintext_by_ciphertext = {
                 ciphertext: value

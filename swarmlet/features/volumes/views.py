@@ -26,7 +26,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
     """Describe volumes, without naming the services that the principal may not read."""
     inputs = snapshot.reconcile_input
     usage = snapshot.volume_relations.usage
-    latest = health.find_latest_operations(snapshot.state)
+    latest_operations = health.find_latest_operations(snapshot.state)
     backup_problems = list(find_problems(snapshot.state, snapshot.now))
     services_with_tasks = defaultdict[str, set[str]](set)
     for stored in snapshot.state.tasks.values():
@@ -35,20 +35,20 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
 
     views = []
     for volume in volumes:
-        operation = latest.get(volume.id)
+        operation = latest_operations.get(volume.id)
         loss = volume.last_loss
         faults = health.find_faults(inputs, volume, operation, usage)
         users = services_with_tasks[volume.name] | {service.id for service in usage.services_of(volume)}
-        record = record_of(snapshot.state, volume)
-        backup = record.newest_of(volume.id) if record else None
+        backup_record = record_of(snapshot.state, volume)
+        backup = backup_record.newest_of(volume.id) if backup_record else None
         problems = list(map(str, faults))
         for problem in backup_problems:
             if problem.is_about(volume.stack, volume.name):
                 problems.append(str(problem))
         reports = _collect_reports(snapshot, volume)
-        points = set[int]()
+        snapshot_times = set[int]()
         for report in reports.values():
-            points.update(report.points)
+            snapshot_times.update(report.points)
         is_replicated = volume.volume_class is VolumeClass.BTRFS and volume.options.replicas > 1
         views.append(
             schema.VolumeView.from_sources(
@@ -58,7 +58,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
                 volume_class="replicated" if is_replicated else volume.volume_class,
                 replicas=volume.options.replicas,
                 size_limit_bytes=volume.options.size_bytes or None,
-                points_in_time=sorted(points),
+                points_in_time=sorted(snapshot_times),
                 used_bytes=health.find_used_bytes(inputs, volume),
                 used_by=sorted({user if principal.can_read(user) else HIDDEN_USER for user in users}),
                 is_prunable=is_prunable(volume, is_used=bool(users)),
@@ -88,15 +88,15 @@ def operation_view(snapshot: ClusterSnapshot, operation: VolumeOperation) -> sch
 
 
 def volume_problems(snapshot: ClusterSnapshot, principal: Principal) -> list[str]:
-    """List the faults of the volumes that a principal may read."""
+    """List the faults of the volumes that a principal may read, except those of clones and test restores."""
     inputs = snapshot.reconcile_input
-    latest = health.find_latest_operations(snapshot.state)
+    latest_operations = health.find_latest_operations(snapshot.state)
     usage = snapshot.volume_relations.usage
     problems = list[str]()
     for _, stored in sorted(snapshot.state.volumes.items()):
         volume = stored.value
         if principal.can_read(volume.stack) and not inputs.state.is_copy(volume.stack):
-            problems += map(str, health.find_faults(inputs, volume, latest.get(volume.id), usage))
+            problems += map(str, health.find_faults(inputs, volume, latest_operations.get(volume.id), usage))
     return list(dict.fromkeys(problems))  # the volumes of a group share their operation
 
 

@@ -41,6 +41,7 @@ class FloatingIpsComponent(AgentComponent):
     def loops(self) -> list[Loop]:
         loops: list[Loop] = [vip.run for vip in self._vips]
         if self._config.ingress.vip:
+            # Open connections shorten an election, which must end before a floating IP's lease does.
             loops.append(partial(keep_voters_connected, self._cluster.consensus, self._cluster.network))
         return loops
 

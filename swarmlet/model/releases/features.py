@@ -81,14 +81,19 @@ def _downgrade_fields(value: FrozenModel, newer_features: Mapping[str, Versioned
         current = getattr(value, name)
         feature = newer_features.get(f"{type(value).__name__}.{name}")
         default = declared.get_default(call_default_factory=True)
-        # A new field counts as used if it differs from its default. An existing field has a test for new values.
-        is_feature_used = feature is not None and (feature.is_new(current) if feature.is_new else current != default)
-        if feature is not None and is_feature_used:
+        if feature is not None and _is_feature_used(feature, current, default):
             downgraded = _fallback_value(feature, default)
         else:
             downgraded = _downgrade(current, newer_features)
         fields.append((name, current, downgraded))
     return fields
+
+
+def _is_feature_used(feature: VersionedFeature, current: Any, default: Any) -> bool:
+    """Return whether a field's current value is one that older releases cannot read."""
+    if feature.is_new:  # older releases know the field, and reject only some of its values
+        return feature.is_new(current)
+    return bool(current != default)  # the whole field is new
 
 
 def _fallback_value(feature: VersionedFeature, default: Any) -> Any:

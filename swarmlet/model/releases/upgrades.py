@@ -49,6 +49,7 @@ class Upgrade(StoredModel, key=UPGRADE_KEY):
     node: NodeId | None = None
     """The node that the current step changes."""
     activity: EncryptedText = ""
+    """What the current step is doing or waiting for, as shown to the user."""
     failure: EncryptedText = ""
 
     @property

@@ -110,7 +110,7 @@ def announce_address(interface: int, address: Ip) -> None:
             advert = struct.pack(
                 "!B3xB3x16sBB", NEIGHBOR_ADVERT, NDP_OVERRIDE_FLAG, address.packed, NDP_TARGET_LINK_ADDRESS_OPTION, 1
             )
-            # With the floating IP as its source, the firewall drops the packet if the lease has expired.
+            # Send from the floating IP, so that the firewall drops the packet if the lease has expired.
             icmp.bind((str(address), 0))
             icmp.sendto(advert + mac, ("ff02::1", 0, 0, interface))
 

@@ -64,7 +64,10 @@ class NodeRoutes:
     def update(
         self, state: ClusterState, observed: ObservedState, statuses: Mapping[TaskId, TaskStatus], is_serving: bool
     ) -> RoutesUpdate:
-        """Recompute the node's routing table. `statuses` are those of this node's tasks."""
+        """Recompute the node's routing table.
+
+        `statuses` are those of this node's tasks. `is_serving` says whether the agent has begun to run tasks.
+        """
         # As a safety net against missed changes, a periodic full pass derives all services again, a batch per update.
         now = time.monotonic()
         if now >= self._next_full_pass_at:
@@ -96,7 +99,8 @@ class NodeRoutes:
             return
         self.local_tasks_route = build_local_route(state, observed, node)
         self._local_inputs = inputs
-        if self._config.virtual:  # the node has a service IP range, so it does service discovery
+        has_service_discovery = bool(self._config.virtual)  # `virtual` is the range of service IPs
+        if has_service_discovery:
             service_by_ip, is_complete = map_local_task_ips(state, statuses, node)
             subnet = get_node_subnet(state, node, self._config.containers)
             self.local_task_ips = service_by_ip, is_complete and is_serving, subnet

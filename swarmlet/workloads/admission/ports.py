@@ -116,6 +116,7 @@ def check_reserved_ports(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
 
         occupied_nodes = context.foreign_ports.get(claim.number, ())
         is_occupied_everywhere = bool(occupied_nodes) and len(occupied_nodes) == context.live_node_count
+        # A port that is occupied on only some nodes is allowed, and is published on the others.
         if is_occupied_everywhere and claim.port.protocol == "tcp":
             why = f"another program listens there on every node ({format_name_list(occupied_nodes)})"
             yield claim.to_refusal("port-reserved", why)
@@ -129,7 +130,8 @@ def new_port_claims(review: AdmissionReview, *, exclude_rollback_ports: bool = F
     existing_ids = [id_ for id_ in review.change.services if id_ in review.state.services]
     existing_keys = set()
     for claim in _existing_claims(review, existing_ids):
-        if exclude_rollback_ports or not claim.for_rollback:
+        counts_as_new = claim.for_rollback and not exclude_rollback_ports
+        if not counts_as_new:
             existing_keys.add(claim.key)
     return [claim for claim in _desired_claims(review) if claim.key not in existing_keys]
 
@@ -232,9 +234,9 @@ def allocate_dynamic_ports(review: AdmissionReview) -> DesiredChange:
     if not any(map(_has_dynamic_port, change.services.values())):
         return change
 
-    # A port may keep its previous number unless this change assigns that number elsewhere. A new number must also avoid
-    # the ports of agents, of other programs, and of every current or earlier revision.
+    # The numbers that this change uses. A port keeps its previous number unless it is among them.
     assigned_numbers = {claim.number for claim in _desired_claims(review)}
+    # A newly chosen number must also avoid those of agents, of other programs, and of all revisions.
     taken_numbers = {*assigned_numbers, *context.agent_ports, *context.foreign_ports, *_ports_in_history(review)}
     services = {}
     for id_, spec in change.services.items():
@@ -282,8 +284,8 @@ def _allocate_port(
             return number
 
     # The search starts at a hash of the port's identity, so that a dry run predicts the number.
-    protocol = "" if port.protocol == "tcp" else f"/{port.protocol}"
-    checksum = zlib.crc32(f"{service} {port.host_address} {port.target}{protocol}".encode())
+    protocol_suffix = "" if port.protocol == "tcp" else f"/{port.protocol}"  # as in Compose: `80`, `53/udp`
+    checksum = zlib.crc32(f"{service} {port.host_address} {port.target}{protocol_suffix}".encode())
     start = checksum % len(choices)
     for number in chain(choices[start:], choices[:start]):
         if number not in taken_numbers:

@@ -170,6 +170,7 @@ class HostProbes:
                 if due_hosts:
                     await asyncio.gather(*map(self._probe_host, due_hosts))
                 elif self.presence.needs_polling or any(verdict in SILENT for verdict in liveness.values()):
+                    # Poll, because a probe can fall due, or this node become eligible, without a change of liveness.
                     await wait_for_event(liveness_changed, TCP_PROBE_INTERVAL_S)
                 else:
                     await liveness_changed.wait()

@@ -160,7 +160,7 @@ class RecordStore:
         if entry.version <= known_version:
             return False
         # Deletions up to version `floor` are no longer remembered. An old write to an unknown key may therefore be a
-        # delayed write to a deleted key, and must not bring the key back.
+        # delayed write to a deleted key, and must not bring the key back. Only the owner is trusted to know better.
         is_unknown_key = known_version == 0
         if is_unknown_key and entry.version <= copy.floor and not from_owner:
             return False

@@ -76,7 +76,7 @@ class GossipSettings(Struct, frozen=True):
     """A wake-up delayed by more than this is a local stall, and running timeouts are extended by the delay."""
 
     pace_step_s: float = 0.004
-    """If timers fire on average n times this late, the CPU is overloaded and gossip slows down by the factor n."""
+    """On an overloaded CPU, gossip slows down by a factor: the timers' average lateness divided by this value."""
     pace_max: float = 10.0
     """The highest factor by which gossip slows down on an overloaded CPU."""
 
@@ -88,7 +88,7 @@ class GossipSettings(Struct, frozen=True):
     gossip_to_dead_s: float = 30.0
     """How long a dead peer still gets broadcasts, so that it can refute a false verdict."""
     retransmit_mult: int = 4
-    """Each broadcast is transmitted this many times ceil(log10(N + 1))."""
+    """With N nodes, a broadcast is transmitted `retransmit_mult * ceil(log10(N + 1))` times."""
     own_sends: int = 6
     """How often a broadcast is transmitted before it stops triggering datagrams of its own.
 

@@ -142,7 +142,7 @@ class Persist(Struct, frozen=True):
     compact_to: int | None = None
     """Delete this entry and all earlier ones."""
     commit_index: int = 0
-    """Record that the log on disk is committed up to this entry. Only the shell sets it."""
+    """Record that the log on disk is committed up to this entry. The Raft core leaves this to its caller."""
 
 
 class ApplyEntries(Struct, frozen=True):

@@ -195,13 +195,14 @@ class Leader:
         if server.commit_index == server.log.last_index:
             return
         self._replication.acked[server.node_id] = server.log.persisted_index
-        before = server.commit_index
+        previous_commit_index = server.commit_index
         index = min(committed_index(server.membership, self._replication.acked), server.log.last_index)
         # An entry of an earlier term can be overwritten even after a majority has stored it (figure 8).
         if index < self._term_start_index or not server.advance_commit_index(index):
             return
-        own_first = max(before + 1, self._term_start_index)  # `_uncommitted_bytes` counts only this term's entries
-        self._uncommitted_bytes -= sum(map(entry_size_bytes, server.log.slice(own_first, index)))
+        # `_uncommitted_bytes` counts only this term's entries.
+        first_counted_index = max(previous_commit_index + 1, self._term_start_index)
+        self._uncommitted_bytes -= sum(map(entry_size_bytes, server.log.slice(first_counted_index, index)))
         self._replication.mark_all_followers_pending()
 
     # Proposals
@@ -218,6 +219,7 @@ class Leader:
             return RejectionReason.TRANSFERRING
         if len(data) > settings.entry_bytes_max:
             return RejectionReason.TOO_LARGE
+        # With nothing uncommitted, an entry is accepted even if it exceeds the limit by itself.
         if self._uncommitted_bytes > 0 and self._uncommitted_bytes + len(data) > settings.uncommitted_bytes_max:
             return RejectionReason.OVERLOADED
         return None
@@ -257,7 +259,8 @@ class Leader:
         if progress is None or not progress.recently_active:
             return False
         required_index = self._server.log.last_index - self._server.settings.promotion_lag_max
-        return progress.match_index > 0 and progress.match_index >= required_index
+        has_acknowledged_entries = progress.match_index > 0  # in a short log, `required_index` is 0 or less
+        return has_acknowledged_entries and progress.match_index >= required_index
 
     # Reads and heartbeats
 
@@ -266,6 +269,7 @@ class Leader:
         server = self._server
         if not len(self._reads):
             return
+        # Check again after starting a round, because a sole voter confirms its round at once.
         while True:
             for ready in self._reads.take_ready(self._rounds.last_confirmed_round(), server.commit_index):
                 server.outbox.queue_notification(ready)

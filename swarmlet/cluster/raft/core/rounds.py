@@ -71,7 +71,9 @@ class PendingReads:
 
     def __init__(self) -> None:
         self._arrived: deque[int] = deque()
+        """The requests that wait for the next round to begin."""
         self._in_flight: deque[_Read] = deque()
+        """The reads whose round has begun."""
 
     def __len__(self) -> int:
         return len(self._arrived) + len(self._in_flight)

@@ -55,7 +55,9 @@ class RaftState:
         self.settings = settings
         self.rng = rng
         self.now = 0.0
+        """Raft's own clock, which starts at 0 and leaves out the pauses of this process."""
         self._shell_now = now
+        """The caller's clock at the last step."""
         self.round_trip_s = 0.0
         self.term = restored.hard_state.term
         self.voted_for = restored.hard_state.voted_for
@@ -70,11 +72,12 @@ class RaftState:
         self.lost_tail = restored.lost_tail
         """Set if the disk lost acknowledged entries. The server then takes no part in elections.
 
-        It is cleared once the server has committed and persisted either the log up to its former end, or an entry from
-        a term later than any in which it could have acknowledged a lost entry. In both cases it again holds every
-        committed entry that it ever acknowledged: a leader's log contains everything committed before its term (leader
-        completeness, §5.4.3), and since this server did not vote, each of those leaders was elected by others, at least
-        one of which had acknowledged the same entries.
+        It is cleared once the server again holds every committed entry that it ever acknowledged. That is so when it
+        has committed and persisted either of these:
+        - The log up to its former end.
+        - An entry of a term later than any in which it could have acknowledged a lost entry. That term's leader has
+          every entry committed before (leader completeness, §5.4.3): it was elected without this server's vote, so
+          one of its voters had acknowledged those entries too.
         """
         self._leader_contact_at = 0.0  # assume leader contact just before the restart
         self.election_deadline = 0.0
@@ -216,7 +219,7 @@ class RaftState:
             return
         term = self.log.term_at(index)
         if term is None:
-            return
+            return  # the entry is no longer in the log
         snapshot = Snapshot(index, term, self.memberships.membership_at(index), data)
         settings = self.settings
         compact_to = self.log.compact(snapshot, settings.compaction_tail_entries, settings.compaction_tail_bytes_max)

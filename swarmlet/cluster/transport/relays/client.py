@@ -48,9 +48,9 @@ class RelayClient(RelayConnection):
         self._on_idle = on_idle
         self._on_lost = on_lost
         self.is_fresh = True
-        """Whether the connection is newly dialled and has never been pooled."""
+        """Whether the connection comes straight from a dial, not from the pool. A failure on it is not retried."""
         self.is_unused = True
-        """Whether no relay has been requested on the connection yet."""
+        """Whether no relay has been requested on the connection yet, however long it has been in the pool."""
         self.idle_since = 0.0
         self.round_trip_s = 0.0
         self._pending_relay: asyncio.Future[asyncio.Transport] | None = None
@@ -130,7 +130,7 @@ class _WaitQueue(Struct):
     """The number of dials in progress."""
 
     def serve_newest(self, client: RelayClient) -> bool:
-        """Give the connection to the newest waiter. Return False if there is none."""
+        """Give the connection to the newest waiter, as the oldest may soon time out. Return False if there is none."""
         while self.waiting:
             waiter, _ = self.waiting.popitem()
             if not waiter.cancelled():
@@ -281,7 +281,7 @@ class RelayPool:
         self._assign_or_pool(client)
 
     def has_offers(self, peer: NodeId) -> bool:
-        """Return whether a peer has opened connections for this pool, whether or not they are free."""
+        """Return whether a peer that can't be dialled has opened connections for this pool, free or in use."""
         return bool(self._idle.get(peer)) or any(client.peer == peer for client in self.connections)
 
     def close_offers(self) -> None:

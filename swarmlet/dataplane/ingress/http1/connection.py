@@ -77,10 +77,11 @@ class Http1Connection(HttpConnection):
 
 def reply_for_parser_error(error: HttpParserError) -> IngressGeneratedResponse:
     """Convert a parser error, or the exception that a parser callback raised, to an error response."""
-    cause = error.__context__
+    cause = error.__context__  # what a callback raised, or None if the parser itself rejected the message
     if isinstance(cause, IngressGeneratedResponse):
         return cause
     if cause is None or isinstance(cause, SwarmletError):
         return IngressGeneratedResponse(501 if isinstance(error, HttpParserInvalidMethodError) else 400, str(error))
+    # Any other exception is a bug in the ingress, not a fault of the message.
     log.error("ingress_failed", exc_info=cause)
     return IngressGeneratedResponse(500, "see this node's log for details")

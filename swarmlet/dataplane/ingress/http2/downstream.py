@@ -127,8 +127,8 @@ class Http2Downstream(Http2Connection["ClientStream"]):
     def start_streams_soon(self) -> None:
         """Start the new streams in the next iteration of the event loop.
 
-        Memory is short, so the connection may be reset before then. A request that had already started would have an
-        asyncio task, whose memory cannot be freed within the same iteration.
+        This is used while memory is short, when the connection may be shed in the current iteration. A stream that has
+        not started is freed at once then, whereas a started one has an asyncio task, which outlives the iteration.
         """
         if not self._is_start_scheduled:
             self._is_start_scheduled = True
@@ -187,6 +187,7 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         self.flood_guard.add_credit(CREDIT_PER_SECOND)
         for stream in list(self.streams.values()):
             stream.tick(now)
+        # An idle connection is first asked to close. It is reset if it is still there when the next deadline passes.
         is_expired = not self.streams and now > self._idle_deadline
         is_closing = self._is_draining or self.transport.is_closing()
         if (is_expired and is_closing) or self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX:
@@ -215,7 +216,7 @@ class ClientStream(Http2Stream):
         self._exchange = HttpExchange(connection.context, self, connection.peer, head, connection.account)
         self._head_bytes = head_bytes
         self._declared_body_bytes = head.body_bytes
-        self._has_final_head = True
+        self._has_final_head = True  # the stream is created from its head, so any further header block is trailers
         self._has_started = False
         self._linger_deadline = NEVER
         """When to close the stream if the response is complete but the client is still sending its request."""
@@ -247,6 +248,7 @@ class ClientStream(Http2Stream):
         """Enforce the stream's response, stall and linger timeouts."""
         exchange = self._exchange
         exchange.tick(now)
+        # A gRPC client may keep its request open without sending, so its silence is no stall.
         is_body_expected = not (self._has_peer_ended or self._is_paused or self._is_grpc())
         # While response data is queued, only sending counts as progress. Otherwise, receiving the body counts too.
         received_bytes = 0 if self.queue else self._body_bytes

@@ -6,7 +6,7 @@ from swarmlet.features.diagnosis.core import requests, timeline
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, ServiceFacts
 from swarmlet.features.diagnosis.core.rules.network import describe_refusal
 from swarmlet.features.diagnosis.core.rules.resources import describe_cpu_throttling, is_near_limit
-from swarmlet.model.evidence import RECENT_WORK_S
+from swarmlet.model.evidence import RECENT_WORK_S, TaskSnapshot
 from swarmlet.model.quantities import format_duration, format_size
 
 PRESSURE_PERCENT = 50.0
@@ -52,6 +52,7 @@ def describe_observations(facts: DiagnosisFacts) -> list[str]:
 
 def describe_notable_output(facts: DiagnosisFacts) -> list[str]:
     """Quote the errors and new lines of the services in scope and their peers, for a diagnosis without a finding."""
+    # A case is the task that is examined for a service.
     cases = []
     for service_id in facts.scope.services[:QUOTED_SERVICES_MAX]:
         if case := timeline.pick_case(facts, facts.services[service_id]):
@@ -101,17 +102,17 @@ def _describe_past_errors(facts: DiagnosisFacts, service: ServiceFacts) -> Itera
 
     # Report the outgoing connection that was refused most often.
     recent_refusals = []
-    for task in service.tasks:
-        if task.now and task.is_desired:
-            recent_refusals += [refused for refused in task.now.refused if task.now.at - refused.at <= RECENT_WORK_S]
+    for snapshot in _list_live_snapshots(service):
+        recent_refusals += [refused for refused in snapshot.refused if snapshot.at - refused.at <= RECENT_WORK_S]
     if most_frequent := max(recent_refusals, key=lambda refused: refused.count, default=None):
         yield f"{service.id}: {describe_refusal(most_frequent)}"
 
     # Report the latest OOM kill only if it is old. A recent kill produces a finding instead.
     oom_kill_ages_s = []
     for task in service.tasks:
-        if task.now and task.now.oom_killed_at:
-            oom_kill_ages_s.append(task.now.at - task.now.oom_killed_at)
+        live_snapshot = task.now
+        if live_snapshot and live_snapshot.oom_killed_at:
+            oom_kill_ages_s.append(live_snapshot.at - live_snapshot.oom_killed_at)
     age_s = min(oom_kill_ages_s, default=0)
     if age_s > RECENT_WORK_S:
         yield f"{service.id}: the kernel's OOM killer killed one of its processes {format_duration(age_s)} ago"
@@ -137,7 +138,7 @@ def _describe_ignored_stop_signal(service: ServiceFacts) -> Iterator[str]:
 
 def _describe_reached_limits(service: ServiceFacts) -> Iterator[str]:
     """Yield at most one remark on a service's CPU throttling, and one on its nearly exhausted memory limit."""
-    task_usages = [task.now.gauges for task in service.tasks if task.now and task.is_desired]
+    task_usages = [snapshot.gauges for snapshot in _list_live_snapshots(service)]
     for usage in task_usages:
         if throttling := describe_cpu_throttling(usage):
             yield f"{service.id}: {throttling}; {_describe_limit_source(service, 'cpus')}"
@@ -149,6 +150,11 @@ def _describe_reached_limits(service: ServiceFacts) -> Iterator[str]:
             source = _describe_limit_source(service, "memory")
             yield f"{service.id}: it uses nearly all of its {limit} of memory; {source}"
             break
+
+
+def _list_live_snapshots(service: ServiceFacts) -> list[TaskSnapshot]:
+    """Return the current snapshot of each task of a service that is meant to run."""
+    return [task.now for task in service.tasks if task.now and task.is_desired]
 
 
 def _describe_limit_source(service: ServiceFacts, resource: str) -> str:

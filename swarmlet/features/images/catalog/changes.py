@@ -40,11 +40,12 @@ def build_manifest_record(state: ClusterState, manifest: ImageManifest, tags: It
     In a pushed repository (one that is not a cache of an upstream registry), the manifest's parts and its own JSON
     must already have been uploaded as blobs. Raises `CatalogError`.
     """
-    preconditions = check_manifest_parts(state, manifest) if is_pushed(manifest.repository) else []
+    preconditions: list[RevisionPrecondition] = []
     if is_pushed(manifest.repository):
+        preconditions += check_manifest_parts(state, manifest)
         preconditions.append(_require_blob(state, manifest.repository, manifest.digest, manifest.size_bytes))
     if previous := state.image_manifests.get(manifest.repository, {}).get(manifest.digest):
-        # Recording a manifest again must not forget its accepted signatures, or that it was loaded.
+        # Recording a manifest again must not forget its accepted signatures, or that it came from an archive.
         signatures = manifest.signatures or previous.value.signatures
         was_loaded = manifest.was_loaded or previous.value.was_loaded
         manifest = manifest.model_copy(update={"signatures": signatures, "was_loaded": was_loaded})
@@ -95,8 +96,8 @@ def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag
     copied_records: list[ImageManifest | ImageBlob] = []
     preconditions = []
     if repository != manifest.repository:
-        # Only the manifests' records are copied. Blobs are shared, but a cached one now needs as many copies as a
-        # pushed one, because no upstream registry can restore it for the new repository.
+        # The new repository gets its own manifest records, and shares the blobs. No upstream registry can restore a
+        # blob for the new repository, so each blob must now be stored on at least `PUSHED_COPIES` nodes.
         for part in walk_manifests(state, [manifest], with_referrers=True):
             copied_records.append(part.model_copy(update={"repository": repository, "created_at": now}))
             for child in part.children:
@@ -156,7 +157,8 @@ def build_blob_removal(state: ClusterState, repository: str, digest: str) -> Tra
         raise CatalogError(ErrorCode.DENIED, f"{digest} is part of {manifest.digest}: remove that first", 409)
     blob = state.image_blobs[digest]
     uploads = {name: at for name, at in blob.value.uploads.items() if name != repository}
-    return blob.build_update(f"blob {digest[:19]} removed from {repository}", uploads=uploads)
+    short_digest = digest[: len("sha256:") + 12]
+    return blob.build_update(f"blob {short_digest} removed from {repository}", uploads=uploads)
 
 
 def roots_unchanged(state: ClusterState) -> RevisionPrecondition:
@@ -166,7 +168,7 @@ def roots_unchanged(state: ClusterState) -> RevisionPrecondition:
 
 
 def blob_unknown(repository: str, digest: str) -> CatalogError:
-    """Return the error for a blob that a repository does not link, whether or not another one does."""
+    """Return the error for a blob that is not in a repository, without revealing whether another one has it."""
     return CatalogError(ErrorCode.BLOB_UNKNOWN, f"{repository} has no blob {digest}")
 
 

@@ -36,8 +36,15 @@ from swarmlet.model.transaction import Delete, Operation, RevisionPrecondition, 
 HOUR_S = 3600.0
 BATCH_OPERATIONS_MAX = 500
 _KINDS_READ_BY_MARKING = (
-    *(IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS),
-    *(HISTORY, STACK_REVISIONS, SECRET_VALUES, objects.SERVICES, objects.TASKS, objects.TEMPLATES),
+    IMAGE_BLOBS,
+    IMAGE_MANIFESTS,
+    IMAGE_TAGS,
+    HISTORY,
+    STACK_REVISIONS,
+    SECRET_VALUES,
+    objects.SERVICES,
+    objects.TASKS,
+    objects.TEMPLATES,
 )
 """The key prefixes of the records that can keep an image alive."""
 
@@ -96,7 +103,9 @@ def find_garbage(state: ClusterState, now: float, retention: Retention) -> Garba
         blob = stored.value
         # A recent upload keeps a blob alive. Expired uploads are removed from a surviving blob's record.
         recent_uploads = {
-            name: at for name, at in blob.uploads.items() if now - at < _upload_retention_s(name, retention)
+            repository: uploaded_at
+            for repository, uploaded_at in blob.uploads.items()
+            if now - uploaded_at < _upload_retention_s(repository, retention)
         }
         if not recent_uploads and digest not in live_digests:
             blobs.append(blob)
@@ -138,8 +147,9 @@ def _find_roots(state: ClusterState, now: float, retention: Retention) -> Iterat
             # signature lives as long as the signed image.
             if name.endswith(".sig") and name.removesuffix(".sig").replace("-", ":") in manifests:
                 continue
-            if is_pushed_repository or tag.value.is_loaded or now - tag.value.updated_at < retention.cache_s:
-                yield from filter(None, [find_manifest(state, repository, name)])
+            is_kept = is_pushed_repository or tag.value.is_loaded or now - tag.value.updated_at < retention.cache_s
+            if is_kept and (tagged_manifest := find_manifest(state, repository, name)):
+                yield tagged_manifest
 
         for digest, stored in manifests.items():
             # A manifest is also recent if its blob was uploaded recently. A client that finds a manifest in the
@@ -156,6 +166,7 @@ def _sort_unmarked(state: ClusterState, live: set[ManifestKey]) -> tuple[ImageMa
     """Return the unmarked manifests in deletion order: each index before its children, and referrers last."""
     records = (stored.value for stored in state.tables[IMAGE_MANIFESTS].objects.values())
     dead: dict[ManifestKey, ImageManifest] = {}
+    # A referrer, such as a signature, is a manifest that has a `subject`.
     for manifest in sorted(records, key=lambda manifest: bool(manifest.subject)):
         key = (manifest.repository, manifest.digest)
         if key not in live:

@@ -184,7 +184,7 @@ class AcmeClient:
 
     async def register(self, email: str) -> str:
         """Register the account and return its URL. A key that is already registered gets the same URL."""
-        self.account = ""
+        self.account = ""  # without an account URL, the request carries the public key, as a registration must
         payload = {"termsOfServiceAgreed": True, "contact": [f"mailto:{email}"] if email else []}
         reply = await self._post_signed((await self._fetch_directory()).new_account, payload)
         self.account = reply.headers.get("Location", "")
@@ -224,7 +224,7 @@ class AcmeClient:
         return (await self._post_signed(url)).body
 
     async def fetch_renewal_info(self, certificate: str) -> RenewalInfo | None:
-        """Fetch a certificate's suggested renewal window, or return None if the CA offers none."""
+        """Fetch the suggested renewal window for a certificate's id, or return None if the CA offers none."""
         path = (await self._fetch_directory()).renewal_info
         if not path or not certificate:
             return None
@@ -247,7 +247,7 @@ class AcmeClient:
                 # `_send` adds the response's nonce to `_nonces`.
                 await self._send("HEAD", (await self._fetch_directory()).new_nonce)
             if not self._nonces:
-                break
+                break  # the CA has sent none even on request
             body = sign_jws(self._key, self.account, url, self._nonces.pop(), payload)
             try:
                 return await self._send("POST", url, body)
@@ -279,7 +279,7 @@ class AcmeClient:
         # Error responses carry a nonce too, which the retry after `badNonce` needs.
         if nonce := reply.headers.get("Replay-Nonce"):
             self._nonces = [*self._nonces, nonce][-CACHED_NONCES_MAX:]
-        if reply.status >= HTTPStatus.MULTIPLE_CHOICES:
+        if reply.status >= 300:
             raise _error_from_reply(reply)
         return reply
 

@@ -23,6 +23,7 @@ INTERNAL_CA_NAME = "own"
 """The name under which the internal CA is stored."""
 
 OrderingFactory = Callable[[CertificateStore], AcmeOrderManager]
+"""Creates the manager that orders certificates from an ACME CA."""
 
 
 class CertificateController:
@@ -60,7 +61,7 @@ class CertificateController:
         state = term.state
         can_decrypt = self._vault.is_ready(term.state)
         change = self._vault.plan_key_maintenance(state)
-        if not change and can_decrypt:
+        if not change and can_decrypt:  # a pass commits one change at most, and the next pass follows at once
             change = self._plan_internal_ca(state)
         if change:
             return StepResult([change], AT_ONCE)

@@ -63,7 +63,8 @@ def build_network_policies(
 def _list_public_ports(spec: ServiceSpec, routes: Sequence[HttpRoute]) -> set[tuple[int, str]]:
     """Return the (container port, protocol) pairs that are open to every client."""
     ports = {(route.port, "tcp") for route in routes}
-    if spec.allow_from is None and not spec.job:
+    is_open_to_all = spec.allow_from is None
+    if is_open_to_all and not spec.job:
         for port in spec.template.ports:
             if port.host_address in ALL_INTERFACES:
                 ports.add((port.target, port.protocol))

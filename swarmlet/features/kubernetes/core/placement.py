@@ -168,7 +168,8 @@ def _convert_toleration(toleration: model.Toleration, notes: ExportNotes) -> Doc
     effect = toleration.effect
     value = toleration.value if key else None
     message = f"the value {toleration.value!r} is not supported without a key: taints with any value are tolerated"
-    notes.add_if(value != toleration.value, _TOLERATIONS_KEY, message)
+    is_value_dropped = value != toleration.value
+    notes.add_if(is_value_dropped, _TOLERATIONS_KEY, message)
     message = f"{key}={value or ''} is not a valid Kubernetes taint"
     notes.add_if(key and not is_valid_label(key, value or ""), _TOLERATIONS_KEY, message, BREAKS)
     operator = "Exists" if value is None else "Equal"

@@ -34,6 +34,7 @@ class GuardRequest(Struct, frozen=True):
     """
 
     upgrade: str
+    """The upgrade's ID."""
     order: UpgradeOrder
     running: str
     """The ID of the release that the agent runs."""
@@ -48,6 +49,7 @@ class GuardRequest(Struct, frozen=True):
     problem: str = ""
     """Why the node is not healthy."""
     ready_tasks: tuple[str, ...] = ()
+    """The IDs of the node's tasks that are ready now."""
 
 
 class GuardStatus(Struct, frozen=True):
@@ -56,8 +58,9 @@ class GuardStatus(Struct, frozen=True):
     upgrade: str = ""
     phase: Phase = Phase.UNTOUCHED
     old: str = ""
+    """The ID of the release to revert to."""
     new: str = ""
-    """The ID of the release being installed. `old` is the ID of the release to revert to."""
+    """The ID of the release being installed."""
     failure: str = ""
     ready_tasks: tuple[str, ...] = ()
     """The tasks that were ready before the switch."""

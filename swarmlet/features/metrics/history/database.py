@@ -29,6 +29,8 @@ CREATE TABLE IF NOT EXISTS points (
 ) WITHOUT ROWID;
 """
 _TRANSIENT_ERRORS = tuple(f"SQLITE_{name}" for name in ("FULL", "IOERR", "CANTOPEN", "BUSY", "PERM"))
+_RAW_DEFLATE = -9
+"""zlib's `wbits` for a window of 512 bytes. The minus sign omits zlib's header and checksum."""
 _DECODER = msgspec.msgpack.Decoder(Point)
 
 
@@ -107,16 +109,16 @@ class HistoryDatabase:
 
 
 def _open_step(database: sqlite3.Connection, step_s: int, start: int, at: int) -> int:
-    """Return the id of the time bucket for the sample at `at`, creating the bucket if necessary."""
+    """Return the id of the step (time bucket) for the sample at `at`, creating the step if necessary."""
     key = step_s, start, at
-    # If the bucket already has this sample or a later one, the clock was set back. The bucket then starts again empty.
+    # If the step already has this sample or a later one, the clock was set back. The step then starts again empty.
     database.execute("DELETE FROM steps WHERE step_s = ? AND start = ? AND last_sample >= ?", key)
     ((step_id,),) = database.execute(
         "INSERT INTO steps VALUES (NULL, ?, ?, ?)"
         " ON CONFLICT DO UPDATE SET last_sample = excluded.last_sample RETURNING id",
         key,
     )
-    # Keep only as many of the newest buckets as this resolution's retention period needs, plus the one being filled.
+    # Keep only as many of the newest steps as this resolution's retention period needs, plus the one being filled.
     database.execute(
         "DELETE FROM steps WHERE id IN (SELECT id FROM steps WHERE step_s = ? ORDER BY id DESC LIMIT -1 OFFSET ?)",
         (step_s, RETENTION_S[step_s] // step_s + 1),
@@ -134,15 +136,15 @@ def _measure_used_bytes(database: sqlite3.Connection) -> int:
 
 def _encode(start: int, subject: str, point: Point) -> tuple[bytes, int]:
     """Return a point as compressed bytes, and their checksum."""
-    # The metrics usually have identical `sample_bits`, which compress well. A negative `wbits` omits zlib's header.
-    data = zlib.compress(msgspec.msgpack.encode(point), 1, wbits=-9)
+    # The metrics usually have identical `sample_bits`, which compress well.
+    data = zlib.compress(msgspec.msgpack.encode(point), 1, wbits=_RAW_DEFLATE)
     return data, _checksum(start, subject, data)
 
 
 def _decode(start: int, subject: str, data: object, checksum: int) -> Point:
     if not isinstance(data, bytes) or checksum != _checksum(start, subject, data):
         raise ValueError("wrong checksum")
-    return _DECODER.decode(zlib.decompress(data, wbits=-9))
+    return _DECODER.decode(zlib.decompress(data, wbits=_RAW_DEFLATE))
 
 
 def _checksum(start: int, subject: str, data: bytes) -> int:

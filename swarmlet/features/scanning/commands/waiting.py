@@ -40,14 +40,17 @@ def wait_for_scan(client: ApiClient, image: str, *, may_request: bool = True) ->
     progress = ProgressPrinter()
     shown_reasons = set[str]()
     for view in poll_until_timeout(
-        lambda: client.latest.call(GET_SCAN, query=ScanQuery(image=image)), None, progress, SCAN_TIMEOUT_S
+        lambda: client.latest.call(GET_SCAN, query=ScanQuery(image=image)),
+        timeout_s=None,
+        progress=progress,
+        stall_s=SCAN_TIMEOUT_S,
     ):
         if view.status is not ScanStatus.PENDING:
             return view
         # Print each reason once, on standard error, because standard output may be reserved for an SBOM.
         if view.reason not in shown_reasons:
             shown_reasons.add(view.reason)
-            progress.measure(view.reason)
+            progress.measure(view.reason)  # a new reason counts as progress, and restarts the timeout
             print(f"{image.partition('@')[0]}: {view.reason}", file=sys.stderr, flush=True)
     raise ActionFailed("ScanPending", f"the scan of {image} continues: see 'swarmlet image db inspect'")
 

@@ -82,7 +82,7 @@ def _pack_entry(file: Path, root: str, path: tuple[str, ...], report: CopyReport
         yield entry.padding
         report.files += 1
         report.size_bytes += entry.size_bytes
-    else:
+    else:  # a special file, or a directory deeper than `DEPTH_MAX`
         report.skip((root, *path), "is not a file, directory or link")
 
 
@@ -132,6 +132,7 @@ class ArchiveExtractor:
         self._remaining_bytes -= self._file.write(content)
         has_finished_interval = self._remaining_bytes // UNCACHE_EVERY_BYTES < intervals_left
         if has_finished_interval and hasattr(os, "posix_fadvise"):
+            # Otherwise a large copy would evict other programs' files from the page cache.
             os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def _begin_entry(self, entry: TarEntry) -> None:
@@ -204,7 +205,7 @@ class ArchiveExtractor:
                 raise BadArchive(f"{quote_for_message('/'.join(self._path))} already exists and is not a regular file")
         try:
             yield temporary_name
-            if not self._remaining_bytes:
+            if not self._remaining_bytes:  # otherwise the archive ended within this file
                 os.rename(temporary_name, name, src_dir_fd=directory, dst_dir_fd=directory)
         finally:
             with suppress(FileNotFoundError):

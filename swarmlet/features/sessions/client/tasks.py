@@ -89,7 +89,7 @@ class SessionsApi:
         return self._open(DEBUG_TASK, self.resolve_task(target), request)
 
     def connect(self, target: str, port: int, prefer: str = "") -> OpenSession:
-        """Open one TCP connection to a port of the target."""
+        """Open one TCP connection to a port of the target. A service uses the task `prefer` while that is ready."""
         if SLOT_NAME.fullmatch(target):
             target = self.resolve_task(target)
         endpoint = FORWARD_TO_SERVICE if "." in target else FORWARD_TO_TASK

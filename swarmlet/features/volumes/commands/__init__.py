@@ -67,6 +67,7 @@ def list_volumes(
 ) -> None:
     """List volumes or their snapshots."""
     volumes = connect().call(LIST_VOLUMES, query=StackQuery(stack=stack))
+    # A column is `TITLE` or `TITLE=FIELD`. `-o name` prints the one with `*`, and `-o wide` adds those after `|`.
     if snapshots:
         all_snapshots = []
         for volume in volumes:

@@ -80,10 +80,8 @@ def resolve_mounts(template: TaskTemplate, slot: int, volumes: Mapping[str, Volu
     """
     mounts = {}
     for mount in template.mounts:
-        changes = {
-            "source": _source_of(mount, slot),
-            "create_source": mount.create_source and mount.target not in volumes,
-        }
+        is_volume = mount.target in volumes
+        changes = {"source": _source_of(mount, slot), "create_source": mount.create_source and not is_volume}
         mounts[mount.target] = mount.model_copy(update=changes)
     for target in sorted(volumes.keys() - mounts.keys()):
         mounts[target] = Mount(kind=MountKind.VOLUME, target=target)
@@ -142,7 +140,7 @@ def named_volumes_in_use(state: ClusterState, local_tasks: Iterable[Task]) -> fr
         names.update(_list_named_volumes(task.template, range(task.slot, task.slot + 1)))
     for stored in state.services.values():
         spec = stored.value.spec
-        slots = range(spec.replicas + 1)  # replicas are numbered from 1
+        slots = range(spec.replicas + 1)  # slot 0, and the replicas' slots from 1 up
         names.update(_list_named_volumes(spec.template, slots))
     return frozenset(names)
 

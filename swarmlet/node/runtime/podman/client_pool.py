@@ -137,6 +137,7 @@ class PodmanClientPool:
         self._calls.add(call)
         call.add_done_callback(self._forget_call)
         # The shield lets a request finish if its caller is cancelled, because Podman would abandon it halfway.
+        # Pings are not shielded, or they would pile up while Podman hangs.
         return await (call if lane is RequestConcurrencyClass.PING else asyncio.shield(call))
 
     async def close(self) -> None:
@@ -168,7 +169,8 @@ class PodmanClientPool:
                         await container_lock.enter_async_context(
                             self._container_locks.setdefault(container, asyncio.Lock())
                         )
-                # A request about a container on which Podman hangs must not occupy a slot of its lane.
+                # A request about a container on which Podman hangs must not occupy a slot of its lane. It takes a place
+                # among the slotless requests instead, if one is free. Closing `slot` releases either.
                 runs_without_slot = container in self._unresponsive_since and self._count_as_slotless(slot)
                 if not runs_without_slot:
                     await slot.enter_async_context(self._slots_by_lane[lane])
@@ -194,7 +196,7 @@ class PodmanClientPool:
                     if container:
                         self._unresponsive_since.setdefault(container, sent_at)
                     if self._slotless_call_count < SLOTLESS_CALLS_MAX:
-                        await slot.aclose()
+                        await slot.aclose()  # the emptied stack then holds a place among the slotless requests
                         self._count_as_slotless(slot)
                 return await response
         finally:

@@ -105,7 +105,7 @@ def has_outbound_rules(ruleset: str, subnet: str) -> bool:
     for table in re.split(r"^table ", ruleset, flags=re.MULTILINE):
         heading = table.partition("{")[0]
         if OWN_TABLE_PREFIX in heading:
-            continue
+            continue  # a matching rule of swarmlet's own does not show that Podman's rules exist
         if any(f" saddr {subnet} " in line and "jump" in line for line in table.splitlines()):
             return True
     return False

@@ -138,7 +138,7 @@ async def read_json_lines(reader: aiohttp.StreamReader) -> AsyncGenerator[bytes,
 
 
 async def read_output_frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tuple[Stream, bytes], None]:
-    """Yield (stream, data) from multiplexed output. Each frame has a 4-byte type, a 4-byte length and the data."""
+    """Yield (stream, data) from multiplexed output. A frame is a type byte, 3 zeros, a 4-byte length and the data."""
     while True:
         try:
             header = await reader.readexactly(8)
@@ -157,6 +157,7 @@ async def log_lines(reader: aiohttp.StreamReader) -> AsyncGenerator[LogLine, Non
     partial_lines: dict[Stream, tuple[float, str]] = {}
     async for stream, content in read_output_frames(reader):
         timestamp, _, text = content.decode(errors="replace").partition(" ")
+        # A line that spans several frames has the time of the first.
         at, partial_text = partial_lines.pop(stream, (parse_podman_time(timestamp) or 0.0, ""))
         text = partial_text + text
         if text.endswith("\n") or len(text) > LOG_LINE_CHARS_MAX:

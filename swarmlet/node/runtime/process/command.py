@@ -22,10 +22,11 @@ from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, Imag
 SCRATCH = "scratch"
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
-_IGNORED_OPTIONS = frozenset(
-    {"init", "stop_signal", "logging", "annotations", "network", "host_namespaces", "stdin_open"}
-    | {"cpu_shares", "oom_score_adj"}
-)
+_IGNORED_OPTIONS = frozenset({
+    "init", "stop_signal", "logging", "annotations", "network", "host_namespaces", "stdin_open", "cpu_shares",
+    "oom_score_adj",
+})  # fmt: skip
+"""The container options that are not refused merely because they differ from their defaults."""
 
 
 def refuse_unsupported(template: TaskTemplate) -> None:

@@ -144,9 +144,9 @@ def name_vulnerabilities(vulnerabilities: Sequence[str]) -> list[str]:
 def check_vulnerabilities(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a new image that a blocking policy objects to, or whose vulnerabilities are unknown."""
     if review.initiator is not Initiator.PERSON:
-        return
+        return  # the cluster's own changes, such as autoscaling and automatic rollbacks, are never blocked
     for id_, spec in review.change.services.items():
-        if spec.template.image not in review.context.unbuilt:
+        if spec.template.image not in review.context.unbuilt:  # a dry run builds nothing that could be scanned
             yield from check_image(review.state, id_, spec.template.image, review.now)
 
 

@@ -82,14 +82,15 @@ class Migration:
 
     def run(self) -> None:
         """Carry out the steps that are left. Raises `SwarmletError`."""
-        self._progress = ProgressPrinter()
+        self._progress = ProgressPrinter()  # a new one, so that its timers start now and not with the planning
         if not self._record.is_committed:
             lock = choose_lock(self.plan, self._run_id)
 
             # Take over the migration, and record each claim that this or an earlier attempt may fill with data.
             claims = {copy.claim for copy in self.plan.copies}
             for name in self._record.claims:
-                if f"{CLAIM.lower()}/{name}" in self.plan.existing:
+                still_exists = f"{CLAIM.lower()}/{name}" in self.plan.existing
+                if still_exists:
                     claims.add(name)
             self._update_record(run=self._run_id, claims=sorted(claims))
             try:
@@ -159,8 +160,8 @@ class Migration:
         if plan.volumes:
             self._copy_volumes(lock)
 
-        # Record which copies the workloads start on before they can write to them. A later attempt then keeps a backup
-        # of those copies instead of deleting them.
+        # The workloads may modify the copied data. Record that first, so that a later attempt keeps a backup of the
+        # data instead of deleting it. A stamp identifies the version of the volume that was copied.
         stamps = {stamp_of(copy.volume, lock) for copy in plan.copies}
         self._update_record(started=sorted(stamps.union(self._record.started)))
         workloads = [document for document in self._documents if document["kind"] in WORKLOAD_KINDS]
@@ -248,7 +249,8 @@ class Migration:
             copiers.append(VolumeCopier(kubectl, pod_by_claim[copy.claim], copy, lock, self._record))
 
         # The downtime begins here, unless this run has already taken over the lock of an earlier attempt.
-        self._set_lock(str(lock), expected=str(lock) if self.plan.current_lock else "")
+        has_taken_over_lock = bool(self.plan.current_lock)
+        self._set_lock(str(lock), expected=str(lock) if has_taken_over_lock else "")
         self._progress.update(f"{self._stack}: the volumes are locked")
         for copier in copiers:
             copier.copy(self._client, self._progress)

@@ -11,6 +11,7 @@ from swarmlet.features.volumes.storage.helper import NAME_PATTERN, Refused
 from swarmlet.features.volumes.storage.helper.jail import enter_jail
 from swarmlet.features.volumes.storage.helper.linux import execute
 
+# The only options and environment variables that a request may pass. Others could make restic run a command.
 OPTIONS = {
     "--json",
     "--quiet",
@@ -52,11 +53,12 @@ def run_restic(
     refused += [name for name in files if not re.fullmatch(NAME_PATTERN, name)]
     if not environment.get("RESTIC_REPOSITORY", "").startswith(("rest:", "s3:", "sftp:")):
         refused.append("a repository other than rest:, s3: or sftp:")
-    alias = files.get("host_key_alias", "unused").strip()
+    alias = files.get("host_key_alias", "unused").strip()  # only an SFTP repository needs one
     if not re.fullmatch(HOST_KEY_ALIAS, alias):
         refused.append("a host key alias that is not a host's name")
     if refused or arguments[:1] != [command]:
-        raise Refused(f"the helper does not run restic with {(refused or arguments)[:1]}")
+        culprits = refused or arguments  # if nothing else is refused, the first argument is the wrong command
+        raise Refused(f"the helper does not run restic with {culprits[:1]}")
 
     jail_files = {f"run/{name}": content for name, content in files.items()}
     jail_files["etc/ssh/ssh_config"] = f"{SSH_CONFIG}HostKeyAlias {alias}\n"
