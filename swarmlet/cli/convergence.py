@@ -82,14 +82,16 @@ def wait_converged(
             if all(service.state is ServiceState.HEALTHY for service in services):
                 return view
 
-            quiet_s = measure_services(services, progress)
+            allowed_quiet_s = measure_services(services, progress)
             if not _is_stuck(services):
                 stuck_since = None
             elif not stuck_since:
                 stuck_since = progress.elapsed_s
+            # Give up early if a service is stuck and, for just as long, nothing else has advanced.
             if stuck_since is not None and min(progress.elapsed_s - stuck_since, progress.stalled_s) >= STUCK_TIMEOUT_S:
                 break
-            if timeout_s is None and progress.stalled_s >= STALL_TIMEOUT_S + quiet_s:
+            # Without an explicit timeout, give up when nothing advances for longer than a healthy rollout would pause.
+            if timeout_s is None and progress.stalled_s >= STALL_TIMEOUT_S + allowed_quiet_s:
                 break
     # The message must make clear that the cluster keeps trying after the command exits.
     unhealthy = [service for service in services if service.state is not ServiceState.HEALTHY]
@@ -113,12 +115,12 @@ def is_move_stalled(
         return False
     try:
         moving = [view for view in client.latest.call(LIST_SERVICES) if view.id in services]
-        quiet_s = measure_services(moving, progress)
+        allowed_quiet_s = measure_services(moving, progress)
     except SwarmletError as error:
         if not is_transient_error(error):
             raise
         return False
-    return progress.stalled_s >= STALL_TIMEOUT_S + quiet_s + grace_s
+    return progress.stalled_s >= STALL_TIMEOUT_S + allowed_quiet_s + grace_s
 
 
 def _is_stuck(services: list[ServiceView]) -> bool:
@@ -142,6 +144,7 @@ def _check_rollout_continues(service: ServiceView, requested: str) -> None:
             raise RolloutEnded(f"{service.name}: rolled {rollout.reason}")
         raise RolloutEnded(f"{service.name}: superseded by another deployment")
     if rollout is not None and rollout.awaits_resume:
+        # A rollout that waits at a canary step is still in the state "running".
         if rollout.canary_percent is not None and rollout.state != "paused":
             raise PausedAtCanaryStep(service, rollout)
         raise RolloutEnded(f"{service.name}: its rollout is paused: {rollout.reason}", _resume_or_abort_hint(service))
@@ -198,14 +201,15 @@ def wait_scaled_down(client: ApiClient, service: str, timeout_s: float | None, p
 def _wait_tasks_stopped(
     target: str, list_remaining: Callable[[], Sequence[TaskView]], timeout_s: float | None, progress: ProgressPrinter
 ) -> None:
-    heard_s = progress.elapsed_s
+    last_report_s = progress.elapsed_s
     grace_s = 0.0
     for tasks in poll_until_timeout(list_remaining, timeout_s, progress):
         if not tasks:
             return
-        if any(task.phase != "unknown" for task in tasks):
-            heard_s = progress.elapsed_s
-        elif progress.elapsed_s - heard_s >= LOST_NODE_TIMEOUT_S:
+        is_any_node_reporting = any(task.phase != "unknown" for task in tasks)
+        if is_any_node_reporting:
+            last_report_s = progress.elapsed_s
+        elif progress.elapsed_s - last_report_s >= LOST_NODE_TIMEOUT_S:
             nodes = ", ".join(sorted({task.node for task in tasks}))
             progress.update(f"{nodes} can't be reached: {format_count(len(tasks), 'task')} there will stop later")
             return

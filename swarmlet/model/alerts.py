@@ -87,6 +87,7 @@ class ReceiverAddress(FrozenModel):
     """
 
     kind: ReceiverKind
+    # The patterns admit only printable ASCII: the URL without spaces, and the user without spaces and colons.
     url: str = Field(pattern=r"^[!-~]+$", max_length=2048, repr=False)
     user: str = Field(default="", pattern=r"^[!-9;-~]*$", max_length=256)
     password: str = Field(default="", pattern=r"^[ -~]*$", max_length=4096, repr=False)

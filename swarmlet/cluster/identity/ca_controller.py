@@ -100,10 +100,11 @@ class CaController:
 
         async def step() -> StepResult:
             nonlocal last_progress_at
-            # First plan as if no node were live, so that an old root is retired even if nodes still use it.
+            # First find out whether any change is due, regardless of the nodes that still use an old root.
             change = plan_ca_maintenance(term.state, self._vault, live_nodes=(), now=term.now())
             if change is not None and time.monotonic() < last_progress_at + RETIREMENT_DELAY_MAX_S:
-                # Within the grace period, plan again and keep any root that a live node still uses.
+                # For up to `RETIREMENT_DELAY_MAX_S`, keep any root that a live node still uses. After that, the first
+                # plan stands.
                 change = plan_ca_maintenance(term.state, self._vault, self._find_live_members(observed()), term.now())
                 if change is None:
                     return StepResult()  # some nodes have yet to renew their certificates
@@ -229,6 +230,7 @@ class CaController:
 
     def _is_already_admitted(self, request: joining.JoinRequest, now: float) -> bool:
         """Return whether the requester is a member with an unexpired certificate, which needs no join token."""
+        # The answer combines the trust store with the state, so the state must be at least as new.
         is_state_current = self._state.revision >= self._trust.bundle.revision
         member = joining.find_rejoining_member(request, self._trust.current)
         return is_state_current and member is not None and joining.has_valid_certificate(self._state, request.node, now)

@@ -86,7 +86,9 @@ class PeerTlsContexts:
         """Replace the certificate and trusted roots for future connections."""
         self.pem = chain_pem, trusted_pem
         self.server_context = _context(ssl.PROTOCOL_TLS_SERVER, chain_pem, trusted_pem)
-        self.server_context.set_alpn_protocols([ALPN_RPC, ALPN_RELAY, ALPN_RPC + OFFERED, ALPN_RELAY + OFFERED])
+        # Each protocol also has a reverse variant, in which the dialling node serves the requests.
+        reverse_protocols = [ALPN_RPC + OFFERED, ALPN_RELAY + OFFERED]
+        self.server_context.set_alpn_protocols([ALPN_RPC, ALPN_RELAY, *reverse_protocols])
         self._client_contexts: dict[str, ssl.SSLContext] = {}
 
     def context_for(self, protocol: str) -> ssl.SSLContext:

@@ -24,7 +24,7 @@ COMPARE_INTERVAL_S = 60.0
 CORRECTED_COMPARE_INTERVAL_S = 4.0
 TOLERANCE_S = 60.0
 MAJORITY_TIMEOUT_S = 10.0
-"""How long to wait for a majority. A voter that serves Raft this long but not the clock request never will."""
+"""How long to wait for a majority of voters to report their clocks, before the previous time is extrapolated."""
 
 
 class ClusterTime:
@@ -68,16 +68,15 @@ class ClusterTime:
 
         `others_ahead_s` holds the offsets of the voters that responded. `voters` is the total, including this node.
         """
-        # Each clock is represented by how far it is ahead of the local one. `extrapolated_s` is the offset of the
-        # previous cluster time, advanced by the monotonic clock.
+        # Each clock is represented by how far it is ahead of the local one.
         offsets_s = [0.0, *others_ahead_s]
-        extrapolated_s = self._time_at_monotonic_zero + monotonic - wall
+        extrapolated_offset_s = self._extrapolate_offset_s(wall, monotonic)
 
         def rank(ahead_s: float) -> tuple[int, bool, bool]:
             """Rank a clock by how many clocks agree with it, then by not having jumped, then by being local."""
             return (
                 sum(_agree(ahead_s, offset_s) for offset_s in offsets_s),
-                _agree(ahead_s, extrapolated_s),
+                _agree(ahead_s, extrapolated_offset_s),
                 ahead_s == 0.0,
             )
 
@@ -90,7 +89,7 @@ class ClusterTime:
                 self._without_majority_since = monotonic
             if monotonic - self._without_majority_since < MAJORITY_TIMEOUT_S:
                 return False
-            chosen_s = extrapolated_s
+            chosen_s = extrapolated_offset_s
         self._apply_offset(chosen_s, wall, monotonic)
         return True
 
@@ -98,16 +97,20 @@ class ClusterTime:
         """Update the correction from the leader's cluster time, which is None if no leader has responded."""
         if leader_time is None:
             # Continue from the previous cluster time, and ask the leader again soon.
-            self._apply_offset(self._time_at_monotonic_zero + monotonic - wall, wall, monotonic)
+            self._apply_offset(self._extrapolate_offset_s(wall, monotonic), wall, monotonic)
             self._next_comparison_at = monotonic + CORRECTED_COMPARE_INTERVAL_S
         else:
             self._apply_offset(leader_time - wall, wall, monotonic)
 
+    def _extrapolate_offset_s(self, wall: float, monotonic: float) -> float:
+        """Return how far the previous cluster time, advanced by the monotonic clock, is ahead of the local clock."""
+        return self._time_at_monotonic_zero + monotonic - wall
+
     def _apply_offset(self, ahead_s: float, wall: float, monotonic: float) -> None:
         """Set the cluster time to `ahead_s` ahead of the local clock, note a jump, and plan the next comparison."""
-        extrapolated_s = self._time_at_monotonic_zero + monotonic - wall
+        extrapolated_offset_s = self._extrapolate_offset_s(wall, monotonic)
         self.correction_s = 0.0 if _agree(ahead_s, 0.0) else ahead_s
-        if not _agree(self.correction_s, extrapolated_s):
+        if not _agree(self.correction_s, extrapolated_offset_s):
             self.clock_jumped_at = self.from_local_time(wall)
         self._time_at_monotonic_zero = self.from_local_time(wall) - monotonic
         # Compare more often while a correction applies, since nothing signals when the other clocks change.

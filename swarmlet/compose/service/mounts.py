@@ -168,6 +168,7 @@ def _resolve_bind_source(node: Node, source: str, context: ParseContext) -> Decl
     if SLOT_PLACEHOLDER.search(source):
         raise compose_error_at(node, "a relative path cannot name a replica, write 'volume_mode: per-replica' instead")
     folder = context.inputs.folder
+    # If the project's directory is known, `../project/data` and `./data` become the same path.
     path = relpath(join(folder, source), folder) if folder.startswith("/") else normpath(source)
     starts_with_dot_segment = path.partition("/")[0] in (".", "..")
     return DeclaredVolume(path if starts_with_dot_segment else f"./{path}", is_relative=True)
@@ -300,9 +301,9 @@ class LongMountFields(ConvertibleMapping[ParsedMount]):
             "mode": self.tmpfs.mode,
             "no_copy": self.volume.nocopy,
         }
-        is_writable = self.has_key("read_only") and not self.read_only
+        is_declared_writable = self.has_key("read_only") and not self.read_only
         return _build_mount(
-            self.node, kind, source, is_writable, target=self.target, read_only=self.read_only, **options
+            self.node, kind, source, is_declared_writable, target=self.target, read_only=self.read_only, **options
         )
 
 

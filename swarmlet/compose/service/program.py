@@ -309,6 +309,7 @@ class ImageAndCommandFields(ComposeMapping):
         """
         inline = self.environment
         inline_values = {name: value for name, value in inline.items() if value is not None}
+        # A service whose profiles are not active is not deployed, and its files may be missing.
         files = () if self.parse_context.is_inactive else self.env_file
         from_files = _load_env_files(
             files, chain_variables(self.parse_context.inputs.variables, inline_values), self.parse_context

@@ -28,7 +28,8 @@ def redirect_by_pattern(rule: Rule, request: RequestHead, client: ClientInfo, bu
     """Raise `IngressGeneratedResponse` for the rule's first redirect that changes the request's URL.
 
     If the rule belongs to a copy of a stack, `original_hosts` are the original stack's host names. The copy denies a
-    request that would be redirected under those names, and never redirects a client to them.
+    request that would be redirected under those names, and never redirects a client to them. A redirect that guards
+    a path of the original thus guards it in the copy too.
     """
     if redirect := _find_redirect(rule, _list_urls(request, client, request.host), budget):
         location, is_permanent = redirect

@@ -40,7 +40,9 @@ IDLE_CONNECTIONS_MAX = 64
 AUTHENTICATED_CONNECTIONS_MAX = 256
 WARNING_INTERVAL_S = 10.0
 POOL_IDLE_TIMEOUT_S = 4.0
+"""How long an idle connection is kept. Most servers close theirs after five seconds or more."""
 NON_IDEMPOTENT_IDLE_MAX_S = 1.0
+"""The longest that a connection may have been idle to carry a request that cannot be retried."""
 
 log = structlog.get_logger()
 
@@ -51,9 +53,11 @@ class PoolResources(Struct, frozen=True):
     tasks: TaskConnector
     scope: TaskScope
     account: DescriptorQuota
+    """The quota from which each connection reserves a file descriptor."""
     memory: MemoryBudget
     counters: ProxyCounters
     upstreams: set[TaskConnection]
+    """All open connections to tasks, busy or idle."""
 
 
 class UpstreamPool:
@@ -92,7 +96,13 @@ class UpstreamPool:
         if self._passthrough_relay is None:
             resources = self._resources
             self._passthrough_relay = ProxyListener(
-                self.route, 0, resources.tasks, resources.scope, resources.account, resources.memory, resources.counters
+                self.route,
+                rotation_offset=0,
+                tasks=resources.tasks,
+                scope=resources.scope,
+                descriptor_quota=resources.account,
+                memory=resources.memory,
+                counters=resources.counters,
             )
         return self._passthrough_relay
 
@@ -180,6 +190,7 @@ class UpstreamPool:
             if idle[position].tls != tls:
                 continue
             connection = idle.pop(position)
+            # Unread input may be an EOF. Only a request that cannot be retried spends a system call to check that.
             if connection.is_open and (is_repeatable or not connection.has_unread_input):
                 return connection
             connection.close()
@@ -229,7 +240,7 @@ class UpstreamPool:
         upstream.tls = exchange.task_tls
         load.active += 1  # count from the attempt on, so that concurrent requests spread out
         try:
-            await self._resources.tasks.connect(load.endpoint, upstream, "", timeout_s)
+            await self._resources.tasks.connect(load.endpoint, upstream, "", timeout_s)  # "": from the node's address
             await upstream.handshake(timeout_s)
         except BaseException as error:
             upstream.release_descriptor()
@@ -250,8 +261,9 @@ class UpstreamPool:
         idle_connections = self._idle.setdefault((upstream.load, type(upstream)), [])
         upstream.idle_since = asyncio.get_running_loop().time()
         if upstream.load not in self._endpoints.balancer:
-            upstream.close()
+            upstream.close()  # its task has left the route
         elif upstream.owner is not None and len(self._idle_authenticated) < AUTHENTICATED_CONNECTIONS_MAX:
+            # It carries a login, so it is kept only for the client connection that has logged in.
             self._idle_authenticated[upstream.owner] = upstream
         elif upstream.is_single_client or len(idle_connections) >= IDLE_CONNECTIONS_MAX:
             upstream.close()
@@ -279,7 +291,7 @@ class UpstreamPool:
 
 
 def _connection_class(exchange: HttpExchange) -> type[TaskConnection]:
-    if exchange.rule is not None and exchange.rule.rule.tls is not None:
+    if exchange.rule is not None and exchange.rule.rule.tls is not None:  # the route reaches its tasks over TLS
         return TlsUpstream
     return Http2Upstream if exchange.wants_http2 else Http1Upstream
 
@@ -290,4 +302,7 @@ def _build_proxy_header(load: EndpointLoad, exchange: HttpExchange) -> bytes:
         return b""
     client = exchange.client
     unspecified_host = "::" if ":" in client.address else "0.0.0.0"
-    return encode_proxy_header(Address(client.address, 0), Address(unspecified_host, client.port))
+    # Only the client's IP and the port that it connected to are known. The other halves are left unspecified.
+    source = Address(client.address, 0)
+    destination = Address(unspecified_host, client.port)
+    return encode_proxy_header(source, destination)

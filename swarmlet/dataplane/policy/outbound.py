@@ -27,26 +27,39 @@ def render_ipv6_rules(subnet: str, tasks: Mapping[str, ServiceEntry], *, is_open
     if not is_open:
         return f'chain arriving {{ type filter hook prerouting priority -300; {spoofed}; iifname "{bridge}" drop; }}'
     isolated = sorted(task_ipv6(address) for address, service in tasks.items() if service.isolated)
+
+    # Packets from the bridge: a task must use an address of its subnet, and must neither be isolated nor act as
+    # a router.
+    drop_forged_source = f"ip6 saddr != {task_subnet} drop"
+    drop_isolated_ip = "ip6 saddr @isolated drop"
+    drop_isolated_mac = f"ether saddr {ISOLATED_MACS} drop"
+    drop_router_messages = "icmpv6 type { nd-router-advert, nd-redirect } drop"
+    # The mark routes a task's replies to the proxy, which connects from its clients' addresses (`return_routes`).
+    mark_replies_to_proxy = f"ip6 saddr {task_subnet} socket transparent 1 meta mark set {MARK:#x}"
+    # Forwarded packets: tasks use IPv6 only to connect to the outside, so they receive nothing but replies.
+    reject_between_tasks = f"ip6 saddr {task_subnet} ip6 daddr {TASK_IPV6_RANGE} reject"
+    accept_replies = f"ip6 daddr {task_subnet} ct direction reply accept"
+    drop_other_inbound = f"ip6 daddr {task_subnet} drop"
     return f"""
   {nft_named_set("isolated", "ipv6_addr", isolated)}
   chain arriving {{
     type filter hook prerouting priority -300;
     {spoofed}
     iifname != "{bridge}" accept
-    ip6 saddr != {task_subnet} drop
-    ip6 saddr @isolated drop
-    ether saddr {ISOLATED_MACS} drop
-    icmpv6 type {{ nd-router-advert, nd-redirect }} drop
+    {drop_forged_source}
+    {drop_isolated_ip}
+    {drop_isolated_mac}
+    {drop_router_messages}
   }}
   chain answers {{
     type filter hook prerouting priority -90;
-    ip6 saddr {task_subnet} socket transparent 1 meta mark set {MARK:#x}
+    {mark_replies_to_proxy}
   }}
   chain passing {{
     type filter hook forward priority -200;
-    ip6 saddr {task_subnet} ip6 daddr {TASK_IPV6_RANGE} reject
-    ip6 daddr {task_subnet} ct direction reply accept
-    ip6 daddr {task_subnet} drop
+    {reject_between_tasks}
+    {accept_replies}
+    {drop_other_inbound}
   }}
   chain leaving {{
     type nat hook postrouting priority 100;
@@ -63,7 +76,9 @@ def render_path_rules(subnet: str) -> str:
     would leave most attempts to time out, so the attempts beyond that rate get a TCP reset.
     """
     bridge = bridge_name(subnet)
+    # Lower the maximum segment size that a SYN announces to what the route's MTU allows.
     clamp = "tcp flags & syn == syn tcp option maxseg size set rt mtu"
+    # Matches a packet that was not redirected, is not for this host, and has no route to its destination.
     unroutable = "ct status ! dnat fib daddr type != local fib daddr . mark oif missing"
     return f"""
   chain clamp {{

@@ -179,8 +179,11 @@ class RoutingUpdate(NamedTuple):
 def trim_default_fields(record: Any) -> tuple[Any, ...]:
     """Return a named tuple without its trailing default values, so that an unused new field is never sent."""
     fields = tuple(record)
-    # A field without a default is compared with the whole tuple, which never equals it, so the loop ends there.
-    while fields and record._field_defaults.get(record._fields[len(fields) - 1], fields) == fields[-1]:
+    defaults = record._field_defaults
+    while fields:
+        last_name = record._fields[len(fields) - 1]
+        if last_name not in defaults or defaults[last_name] != fields[-1]:
+            break
         fields = fields[:-1]
     return fields
 
@@ -209,7 +212,7 @@ def callers_for_ports(callers: tuple[AllowedCaller, ...] | None, *ports: int) ->
     """Return the `allow_from` entries that apply to any of these container ports. None (unrestricted) stays None."""
     if not callers:
         return callers
-    # An entry without ports applies to all ports. The matching entries need their port lists no longer.
+    # An entry without ports applies to all ports. The result is specific to `ports`, so the lists are cleared.
     return tuple(
         caller._replace(ports=()) for caller in callers if not caller.ports or not {*ports}.isdisjoint(caller.ports)
     )
@@ -264,7 +267,8 @@ class RoutingTable:
             if route is None:
                 routes.pop(published, None)
             else:
-                routes[published] = _keep_unreported_endpoints(self.routes.get(published), route)
+                previous_route = self.routes.get(published)  # `routes` lacks it in a full update
+                routes[published] = _keep_unreported_endpoints(previous_route, route)
             current_task_ips = dict.fromkeys(_task_ips(routes.get(published)), published)
             service_ip_by_task_ip |= current_task_ips
             # Forget the IPs of removed tasks, unless another service has taken over the IP already.
@@ -305,7 +309,7 @@ def _keep_unreported_endpoints(previous: Route | None, received: Route) -> Route
     unreported = [
         endpoint
         for endpoint in unreported
-        if addresses.get(endpoint.task, endpoint.own_address) == endpoint.own_address
+        if endpoint.task not in addresses or addresses[endpoint.task] == endpoint.own_address
     ]
 
     unreported_tasks = {endpoint.task for endpoint in unreported}

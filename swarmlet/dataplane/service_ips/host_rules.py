@@ -54,16 +54,16 @@ PATH_PROBLEM = "tasks on this node ignore the MTU of its routes"
 VERIFY_INTERVAL_S = 0.5
 
 TABLES = (
-    ("ip", ""),
+    ("ip", ""),  # redirects traffic for service IPs to the data plane
     ("ip", "_answers"),
-    ("ip", "_handshakes"),
-    ("ip", "_foreign"),
-    ("bridge", ""),
-    ("ip", "_tasks"),
-    ("ip", "_egress"),
+    ("ip", "_handshakes"),  # delays TCP handshakes until the data plane has checked the port
+    ("ip", "_foreign"),  # lets the proxy connect to tasks from its clients' addresses
+    ("bridge", ""),  # isolates tasks on the same bridge
+    ("ip", "_tasks"),  # isolates tasks, for routed packets
+    ("ip", "_egress"),  # applies the egress policy
     ("ip6", "_egress"),
     ("ip6", "_tasks"),
-    ("inet", "_path"),
+    ("inet", "_path"),  # adapts TCP connections to the host's routes
 )
 """All tables as (family, name suffix)."""
 
@@ -86,7 +86,7 @@ class DesiredRules(NamedTuple):
     egress: EgressPolicy | None = None
     """The egress policy, or None to keep the existing rules while it is unknown."""
     holds_handshakes: bool = False
-    """Whether this process receives the SYNs that the rules hold."""
+    """Whether this process checks the port of each new TCP connection, so that the rules may delay its handshake."""
 
 
 _Table = tuple[str, str, str, str, frozenset[SetElementGroup]]
@@ -142,9 +142,10 @@ class NftablesReconciler:
             self._bridge_mac = read_mac_address(desired.subnet) if desired.subnet else ""
 
         # The kernel changes its generation ID with every rule change. Listing all tables is skipped while neither the
-        # inputs nor that ID have changed.
-        current_generation = b""  # an empty ID forces a full check next time too
-        if (desired, self._bridge_mac, self._are_bridges_filtered, self._has_ipv6) != previous_inputs:
+        # inputs nor that ID have changed. An empty ID means "unknown", and never counts as verified.
+        current_generation = b""
+        have_inputs_changed = (desired, self._bridge_mac, self._are_bridges_filtered, self._has_ipv6) != previous_inputs
+        if have_inputs_changed:
             self._generation = b""
         else:
             with suppress(OSError):
@@ -239,8 +240,8 @@ class NftablesReconciler:
         subnet = desired.subnet
         tasks = desired.tasks
         port = self._port if desired.is_listening else 0
-        # The table `_foreign` is written only for a known subnet. If it exists while this process does not know the
-        # subnet yet, it is the predecessor's, whose rules are kept.
+        # Until this process has learned the subnet, keep the rules of a predecessor that knew it. Only such a process
+        # creates the table `_foreign`.
         is_subnet_unknown = not subnet and not desired.knows_all
         if is_subnet_unknown and self.table("ip", "_foreign").exists():
             return
@@ -329,4 +330,5 @@ def _is_subnet_of(subnet: str, container_range: str) -> bool:
 
 def _is_in_subnet(subnet: str, address: str) -> bool:
     """Return whether an address is in a /24 subnet."""
-    return bool(subnet) and address.startswith(subnet.removesuffix("0/24"))
+    prefix = subnet.removesuffix("0/24")  # "10.210.3." for 10.210.3.0/24
+    return bool(subnet) and address.startswith(prefix)

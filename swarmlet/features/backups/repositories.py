@@ -33,7 +33,9 @@ STATE_FILE = "cluster.backup"
 DUMP_FILE = "dump"
 RECORD_TAG = "record"
 SEQUENCE_TAG = "sequence"
-"""The tag whose counter orders saved states. Timestamps would let a leader with a fast clock save an ever-newest state.
+"""The tag whose counter orders saved states.
+
+With timestamps, a state from a leader whose clock is ahead would seem newer than the states saved after it.
 """
 # A saved state has the tag `images=ID`, and the restic snapshot with its image files has the tag `holds=ID`.
 IMAGES_FILE = "images"
@@ -177,7 +179,7 @@ async def _delete_expired_states(restic: Restic, cluster: str) -> None:
         if COMPLETE in state.tags:
             times_of_complete[state.id] = state.created_at
         for tag in state.tags:
-            # This leaves the tags `stack=NAME`, and `complete`, which keeps the newest state of all.
+            # The remaining tags are `stack=NAME` and `complete`. The latter protects the newest state of all.
             if not tag.startswith((SEQUENCE_TAG, NEEDS_IMAGES_TAG)):
                 newest_by_tag[tag] = state.id
     incomplete = {state.id for state in own_states} - times_of_complete.keys()

@@ -36,7 +36,8 @@ def _add_private_routes(app: web.Application) -> None:
 @routes.handle(endpoints.CREATE_DASHBOARD_LINK)
 async def create_dashboard_link(call: Call) -> DashboardLink:
     """Create a single-use link that logs a browser in to this node's dashboard with the caller's credential."""
-    if read_csrf_token(call.request.headers) is not None:
+    is_from_dashboard = read_csrf_token(call.request.headers) is not None
+    if is_from_dashboard:
         raise web.HTTPForbidden(text="a dashboard session cannot extend itself: run 'swarmlet dashboard'")
     secret = secrets.token_hex(SECRET_BYTES)
     caller = call.request[CALLER]

@@ -39,7 +39,9 @@ async def manifest_response(
 ) -> web.Response:
     """Respond to `GET` or `HEAD` with a manifest, parsing it if its type is not given. Raises `SwarmletError`."""
     content = await distributor.read_bytes(repository, digest)
-    media_type = media_type or (await asyncio.to_thread(parse_manifest, repository, content, "", 0.0)).media_type
+    if not media_type:
+        manifest = await asyncio.to_thread(parse_manifest, repository, content, content_type="", now=0.0)
+        media_type = manifest.media_type
     return web.Response(body=content, headers=content_headers(digest, len(content), media_type))
 
 

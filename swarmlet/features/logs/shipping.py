@@ -96,6 +96,7 @@ class LogShipper:
         sent_count, rejection = await self._send(blocks[:1] if is_retry else blocks)
         is_wholly_rejected = rejection not in ("", PARTLY_REJECTED)
         if is_wholly_rejected and sent_count > 1:
+            # Do not advance. The next calls send these blocks one by one, so that only a bad block is lost.
             self._last_rejected_id = blocks[sent_count - 1].id
             return True
 
@@ -155,6 +156,7 @@ def encode_request(blocks: Iterable[Block], node: str) -> tuple[int, bytes]:
             line_fields = zip(lines.times, lines.streams, lines.text.decode().split("\n"), strict=False)
             records = [_record(at, text, attributes_by_stream[stream]) for at, stream, text in line_fields]
         else:
+            # The block has no readable lines, so a warning takes their place.
             gap = _record(block.last_at, block.describe_gap(), _attributes({"swarmlet.gap": "true"}))
             records = [gap | {"severityNumber": SEVERITY_WARN}]
 

@@ -64,6 +64,7 @@ async def check_pool(
     is_same_provider = stored_pool is not None and stored_pool.provider is pool.provider
     _refuse_provider_change(state, pool)
 
+    # A pool without machines may change its provider. The stored credentials are then not reused.
     if stored_pool and is_same_provider and credentials is None:
         credentials = decrypt_credentials(state, vault, stored_pool)
         if stored_pool.settings == pool.settings:
@@ -168,7 +169,8 @@ async def _fetch_offers(
     running_machines = []
     for stored in list_machines(inputs.state, pool.name):
         machine = stored.value
-        if machine.state is MachineState.CREATED or inputs.observed.liveness(machine.node) is Liveness.ALIVE:
+        is_about_to_join = machine.state is MachineState.CREATED
+        if is_about_to_join or inputs.observed.liveness(machine.node) is Liveness.ALIVE:
             running_machines.append(machine)
 
     def fetch(provider: Provider) -> tuple[list[MachineOffer], list[Server]]:

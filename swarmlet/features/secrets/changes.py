@@ -111,7 +111,10 @@ class SecretWrites:
     def merge_into(self, change: Transaction) -> Transaction:
         """Return the change with all collected writes added; it stays empty if nothing changes."""
         tables = self._state.tables
-        steps = [self._encryption[0]] if self._encryption else []
+        steps: list[Transaction] = []
+        if self._encryption:
+            data_key_transaction, _encrypt = self._encryption
+            steps.append(data_key_transaction)
         steps += [build_write(value, tables[SECRET_VALUES].objects.get(value.id)) for value, _ in self._new_values]
         for secret in self._secrets.values():
             stored = self._originals[secret.id]
@@ -138,7 +141,7 @@ def encrypt_stack_files(
 
     def encrypt(file: FileMount) -> tuple[FileMount, int]:
         """Return the file with its reference, and its size in base64."""
-        if file.path:
+        if file.path:  # a mount of a relative path
             return file, 0
         if file.is_external:
             stored = state.tables[SECRETS].objects.get(file.secret_id)
@@ -185,15 +188,17 @@ def build_secret_rotation(
     With a signal the current value is overwritten in place. Services that refer to another value get a new revision.
     """
     secret = require_secret(state, id_).value
-    current = secret.current
+    value_id = secret.current
     if not signal:
-        current = writes.set(secret, envelope)
-    elif writes.find_identical_value(id_, envelope) != current:
-        writes.write_version(secret, current, envelope, signal)
+        value_id = writes.set(secret, envelope)
+    else:
+        is_unchanged = writes.find_identical_value(id_, envelope) == value_id
+        if not is_unchanged:
+            writes.write_version(secret, value_id, envelope, signal)
 
     change = replace(NOTHING, reason=f"rotate {secret.kind} {secret.name}")
     for stack in sorted({service.stack for service in services_using_secret(state, id_)}):
-        change = change.merge(build_secret_rollout(state, stack, id_, current))
+        change = change.merge(build_secret_rollout(state, stack, id_, value_id))
     return writes.merge_into(change)
 
 

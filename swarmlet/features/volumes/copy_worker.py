@@ -66,6 +66,7 @@ class CopyWorker:
         self._planner = CopyPlanner()
         self._assignment = assignment
         self._is_mounted = True
+        """Whether a container may have the volume mounted. It is assumed until `assign` has checked it."""
         self._woken = ChangeSignal()
         self._writing = asyncio.Lock()
         """Held by the running action or upload."""
@@ -82,7 +83,8 @@ class CopyWorker:
 
     def assign(self, assignment: Assignment) -> None:
         """Take the current assignment, and wake the worker if that or the use of the volume has changed."""
-        # Mounts matter only to a deletion and to an operation that stops tasks. Otherwise the volume counts as mounted.
+        # Only a deletion and an operation that stops tasks wait for an unmount. In other cases the value stays True, so
+        # that containers that start and stop do not wake the worker.
         needs_unmount = assignment.is_deleted or (
             assignment.operation is not None and assignment.operation.blocks_tasks
         )
@@ -211,8 +213,7 @@ class CopyWorker:
                 if planned != action and not may_finish:
                     running.cancel()
                     return
-                # If the volume's record has changed, a correct report needs a new read of the disk, so none is
-                # published.
+                # Publish no report if the volume's record has changed, because `self.copy` was read before that change.
                 if not running.done() and self._assignment.volume == assignment.volume:
                     self._publish(self._planner.report(facts, _now()))
 
@@ -339,7 +340,8 @@ class CopyWorker:
                 except SwarmletError as error:
                     log.info("volume_not_measured", volume=self._id, error=str(error))
                     continue
-            interval_s = max(MEASURE_INTERVAL_S, (_now() - began) / MEASURE_SHARE)
+            took_s = _now() - began
+            interval_s = max(MEASURE_INTERVAL_S, took_s / MEASURE_SHARE)
             self._record_usage(usage)
 
     def _record_usage(self, usage: Usage) -> None:

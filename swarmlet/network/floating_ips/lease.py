@@ -74,6 +74,7 @@ class LeaseGrantor:
 
         Before a grant, the caller must have confirmed its leadership.
         """
+        # An IP without a grant is treated as if the requester had held it long ago.
         no_grant = _Grant(request.session, -inf)
         grant = self._grants.get(request.address, no_grant)
         is_own = grant.session == request.session
@@ -88,6 +89,7 @@ class LeaseGrantor:
         free_at = -inf if is_own else grant.ends_at
         if request.verb is not LeaseOperation.RENEW:
             # A new leader does not know the grants of its predecessors, so it waits until they have expired.
+            # A renewal need not wait: the node accepts it only while its lease lasts, so nobody else can hold the IP.
             free_at = max(free_at, self._earlier_terms_expire_at)
         if arrived_at < free_at:
             return free_at - arrived_at
@@ -147,7 +149,7 @@ class LeaseClient:
             return True
 
         # No lease was gained. Ask again as soon as the IP becomes free, or at the regular interval if that is sooner.
-        self._is_ip_free = is_accepted
+        self._is_ip_free = is_accepted  # if so, the next request acquires it
         self.next_request_at = min(self.next_request_at, now + wait_s)
         return False
 

@@ -23,9 +23,10 @@ from swarmlet.model.spec import START_INTERVAL_S, CommandProbe, HealthCheck, Tas
 from swarmlet.node.settings import NodeSettings
 
 START_INTERVAL_S_MAX = 5.0
-"""Compose's default start interval.
+"""The longest interval between probes of a starting task, which is Docker's default start interval.
 
-Probing starts faster, to detect quick tasks early, and slows to this so that it does not take CPU from slow ones.
+Our own default, `START_INTERVAL_S`, is shorter, to detect quick tasks early. Probing then slows down to this interval,
+so that it does not take CPU from slow tasks.
 """
 _START_INTERVAL_DIVISOR = 10
 """The next probe waits for a tenth of the time that the task has been starting."""
@@ -95,7 +96,7 @@ class HealthTracker:
         self.message = ""
         self.healthy_since: float | None = None
         self.is_early = False
-        """Whether the check's command has passed only before Docker would first have run it, which may be too soon."""
+        """Whether the last success came before Docker would have run its first probe. Dependent tasks then wait."""
         self._settings = settings
         self._attempts = 0
         self._failures = 0
@@ -159,6 +160,7 @@ class HealthTracker:
     def _record_success(self, now: float) -> None:
         self._failures = 0
         self._ever_passed = True
+        # Many checks pass too soon, so a success before Docker's first probe would be due must be repeated.
         self.is_early = now < self._provisional_until
         self.message = ""
         if self.health is not Health.HEALTHY:

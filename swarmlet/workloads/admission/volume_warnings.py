@@ -217,12 +217,13 @@ def _rollout_warnings(state: ClusterState, service: Service) -> Iterator[str]:
     if written_mount is None or spec.job is not None:
         return
 
-    # Start-first is also the default order. The Compose parser replaces that default if the file mounts a volume, but
-    # it cannot see a VOLUME that only the image declares. In that case the user may not have asked for it.
-    is_start_first = spec.rollout.update.order is UpdateOrder.START_FIRST and written_mount in spec.template.mounts
+    # Warn about start-first only if the user has chosen it. That is certain for a volume in the Compose file, which
+    # makes stop-first the default. With a VOLUME that only the image declares, start-first may just be the default.
+    is_in_compose_file = written_mount in spec.template.mounts
+    has_chosen_start_first = spec.rollout.update.order is UpdateOrder.START_FIRST and is_in_compose_file
     if spec.rollout.blue_green:
         overridden_setting = "not blue-green"
-    elif is_start_first:
+    elif has_chosen_start_first:
         overridden_setting = "not start-first"
     elif spec.rollout.canary:
         overridden_setting = "also in its canary steps"

@@ -25,8 +25,13 @@ MASKED_TEXTS_MAX = 500
 MASKED_CHARACTERS_MIN = 6
 """A shorter secret is masked only where it follows a name like `password`, not wherever it occurs."""
 _INLINE_CONTENT_PATTERN = re.compile(
-    r"""(?m)(?P<key>^(?P<indent> *)["']?content["']?: +|[{,] *["']?content["']?: +)"""
-    r"""(?P<content>(?(indent).*(?:\n+(?P=indent) .*)*|(?:"(?:[^"\\]|\\.)*"|'[^']*'|[^,}]*)))"""
+    r"(?m)(?P<key>"
+    r"""^(?P<indent> *)["']?content["']?: +"""  # block style: at the start of a line
+    r"""|[{,] *["']?content["']?: +"""  # flow style: after a brace or a comma
+    r")(?P<content>"
+    r"(?(indent).*(?:\n+(?P=indent) .*)*"  # if in block style: the rest of the line, and deeper lines
+    r"""|(?:"(?:[^"\\]|\\.)*"|'[^']*'|[^,}]*))"""  # else: a double-quoted, single-quoted or plain scalar
+    r")"
 )
 """Matches the YAML key `content` of an inline config, and its value.
 
@@ -160,7 +165,10 @@ def _drop_secret_contents(variables: Mapping[str, str], specs: Iterable[ServiceS
 
 
 def _list_secret_texts(specs: Iterable[ServiceSpec], source_lines: Container[str]) -> Iterator[str]:
-    """Yield the values to mask: those of settings named like secrets, and lines of configs that the files contain."""
+    """Yield the values to mask: those of settings named like secrets, and the lines of inline configs and secrets.
+
+    A line counts as inline if it is also in `source_lines`, the lines of the files that are stored.
+    """
     for spec in specs:
         yield from _list_secret_values(spec.template.environment)
         yield from _list_secret_values(spec.template.labels)

@@ -30,11 +30,10 @@ def current_state_key(state: ClusterState, vault: Vault) -> StateKey | None:
     """Return the state key with which to encrypt new values, or None if one must be created first."""
     for stored in state.tables[STATE_KEYS].objects.values():
         key: StateKey = stored.value
-        # The data key is rotated when a voter is removed. That voter may still know the state keys from before the
-        # rotation, so only a key that was created under its present data key is used.
-        # `secret.by` identifies the data key that encrypts the state key now, and changes with each rotation.
-        is_newer_than_rotation = key.secret.by == key.first_encrypted_by
-        if is_newer_than_rotation and not vault.is_data_key_missing(state, key.secret):
+        # Removing a voter rotates the data key, which re-encrypts all state keys. The removed voter may still know
+        # those state keys, so they must not encrypt new values.
+        was_reencrypted = key.secret.by != key.first_encrypted_by  # both are ids of data keys
+        if not was_reencrypted and not vault.is_data_key_missing(state, key.secret):
             return key
     return None
 

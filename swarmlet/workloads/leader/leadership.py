@@ -162,6 +162,7 @@ class _Reconciliation:
         refused_services = await self._commit(outcome)
         # Forget the faults of the services that this pass has reconciled successfully.
         self._quarantine.retain_only(quarantined.keys() | refused_services)
+        # Pause for as long as the pass took, so that changes are batched and other work can run.
         await asyncio.sleep(min(pass_took_s, PASS_PAUSE_MAX_S))
 
         # The next pass is due at the controllers' earliest timer, or when a quarantined service may be retried.
@@ -180,7 +181,8 @@ class _Reconciliation:
             self._publish_problems(outcome.problems)
             return refused_services
 
-        # The services of a batch are proposed concurrently, and the transactions of each service in order.
+        # The services of a batch are proposed concurrently, and the transactions of each service in order. Unlike
+        # `commit`, `submit` raises a refusal, so that it can be recorded for the service.
         for services in outcome.batches():
             proposals = []
             for service in services:

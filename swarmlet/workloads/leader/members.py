@@ -71,10 +71,11 @@ class MemberController:
         operator_voters = frozenset(voter_list.value.nodes) if voter_list else None
         raft_status = self._read_raft_status()
 
-        # If the leader itself is no longer allowed to vote, it first transfers the leadership. `match_index` has only
-        # the nodes that have answered recently.
-        if raft_status.leader in gossip_view.workers:
-            successors = (raft_status.voters - gossip_view.workers) & raft_status.match_index.keys()
+        # If the leader itself is no longer allowed to vote, it first transfers the leadership.
+        barred_from_voting = gossip_view.workers
+        if raft_status.leader in barred_from_voting:
+            responsive_nodes = raft_status.match_index.keys()
+            successors = (raft_status.voters - barred_from_voting) & responsive_nodes
             if successors:
                 self._consensus.transfer_leadership(min(successors))
                 return HANDOVER_WAIT_S
@@ -95,14 +96,14 @@ class MemberController:
         liveness = self._failure_quorum.confirmed_liveness(local_liveness)
         gone_since = self._downtimes.gone_since(state.nodes, now, term.now())
 
-        # A member whose record was deleted counts as having left. A node with too old a release is not added to Raft.
+        # A dead member without a `Node` object counts as having left. A node with too old a release is not added.
         for node in self._list_forgotten_members(liveness):
             liveness[node] = Liveness.LEFT
             gone_since.setdefault(node, leader_since)
         for node in self._list_outdated_joiners(liveness):
             del liveness[node]
 
-        # An unknown or removed node counts as having left long ago, so that no timeout delays its removal.
+        # A node without a role is unknown or removed. It counts as having left long ago, so it leaves Raft at once.
         roles = {node: state.role_of(node) for node in liveness.keys() | self._consensus.raft.membership.members}
         for node, role in roles.items():
             if role is None:

@@ -26,7 +26,8 @@ def node_stability(request: PlacementRequest, cluster: ClusterTopology) -> NodeS
         history = f"went down {node.recent_failures} times recently"
         return f"{history}: avoided" if node.recent_failures >= FLAPPING_FAILURES_MIN else history
 
-    if cluster.recent_failures_max >= FLAPPING_FAILURES_MIN:
+    is_any_node_flapping = cluster.recent_failures_max >= FLAPPING_FAILURES_MIN
+    if is_any_node_flapping:
         yield NodeScorer(lambda node: float(node.recent_failures >= FLAPPING_FAILURES_MIN), explain)
 
 

@@ -155,7 +155,8 @@ class NodeRecordsReplica(Struct, eq=False):
                 # The peer may have missed a deletion whose tombstone is purged. Only the full state reveals that.
                 return self._full_state_delta()
         elif not self.known.top:
-            # This generation has no writes yet. An empty delta still makes the peer discard the earlier generation.
+            # The peer has no copy or an earlier generation, and this generation has no writes yet. An empty delta still
+            # makes the peer discard the earlier generation.
             return NodeDelta(self.node_id, self.generation, spans=(), entries=())
 
         spans = self.known.spans_missing_from(peer_versions)
@@ -185,9 +186,10 @@ class NodeRecordsReplica(Struct, eq=False):
                 self.has_diverged = False
             return True
 
-        # Only the owner's digest is authoritative, and missing or rejected writes would explain the difference.
-        should_match = from_owner and known.has_no_gaps and not self.overfull
-        return not should_match
+        # The contents differ. This copy is to blame only if the digest is the owner's, and no missing or rejected write
+        # explains the difference.
+        is_proven_wrong = from_owner and known.has_no_gaps and not self.overfull
+        return not is_proven_wrong
 
     def _full_state_delta(self) -> NodeDelta:
         """Return a delta with this whole copy, which tells the receiver to delete the keys that the delta omits."""

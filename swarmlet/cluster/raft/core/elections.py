@@ -28,6 +28,7 @@ class Candidate:
     """The Raft role of a server that is running a pre-vote or an election."""
 
     def __init__(self, server: RaftState, election: StartElection) -> None:
+        # A voter that is being removed may still campaign, until its removal is committed.
         assert server.is_possible_voter, "only voters campaign, and who was one until lately"
         self._server = server
         self._pre_vote = election.pre_vote
@@ -116,7 +117,7 @@ def handle_pre_vote_request(server: RaftState, sticks_to_leader: bool, sender: N
     """Respond to a pre-vote request without changing any state, and return whether it was granted."""
     granted = (
         request.term > server.term
-        and server.lost_tail is None
+        and server.lost_tail is None  # a server whose disk has lost entries must not vote
         and not sticks_to_leader
         and server.log.is_no_newer_than(request.last_index, request.last_term)
     )
@@ -128,13 +129,14 @@ def handle_pre_vote_request(server: RaftState, sticks_to_leader: bool, sender: N
 
 def handle_vote_request(server: RaftState, sender: NodeId, request: VoteRequest) -> None:
     """Grant or reject a vote request for the server's current term."""
-    # A repeated request is granted again, because the first response may have been lost.
+    # A repeated request is granted again, because the first response may have been lost. A new vote is cast only
+    # while this term has no known leader.
     can_vote = server.voted_for == sender or (server.voted_for is None and server.leader_id is None)
     has_active_leader = server.has_recent_leader_contact and not request.by_transfer
     granted = (
         can_vote
         and not has_active_leader
-        and server.lost_tail is None
+        and server.lost_tail is None  # a server whose disk has lost entries must not vote
         and server.log.is_no_newer_than(request.last_index, request.last_term)
     )
     if granted:

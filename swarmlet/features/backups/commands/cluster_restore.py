@@ -140,7 +140,11 @@ def restore_from_repository(
             )
 
             def build_state_changes(image_files: Container[str], saved: "ClusterState", node: NodeId) -> Transaction:
-                """Return the changes that adapt the saved state to the new cluster, whose first node is `node`."""
+                """Return the changes that adapt the saved state to the new cluster, whose first node is `node`.
+
+                `restore_backup` calls this with `saved`, its own copy of `state`. `image_files` has the digests of the
+                image files that this node has.
+                """
                 volume_restores = plan_cluster_restore(
                     state, records, repository_name, node, local_volume_paths
                 ).transaction
@@ -154,7 +158,8 @@ def restore_from_repository(
                 )
 
             # Do a dry run first, so that a restore that would be refused downloads no images.
-            restore_backup(config, file, other_cluster, dry_run=True, amend=partial(build_state_changes, ()))
+            amend_without_images = partial(build_state_changes, ())
+            restore_backup(config, file, other_cluster, dry_run=True, amend=amend_without_images)
             if not dry_run:
                 with closing(BlobStore(config.images.dir)) as blobs:
                     await fetch_images(restic, snapshot, FileRestorer(blobs).write)

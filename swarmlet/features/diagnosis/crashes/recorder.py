@@ -104,6 +104,7 @@ class CrashRecorder:
         watched.local_state = local_state
 
         # A run has just ended: write its crash record in the background, and start a new history for the next run.
+        # Each end of a run creates a new outcome object, so a different object means a new end.
         if local_state.last_end is not None and local_state.last_end is not watched.end:
             history = watched.history
             watched.history = TaskRunHistory()
@@ -116,7 +117,10 @@ class CrashRecorder:
         self._update_history(watched.history, local_state, event)
 
     def attach_last_crash(self, task: TaskId, status: TaskStatus | None) -> TaskStatus | None:
-        """Return the status with a summary of the task's last crash. Call for every published status."""
+        """Return the status with a summary of the task's last crash. Call for every published status.
+
+        A status of None ends the watching of the task.
+        """
         watched = self._watched.get(task)
         if watched is None or status is None:
             self._watched.pop(task, None)

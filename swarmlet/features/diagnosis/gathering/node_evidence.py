@@ -154,7 +154,7 @@ def _merge_evidence(
     """Return the locally collected `facts` with the nodes' responses added: clocks, traffic, snapshots and crashes."""
     # The median of the voters' clocks is taken as the correct time. With fewer than three, this node's clock is.
     voter_clock_offsets_s = [response.clock_ahead_s for node, response in responses.items() if node in snapshot.voters]
-    reference_offset_s = median_low(voter_clock_offsets_s) if len(voter_clock_offsets_s) > 2 else 0.0
+    reference_offset_s = median_low(voter_clock_offsets_s) if len(voter_clock_offsets_s) >= 3 else 0.0
 
     # Add each node's measurements, and index its evidence by task.
     hosts = dict(facts.hosts)
@@ -184,7 +184,8 @@ def _merge_evidence(
     called_ids = set()
     gaps = set()
     for (node_name, _), task_evidence in evidence_by_node_and_task.items():
-        for run in (task_evidence.now, *task_evidence.crashes[:1]):
+        live_snapshot = task_evidence.now
+        for run in (live_snapshot, *task_evidence.crashes[:1]):
             if run:
                 called_ids.update(_list_looked_up_services(run))
             if run and run.started_at and not run.end:  # the container is running
@@ -247,5 +248,5 @@ def _attach_evidence(task: TaskFacts, evidence: TaskEvidence | None, principal: 
         probes = (probe if may_inspect else probe.model_copy(update={"output": ""}) for probe in run.probes)
         return run.model_copy(update={"command": (), "probes": tuple(probes)})
 
-    now = evidence.now and hide_private_fields(evidence.now)
-    return task.model_copy(update={"now": now, "crashes": tuple(map(hide_private_fields, evidence.crashes))})
+    live_snapshot = evidence.now and hide_private_fields(evidence.now)
+    return task.model_copy(update={"now": live_snapshot, "crashes": tuple(map(hide_private_fields, evidence.crashes))})

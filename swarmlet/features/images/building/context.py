@@ -130,7 +130,8 @@ class BuildContext:
         if not is_podman:
             return dockerfile
 
-        # For Podman, a step that mounts files gets the hash of those files, or else of all the build's inputs.
+        # Podman's cache ignores changes to the files that a step mounts, so such a step gets a hash: of those files,
+        # or of all the build's inputs if `source` is empty.
         stack = posixpath.dirname(spec.repository)  # the repository is STACK/NAME
         return adapt_to_podman(
             dockerfile, stack, target, lambda source: self._hash_files(source) if source else self.fingerprint()
@@ -152,7 +153,8 @@ class BuildContext:
                 member.mode = 0o600
                 archive.addfile(member, io.BytesIO(content))
 
-            for name, (status, link_target) in self._entries.items():
+            for name, entry in self._entries.items():
+                status = entry.status
                 member = tarfile.TarInfo(name)
                 member.mode = stat.S_IMODE(status.st_mode)
                 member.mtime = int(status.st_mtime)
@@ -165,6 +167,7 @@ class BuildContext:
                     is_same_size = packed_status.st_size == status.st_size
                     self.is_unchanged &= is_same_size and packed_status.st_ctime_ns == status.st_ctime_ns
                 else:
+                    link_target = entry.content  # empty for a directory
                     member.type = tarfile.SYMTYPE if link_target else tarfile.DIRTYPE
                     member.linkname = link_target
                     archive.addfile(member)

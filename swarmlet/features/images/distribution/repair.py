@@ -84,6 +84,7 @@ class _Repairs:
             await self._record_holders(blob.digest, confirmed)
             log.info("blob_repair_ended", digest=blob.digest, copies=len(confirmed), failures=reasons)
             self._distributor.counters["repaired" if len(confirmed) == blob.copies else "repairs_failed"] += 1
+            # Back off in any case. If the blob is now repaired, the next step drops its entry.
             delay_s = min(2 * self._retries[blob.digest].delay_s, REPAIR_RETRY_S_MAX)
             self._retries[blob.digest] = _Retry(time.monotonic() + delay_s, delay_s)
 

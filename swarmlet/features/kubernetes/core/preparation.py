@@ -23,6 +23,8 @@ TOOLS_IMAGE = "docker.io/library/busybox:1.37-musl"
 PROGRAMS = frozenset({"sh", "cp", "mv", "rm", "mkdir", "chown", "chmod", "sync"})
 """The programs that the scripts need. If an image lacks any of them, busybox supplies them."""
 
+# Creates `data` in the working directory. $1 is the image's directory to copy. If the image lacks it, `data` is empty
+# and owned by $2. Each pod prepares its own directory, named after its UID ($POD), and the first rename wins.
 SEED_SCRIPT = """\
 new=.seed-$POD
 if [ ! -e data ]; then
@@ -33,10 +35,8 @@ fi
 [ -d data ] || exit 1
 rm -rf .seed-* || true
 """
-"""Creates `data` as a copy of the image's directory $1, or else empty and owned by $2.
 
-If several pods seed one claim at the same time, the first rename wins.
-"""
+# Copies files into `data`. Takes three arguments per file: its path ($1), its owner ($2) and its mode ($3).
 INSTALL_SCRIPT = f"""\
 set -e
 while [ "$1" ]; do
@@ -45,7 +45,6 @@ while [ "$1" ]; do
   shift 3
 done
 """
-"""Copies files into `data` and sets their owners and modes. Takes three arguments per file: path, owner and mode."""
 
 
 def build_script_containers(

@@ -29,6 +29,7 @@ DOWNLOADS_MAX = 8
 CHUNK_TIMEOUT_S = 30.0
 DOWNLOAD_TIMEOUT_S = 300.0
 REQUEST = re.compile(r"release ([0-9a-f]{12}) ([0-9a-f]{64}) ([0-9]{1,10}) ([0-9a-f]{64})")
+"""Matches `release TOKEN_ID DIGEST OFFSET PROOF`."""
 
 
 class ReleaseDownloads:
@@ -75,6 +76,7 @@ class ReleaseDownloads:
         token = state.tables[JOIN_TOKENS].objects.get(token_id)
         if token is None:
             return "the token is unknown"
+        # The greeting contains a nonce, so a proof is valid only on this connection.
         expected_proof = hmac.new(token.value.secret_hash.encode(), greeting, "sha256").hexdigest()
         if not hmac.compare_digest(proof, expected_proof):
             return "the token is unknown"

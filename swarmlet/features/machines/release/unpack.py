@@ -16,6 +16,7 @@ from pathlib import Path
 SITE_PACKAGES = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
 LISTING = "wheels.txt"
 PACKED_WHEELS = ("boto3-", "botocore-", "hcloud-", "s3transfer-")
+"""The large optional libraries, which stay zipped in `.packed` until they are first imported."""
 
 
 def create_environment(archive: Path, listing: str, staging: Path, final: Path) -> None:
@@ -85,6 +86,8 @@ def _write_programs(staging: Path, final: Path) -> None:
     (staging / "pyvenv.cfg").write_text(f"home = {python.parent}\ninclude-system-site-packages = false\n")
     (staging / "bin").mkdir()
     (staging / "bin/python3").symlink_to(python)
+    # Both launchers name the release's own path, so that a process that was started through the link `current` keeps
+    # its release when that link changes.
     programs = {
         "python": f'#!/bin/sh\nexec {final}/bin/python3 "$@"\n',
         "swarmlet": f"#!{final}/bin/python3 -P\nfrom swarmlet.main.entry import main\n\nmain()\n",

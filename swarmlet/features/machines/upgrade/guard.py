@@ -27,6 +27,7 @@ from swarmlet.model.releases.upgrades import UpgradeOrder
 REQUEST = Path("/run/swarmlet/upgrade-request")
 """The file through which the agent passes the leader's order to the guard."""
 FALLBACK = layout.ROOT / "fallback"
+"""A link to the old release. It exists only during a trial of the new release, or during a revert."""
 DIRECTORY = layout.ROOT / "upgrade"
 STATUS = DIRECTORY / "status.json"
 NEW_UNITS = DIRECTORY / "new-units"

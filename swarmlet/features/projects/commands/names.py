@@ -51,10 +51,12 @@ def resolve_name(name: str, *, takes_stack: bool = False) -> str:
         full_name = f"{project}.{name}"
         if _is_listed(full_name, services):
             stacks = {service.partition(".")[0] for service in services} if takes_stack else ()
-            if name in stacks or _is_listed(name, services):
+            has_other_meaning = name in stacks or _is_listed(name, services)
+            if has_other_meaning:
                 remedy = f"write '{full_name}' for this project's service, or '{name}.' for the other"
                 raise ActionFailed("AmbiguousName", f"'{name}' is also the name of, or in, a stack: {remedy}")
             return full_name
+    # Remember the name, so that `suggest_full_names` can offer alternatives if the command does not find it.
     _UNRESOLVED.set((*_UNRESOLVED.get(), name))
     return name
 

@@ -115,8 +115,9 @@ def import_database(
     parts = list[str]()
     with file.open("rb") as archive:
         for content in iter(partial(archive.read, DATABASE_PART_BYTES), b""):
-            sent_tenths = 10 * len(parts) * DATABASE_PART_BYTES // file.stat().st_size
-            progress.update(f"uploading: {10 * sent_tenths} %")
+            sent_bytes = len(parts) * DATABASE_PART_BYTES
+            sent_percent = 100 * sent_bytes // file.stat().st_size
+            progress.update(f"uploading: {sent_percent - sent_percent % 10} %")  # in steps of 10 %
             parts.append(client.call(UPLOAD_DATABASE_PART, body=content).digest)
     digest = client.call(IMPORT_VULNERABILITY_DATABASE, body=DatabaseImportRequest.model_construct(parts=parts)).digest
 

@@ -84,6 +84,7 @@ def logs(
         tail=tail,
         since=parse_timestamp(since, now) if since else None,
         until=parse_timestamp(until, now) if until else float("inf"),
+        # Container logs are filtered here. In all other cases the nodes apply --grep to their archives.
         grep=_compile_grep(grep) if follow or previous else None,
     )
     if (options.since or 0.0) > options.until:
@@ -104,9 +105,10 @@ def logs(
 
     # The nodes' log archives are searched for filters, and for targets that no longer have tasks.
     is_search = bool(all_tasks or since or until or revision)
-    is_following = follow and options.until > now
+    is_following = follow and options.until > now  # no new line can precede an `--until` in the past
     known_tasks = _list_known_tasks(client, target, may_be_removed=not follow)
-    if is_search or (not follow and (grep or not known_tasks)):
+    reads_only_archives = not follow and bool(grep or not known_tasks)
+    if is_search or reads_only_archives:
         # The lines of tasks that are followed below are left out here, so that they are not printed twice.
         followed_ids = {task.id for task in known_tasks if is_following}
         stack, query = build_search(target, known_tasks, options, grep, revision)

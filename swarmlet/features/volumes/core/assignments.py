@@ -102,6 +102,7 @@ class Assignments:
     def _is_received_as_replica(self, volume: Volume) -> bool:
         """Return whether this node receives btrfs snapshots of a volume, as a replica or as an operation's target."""
         operation = self._operation_of(volume)
+        # This node takes part in the operation, as its source or its target. The source is the volume's primary.
         is_target = operation is not None and operation.kind is not OperationKind.RESTORE and volume.node != self._node
         return volume.volume_class is VolumeClass.BTRFS and (self._node in volume.replica_nodes or is_target)
 

@@ -13,6 +13,7 @@ from swarmlet.features.volumes.storage.helper.merge import ABSENT, Step, add_tim
 from swarmlet.model.bundles import DIRECTORY, Entry, Listing
 
 DELETIONS_ALWAYS_ALLOWED = 10
+"""The number of files that a delivery may delete even if its bundle is empty (`count_allowed_deletions`)."""
 
 
 class MergePlanner:
@@ -44,6 +45,7 @@ class MergePlanner:
             # If the entry exists already, set its mode, owner and group too. Each change is (position in `access`,
             # expected value, new value), and -1 expects any value. A negative id is unknown, so it is not set.
             changes = [(index, -1, value) for index, value in enumerate(access) if value >= 0]
+            # Overwrite anything (None) if no program can have written here. Otherwise only create what is absent.
             replaces = None if is_unused else [ABSENT]
             step = Step(
                 entry.path,
@@ -79,7 +81,7 @@ class MergePlanner:
             replaces = self._list_replaceable(entry.path, is_rollback)
             if is_changed:
                 replaces.append(ABSENT)
-            if DIRECTORY in other_signatures:
+            if DIRECTORY in other_signatures:  # an earlier deploy had a directory at this path
                 replaces.append(DIRECTORY)
             step = Step(
                 entry.path,
@@ -89,13 +91,14 @@ class MergePlanner:
                 offset=offset,
                 size_bytes=entry.size_bytes,
                 mtime_ns=entry.mtime_ns,
-                access=_resolve_access(entry, owner=None),
+                access=_resolve_access(entry, owner=None),  # by default, a new entry gets its directory's owner
                 access_changes=changes,
             )
             steps.append(step)
 
         # Delete the paths that only earlier bundles had.
         for path in sorted(self._versions_by_path.keys() - {entry.path for entry in listing.entries}):
+            # The deletion is a change by the user if the last bundle still had the path, or if it is in conflict.
             is_changed = path in self._last_entries or path in conflicts
             steps.append(Step(path, ABSENT, self._list_replaceable(path, is_rollback), is_changed))
         return [step for step in steps if step.path not in self._database_paths]

@@ -46,8 +46,9 @@ class Freezer:
         async def extend(job: Job) -> None:
             while True:
                 await asyncio.sleep(EXTEND_EVERY_S)
-                if not await job.write(f"{find_deadline()}\n".encode()):
-                    return await job.wait()
+                is_helper_reading = await job.write(f"{find_deadline()}\n".encode())
+                if not is_helper_reading:
+                    return await job.wait()  # raises the reason why the freeze has ended
 
         try:
             async with self._helper.start("freeze", cgroups=list(cgroups), deadline=find_deadline()) as job:

@@ -236,7 +236,7 @@ class VolumeStore:
                 return marker
             if earlier and earlier.is_complete and earlier.epoch < ref.epoch:
                 # The earlier operation may have committed, in which case this is the only copy of that epoch.
-                # Host clock: snapshots expire by it, also on a node that is cut off.
+                # Host clock: a node expires its snapshots by its own clock, even while it is cut off.
                 marker = marker.with_snapshot_of(earlier, f"unused-epoch-{earlier.epoch}", time.time())
             else:
                 marker = marker.without(earlier)
@@ -274,7 +274,7 @@ class VolumeStore:
             tree = marker.find(TreeKind.INCOMING, operation)
             if tree is None or not tree.is_complete or tree.epoch != ref.epoch:
                 raise CopyMissing(f"this node has no complete copy of volume {ref.name} for epoch {ref.epoch}")
-            # Host clock: snapshots expire by it, also on a node that is cut off.
+            # Host clock: a node expires its snapshots by its own clock, even while it is cut off.
             return marker.with_primary(ref, tree, time.time())
 
         await self._disk.update(ref.id, switch)
@@ -294,7 +294,7 @@ class VolumeStore:
     ) -> bool:
         """Receive one pass into an incoming copy, and return whether it is now complete, verified and synced."""
         async with open_link(channel, self._stall_timeout_s) as link, self._fill_incoming(volume, operation) as tree:
-            name = self._disk.locate(volume, tree) if tree else None
+            name = self._disk.locate(volume, tree) if tree else None  # None if the copy is complete already
             check_space = partial(self._require_space_to_grow, volume, tree)
             complete = partial(self._mark_complete, volume, tree)
             return await receive_tree(link, self.helper, name, check_space, complete, progress)
@@ -548,7 +548,7 @@ class VolumeStore:
 
     async def _mark_complete(self, volume: VolumeId, tree: Tree | None, *, is_from_replica: bool = False) -> None:
         if tree:
-            # Host clock: snapshots expire by it, also on a node that is cut off.
+            # Host clock: a node expires its snapshots by its own clock, even while it is cut off.
             changes = {"created_at": time.time(), "is_from_replica": is_from_replica}
             await self._disk.update(volume, lambda marker: marker.with_completed(tree, **changes))
 
@@ -589,7 +589,7 @@ class VolumeStore:
                 return marker
             marker = marker.changed(role=CopyRole.STALE)
             if keeps_data:
-                # Host clock: snapshots expire by it, also on a node that is cut off.
+                # Host clock: a node expires its snapshots by its own clock, even while it is cut off.
                 return marker.with_snapshot_of(data, f"diverged-epoch-{marker.epoch}", time.time(), set_id)
             return marker.without(data)
 

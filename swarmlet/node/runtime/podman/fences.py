@@ -31,6 +31,7 @@ from swarmlet.node.runtime.processes import is_container_process
 KERNEL_STATISTICS = Path("/proc/stat")
 TABLE = "inet swarmlet_lease"
 NO_RULES = f"add table {TABLE}\ndelete table {TABLE}"
+"""Removes the fence. The table is added first, because deleting a missing table is an error."""
 RULES = """\
 add table {table}
 add chain {table} {hook} {{ type filter hook {hook} priority -300; }}

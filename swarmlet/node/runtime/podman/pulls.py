@@ -94,9 +94,9 @@ class ImagePuller:
                 # `ImageNotInRegistry` lets the caller fall back from a digest to its tag. That is allowed only for
                 # upstream registries, and not for the cluster's own.
                 error_type = ImageUnavailable if is_pushed(reference.repository) else ImageNotInRegistry
-                failure = failure or error_type(image, str(error))
+                failure = failure or error_type(image, str(error))  # an earlier candidate's failure takes precedence
             except UpstreamDenied as error:
-                failure = ImageUnavailable(image, str(error))
+                failure = ImageUnavailable(image, str(error))  # a denial replaces any earlier failure
             except ContainerRuntimeError:  # already the right type, so the next clause must not wrap it
                 raise
             # Do not try the next candidate after an outage, since that registry may have another image by this name.

@@ -69,19 +69,20 @@ def wait_until_ready(
         existing = {name_of(document): document for document in kubectl.get(*names)}
         waiting = [name for name in names if name not in existing or not readiness.is_ready(existing[name])]
         if waiting:
-            last_unready_at = time.monotonic()
+            now = time.monotonic()
+            last_unready_at = now
             progress.update(f"waiting for {', '.join(waiting)}")
             unready = [existing[name] for name in waiting if name in existing]
 
             # The timeout restarts whenever fewer objects are waiting than ever before.
             if len(waiting) < fewest_waiting:
                 fewest_waiting = len(waiting)
-                last_progress_at = last_unready_at
-            if last_unready_at - last_progress_at >= timeout_s:
+                last_progress_at = now
+            if now - last_progress_at >= timeout_s:
                 summary = f"not ready after {timeout_s:g} s: {', '.join(waiting)}"
                 raise ActionFailed("NotReady", "\n".join((summary, *_explain(kubectl, unready))))
-            if last_unready_at - last_explained_at >= EXPLAIN_INTERVAL_S:
-                last_explained_at = last_unready_at
+            if now - last_explained_at >= EXPLAIN_INTERVAL_S:
+                last_explained_at = now
                 with suppress(ActionFailed):
                     for reason in _explain(kubectl, unready):
                         progress.update(escape_unprintable(reason))

@@ -36,14 +36,19 @@ SUBVOLUME_INODE = 256
 """The inode number of the root directory of every btrfs subvolume."""
 RSYNC_OPTIONS = (
     *("--recursive", "--links", "--perms", "--times", "--owner", "--group", "--devices", "--specials", "--numeric-ids"),
-    *("--hard-links", "--acls", "--xattrs", "--sparse", "--delete", "--modify-window=-1"),
+    *("--hard-links", "--acls", "--xattrs", "--sparse", "--delete"),
+    "--modify-window=-1",  # compares modification times to the nanosecond
     "--timeout=100",  # makes a busy rsync send a keep-alive message every 50 s, within the agent's stall deadline
 )
 RSYNC_SERVER_FEATURES = "-e.iLsfxCIvu"
 """What an rsync client of version 3.2 or later would tell the server about itself through the remote shell."""
 RSYNC_SHELL = "sh -c 'exec 5<&0; cat <&5 >&4 & exec cat <&3'"
-"""A remote shell that connects rsync to descriptors 3 and 4."""
+"""A remote shell that copies rsync's output to descriptor 4, and descriptor 3 to rsync's input.
+
+A shell gives a background command /dev/null as its input, so the first `cat` reads a duplicate, descriptor 5.
+"""
 RSYNC_FILTERS = ("--filter=+x user.*", "--filter=+x security.capability", "--filter=-x *")
+"""Copy only these extended attributes: those of users, and file capabilities."""
 TAR_OPTIONS = (
     *("--file=-", f"--directory={DATA}", "--numeric-owner", "--acls"),
     *("--xattrs", "--xattrs-include=user.*", "--xattrs-include=security.capability"),
@@ -91,7 +96,8 @@ def _measure(directory: Path, tree: str) -> str:
     """Return the bytes that a tree takes on disk."""
     data = _resolve_data(directory, tree)
     # The exit status of du is ignored, because it fails if a running program deletes a file meanwhile.
-    return run("sh", "-c", 'du -sB1 "$0" 2>/dev/null || true', data).split()[0]
+    output = run("sh", "-c", 'du -sB1 "$0" 2>/dev/null || true', data)  # $0 is `data`
+    return output.split()[0]  # the output is "BYTES PATH"
 
 
 def _sync(directory: Path, tree: str) -> None:
@@ -128,7 +134,8 @@ def _remove(directory: Path, tree: str) -> None:
         _lock(path)
         _empty_tree(path)
         path.rmdir()
-    if tree.startswith(POOL_NAME):
+    is_in_btrfs_pool = tree.startswith(POOL_NAME)
+    if is_in_btrfs_pool:
         with suppress(OSError):  # succeeds after the volume's last tree
             path.parent.rmdir()
     elif strict_paths.exists(path.parent):
@@ -142,6 +149,7 @@ def _empty_tree(path: Path) -> None:
     for entry in path.iterdir():
         if is_btrfs(path) and not strict_paths.is_symlink(entry):
             _delete_subvolumes(entry)
+        # Only root can delete from a directory without the permission to write to it.
         if os.geteuid() != 0 and not strict_paths.is_symlink(entry):
             run("chmod", "-R", "u+rwX", entry)
         if strict_paths.lexists(entry):
@@ -243,6 +251,7 @@ def _take_snapshot(directory: Path, source: str, tree: str, is_writable: bool) -
     data = _prepare_subvolume(directory, tree)
     _empty_tree(data.parent)
     run("btrfs", "subvolume", "snapshot", *([] if is_writable else ["-r"]), original, data)  # commits to disk
+    # List the subvolumes inside the original. The snapshot lacks their files, so it must not count as complete.
     if nested_listing := run("btrfs", "subvolume", "list", "-o", original):
         # Each line ends with a path such as VOLUME/TREE/data/NAME, of which users know only NAME.
         first_line = nested_listing.splitlines()[0]
