@@ -81,8 +81,8 @@ async def start_child(
                     streams[name] = await asyncio.open_unix_connection(sock=parent_socket, limit=line_bytes_max)
                     _, writer = streams[name]
                     parent_ends.callback(writer.close)
-            # Start the child in this thread. If the child asks for a signal on its parent's death (PR_SET_PDEATHSIG),
-            # it gets the signal when the starting thread ends, even if this process lives on.
+            # Do not move this to a worker thread. A child that asks for a signal on its parent's death
+            # (PR_SET_PDEATHSIG) would get it when that thread ends, even though this process lives on.
             process = subprocess.Popen(argv, **options)  # noqa: ASYNC220
 
         child = ChildProcess(process, streams)

@@ -64,6 +64,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         self.agent = request.app[AGENT]
         self.path: Mapping[str, str] = request.match_info
         self.is_dry_run = is_dry_run(request)
+        # Like `body`, this is None if the endpoint declares no model for it.
         self.query: QueryT_co = endpoint.query and endpoint.query.parse(request.query)  # type: ignore[assignment]
         self.revision = self.agent.consensus.store.revision
         """The store revision that the request last read or created. It is sent in a response header."""

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from swarmlet.api.schema.stacks import ServicePlanView
 
 AMOUNT_INTERVAL_S = 3.0
+"""How often a changing amount, such as a byte count, is printed if rows cannot be updated in place."""
 
 
 class OutputFormat(StrEnum):

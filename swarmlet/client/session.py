@@ -104,7 +104,8 @@ class OpenSession:
     def abort(self) -> None:
         """Shut down the connection, waking all readers and writers. Thread-safe."""
         with self._socket_lock, suppress(OSError):  # already disconnected
-            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # `SSLSocket.shutdown` would drop TLS
+            # Bypass `SSLSocket.shutdown`, which discards the TLS state that another thread may still need.
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
     def close(self) -> None:
         """Close the session and release its socket."""

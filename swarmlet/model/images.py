@@ -139,7 +139,10 @@ class ImageTag(StoredModel, key=IMAGE_TAGS + "{repository}:{tag}"):
 
 
 class ImageRoots(StoredModel, key=IMAGE_ROOTS + "lock"):
-    """An empty object whose revision changes whenever content becomes reachable."""
+    """An empty object whose revision changes whenever content becomes reachable.
+
+    A garbage collection commits only if this revision is unchanged, so it spares content that has just come into use.
+    """
 
 
 class RegistryLogin(StoredModel, key=REGISTRY_LOGINS + "{registry}"):

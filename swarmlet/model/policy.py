@@ -105,6 +105,7 @@ class SecurityPolicy(StoredModel, key=POLICIES + "{scope}"):
 
     scope: PublicName
     """The name of a stack, which need not exist, or `CLUSTER_SCOPE`."""
+    # A stack inherits the settings that are None from the cluster's policy (`effective_policy`).
     level: SecurityLevel | None = None
     registries: tuple[ImageScope, ...] | None = None
     """Allowed image sources. Empty allows all."""

@@ -65,7 +65,7 @@ class StateKey(StoredModel, key=STATE_KEYS + "{id}"):
     first_encrypted_by: DataKeyId
     """The data key that first encrypted this key.
 
-    If that data key has been replaced, a former voter may know this one.
+    State keys are re-encrypted when a voter leaves. So if `secret.by` differs, a former voter may know this state key.
     """
 
 

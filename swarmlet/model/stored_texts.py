@@ -151,7 +151,7 @@ def _walk_type(annotation: Any, path: TextPath) -> Iterator[TextPath]:
             field_path = TextPath((*path.steps, name), f"{annotation.__name__}.{name}", protection=None)
             yield from _walk_annotated(field.annotation, field.metadata, field_path)
     elif origin is not Literal and not _is_textless(annotation):
-        yield path
+        yield path  # a plain string, or an unknown type that may hold one; a `Literal` has only fixed values
 
 
 def _walk_annotated(annotation: Any, metadata: Iterable[object], path: TextPath) -> Iterator[TextPath]:

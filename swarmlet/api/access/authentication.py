@@ -110,7 +110,7 @@ class Authenticator:
         # Unix socket users, the dashboard's watches and admins are exempt, so that they keep access under overload.
         is_limited = (
             caller.user is None
-            and not caller.is_paced
+            and not caller.is_paced  # the agent paces the dashboard's watches itself
             and principal is not TOKEN_FILE_PRINCIPAL
             and not principal.has_permission(Permission.ADMINISTER)
         )
@@ -188,6 +188,7 @@ class Authenticator:
                 caller, CredentialKind.CERTIFICATE, credential_digest(caller.certificate)
             )
         elif caller.user is not None:
+            # Root on a worker must not control the whole cluster, so only a voter's local user is an admin.
             principal = Principal(f"unix:{caller.user}", VIEWER if self._agent.is_worker() else ADMIN)
         else:
             raise Unauthenticated("this request needs a credential", AUTHENTICATION_HINT)
@@ -217,9 +218,8 @@ class Authenticator:
         credential = self._find_credential(digest)
         # The credential may just have been created through another node. Asking the leader is costly, so a source that
         # has failed too often does not trigger it.
-        if credential is None and self._failure_limiter.is_within_limit(
-            caller.worker or caller.source, time.monotonic()
-        ):
+        source = caller.worker or caller.source  # a forwarded request counts against the worker that forwarded it
+        if credential is None and self._failure_limiter.is_within_limit(source, time.monotonic()):
             await catch_up_with_leader(self._agent)
             credential = self._find_credential(digest)
         if credential is None or credential.kind is not kind:
@@ -232,6 +232,7 @@ class Authenticator:
         state = self._agent.consensus.replica.state
         matches = state.tables[CREDENTIALS].by["digest"].get(digest, {})
         stored = next(iter(matches.values()), None)  # a digest has at most one match
+        # `unreadable` has the keys of objects with unknown fields. It is usually empty, and then no key is needed.
         if stored is None or (state.unreadable and stored.key in state.unreadable):
             return None
         credential: Credential = stored.value

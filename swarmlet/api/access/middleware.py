@@ -54,13 +54,14 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
         raise request.match_info.http_exception
     if requirement is None or requirement.permission is None:
         raise web.HTTPForbidden(text="this route declares no permission, so all access is denied")
-    # Only a Unix socket user on a worker has this very `VIEWER` object. That user gets a more helpful message.
+    # On a worker, even root is only a viewer, which deserves an explanation. Authentication gives such a user the
+    # constant `VIEWER` itself, so `is` tells that user from a viewer with a token.
     is_local_user_on_worker = principal.grants is VIEWER
     if is_local_user_on_worker and not principal.has_permission(requirement.permission):
         raise web.HTTPForbidden(text=f"root is only a viewer here, since {format_voter_hint(agent)}")
     await authorize(agent, principal, requirement.access, request.match_info)
 
-    # Only credentials that expire can be revoked. The others are the Unix socket and the token file.
+    # The Unix socket and the token file have no expiry time and cannot be revoked, so they need no watcher.
     revocation_watcher = asyncio.create_task(_end_when_revoked(request)) if principal.expires_at is not None else None
     try:
         return await handler(request)

@@ -63,7 +63,9 @@ class RaftMessageFilter:
         self._last_format_problem: tuple[str, float] | None = None
         """The description of the last data in a format too new for this version, and its monotonic time."""
         self.dropped = 0
+        """The number of messages that belonged to another log or had an unreadable format."""
         self.not_permitted = 0
+        """The number of messages from workers that were not acceptable responses."""
         self.reload_lineage()
 
     def reload_lineage(self) -> None:

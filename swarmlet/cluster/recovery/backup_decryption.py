@@ -20,7 +20,7 @@ from swarmlet.cluster.pki.vault import (
     get_backup_recipients,
     iter_encrypted_fields,
 )
-from swarmlet.cluster.recovery.backup_file import BackupHeader, BadBackup, Take, read_backup
+from swarmlet.cluster.recovery.backup_file import BackupHeader, BadBackup, Take, discard_chunk, read_backup
 from swarmlet.cluster.store import Store, UnreadableSnapshot
 from swarmlet.errors import ActionFailed
 from swarmlet.model.chunked_bytes import combine_chunks
@@ -41,7 +41,7 @@ class BackupSummary(NamedTuple):
     recipients: tuple[str, ...]
 
 
-def verify_backup(file: Path, key_file: Path | None, take_images: Take = len) -> BackupSummary:
+def verify_backup(file: Path, key_file: Path | None, take_images: Take = discard_chunk) -> BackupSummary:
     """Verify a backup and summarize it. With a key file, also test decryption of all encrypted data.
 
     Raises `BadBackup` or an error from reading the key.
@@ -94,7 +94,7 @@ def reencrypt_state_keys(state: ClusterState, head: BackupHeader, node_key: Node
     return change
 
 
-def load_backup(file: Path, take_images: Take = len) -> tuple[BackupHeader, Store]:
+def load_backup(file: Path, take_images: Take = discard_chunk) -> tuple[BackupHeader, Store]:
     """Read a backup into a store, and return it with the header. Raises `BadBackup`."""
     head, pieces = read_backup(file, take_images)
     try:

@@ -36,10 +36,11 @@ PIECE_BYTES_MAX = 16 * 1024 * 1024
 JSON_BYTES_MAX = 64 * 1024
 DIGEST_BYTES = 32
 Take = Callable[[bytes], object]
-"""A callback that receives each chunk while a backup is read, before the file's checksum has been verified.
+"""A callback that receives each chunk while a backup is read, before the file's checksum has been verified."""
 
-Where the chunks are not needed, `len` serves as a callback that does nothing.
-"""
+
+def discard_chunk(_chunk: bytes) -> None:
+    """Ignore a chunk that the reader does not need."""
 
 
 class BadBackup(SwarmletError):
@@ -108,7 +109,7 @@ def encode_backup(header: BackupHeader, state_chunks: Iterable[bytes]) -> Iterat
     yield encoder.finish()
 
 
-def read_backup(path: Path, take_images: Take = len) -> tuple[BackupHeader, list[bytes]]:
+def read_backup(path: Path, take_images: Take = discard_chunk) -> tuple[BackupHeader, list[bytes]]:
     """Read and verify a backup, and return its header and state chunks. Raises `BadBackup`, also for I/O errors."""
     state_chunks: list[bytes] = []
     try:
@@ -118,7 +119,7 @@ def read_backup(path: Path, take_images: Take = len) -> tuple[BackupHeader, list
         raise BadBackup(f"{path}: {error.strerror or error}") from error
 
 
-def save_backup(path: Path, parts: Iterable[bytes], take_images: Take = len) -> BackupHeader:
+def save_backup(path: Path, parts: Iterable[bytes], take_images: Take = discard_chunk) -> BackupHeader:
     """Write and verify a backup atomically, with mode 0600. Raises `BadBackup` or `OSError`."""
     temporary_path = path.with_name(f".{path.name}.{os.getpid()}.new")
     with open_atomic_replacement(path, temporary_path) as file:
@@ -126,7 +127,7 @@ def save_backup(path: Path, parts: Iterable[bytes], take_images: Take = len) -> 
         file.flush()
         # Read the file back and verify it before it replaces an earlier backup at `path`.
         with temporary_path.open("rb") as written:
-            return _read_verified(written, take_state=len, take_images=take_images)  # `len` discards the state chunks
+            return _read_verified(written, take_state=discard_chunk, take_images=take_images)
 
 
 def _read_verified(file: BinaryIO, take_state: Take, take_images: Take) -> BackupHeader:

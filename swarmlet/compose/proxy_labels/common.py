@@ -33,7 +33,10 @@ PolicyChanges = Mapping[str, Any]
 """Values for fields of `HttpPolicy`, by field name."""
 Warn = Callable[[Node, str], None]
 _PLAIN_PATH = re.compile(r"(?:/(?![/]|\.\.?(?:/|$))|[A-Za-z0-9._~!$&'()+,=:@-])*")
-"""Matches the start of a path that normalization leaves unchanged."""
+"""Matches the start of a path that normalization leaves unchanged.
+
+It stops at `//`, at the segments `.` and `..`, and at any unlisted character, such as `%` or `*`.
+"""
 
 
 class Label(NamedTuple):
@@ -163,7 +166,7 @@ def build_forward_auth(
     if url is None or url["service"] not in services:
         raise UnsupportedLabelError("its auth server is not an http:// service of this stack, use a shared middleware")
     names = (*request_headers, *response_headers)
-    if len(names) > HEADERS_MAX or any(header_problem(name, "") or ">" in name for name in names):
+    if len(names) > HEADERS_MAX or any(header_problem(name, "") for name in names):
         raise UnsupportedLabelError("its auth headers are not a short list of plain names")
     auth = ForwardAuth(
         service=url["service"],
@@ -178,7 +181,7 @@ def build_forward_auth(
 def approximate_host(text: str) -> str:
     """Normalize a host name.
 
-    An invalid name becomes a `SOME_HOSTS` pattern, which affects the wildcard route of its parent domain.
+    An invalid name is taken to mean unknown hosts of its parent domain: `a?.example.org` becomes `~*.example.org`.
     """
     host = text.strip().lower().removesuffix(".")
     return host if HOST.fullmatch(host) else f"{SOME_HOSTS}*.{host.partition('.')[2]}"

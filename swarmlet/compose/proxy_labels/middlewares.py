@@ -101,6 +101,7 @@ def _check_order(earlier_changes: PolicyChanges, changes: PolicyChanges, name: s
     In Traefik it would see the changed request, but swarmlet's ingress would show it the original one.
     """
     edits_path = earlier_changes.keys() & {STRIPPED_PREFIXES, "rewrites"}
+    # An edit of X-Forwarded-Proto is tolerated: the ingress sets that header itself from the client's scheme.
     edits_headers = {header.lower() for header in earlier_changes.get("request_headers", ())} - {"x-forwarded-proto"}
     reads_path = changes.keys() & {STRIPPED_PREFIXES, "regex_redirects", "forward_auth"}
     reads_headers = changes.keys() & {"users", "forward_auth"}

@@ -247,7 +247,7 @@ class TraefikTranslator:
                 names += filter(None, value.replace(" ", "").split(","))
                 continue
             # TLS options may demand client certificates, and a specific address hides a normally public entry point.
-            has_tls_options = option != "address"
+            has_tls_options = option != "address"  # the only other option that `_STATIC_OPTION` collects
             if has_tls_options or (name in ENTRY_POINTS and not _PUBLIC_ADDRESS.fullmatch(value)):
                 raise UnsupportedLabelError(f"Traefik's entry point {quote_for_message(name)} has its own '{option}'")
         return list(dict.fromkeys(names))
@@ -281,7 +281,8 @@ class TraefikTranslator:
             name for name in router.entry_points or ["websecure"] if ENTRY_POINTS.get(name) is Exposure.HTTPS
         ]
         matches = parse_traefik_rule(text_option(router.options, "rule"), "hostsni") if entry_points else []
-        # Keep only literal host names. A host that an HTTP router also serves is left to that router, as in Traefik.
+        # Keep only literal host names, which unlike patterns start with a letter or digit. A host that an HTTP router
+        # also serves is left to that router, as in Traefik.
         matches = [
             match for match in matches if match.url_scope.host[:1].isalnum() and match.url_scope.host not in http_hosts
         ]
@@ -298,7 +299,8 @@ class TraefikTranslator:
                 route = replace(route, policy=build_policy({"is_passthrough": True}), port=_backend_port(backend))
             except UnsupportedLabelError as error:
                 route = replace(route, problem=str(error))
-            for listener in _list_listeners(entry_point, has_tls=True, is_http_only=True):
+            # TCP routers have the highest rank. These entry points are all for HTTPS, so none is for HTTP only.
+            for listener in _list_listeners(entry_point, has_tls=True, is_http_only=False):
                 for url_scope, uncertainty in matches:
                     yield replace(
                         route, url_scope=url_scope, uncertainty=uncertainty, listener=listener, rank=(math.inf,)
@@ -352,10 +354,13 @@ def _list_listeners(entry_point: str, *, has_tls: bool, is_http_only: bool) -> l
     true if all of the router's entry points are for plain HTTP.
     """
     exposure = ENTRY_POINTS.get(entry_point, Exposure.UNKNOWN)
-    with_tls = Listener(f"{entry_point} with TLS", Exposure.UNKNOWN if exposure is Exposure.HTTP else exposure)
+    # TLS on a plain HTTP entry point is neither public HTTP nor public HTTPS.
+    tls_exposure = Exposure.UNKNOWN if exposure is Exposure.HTTP else exposure
+    with_tls = Listener(f"{entry_point} with TLS", tls_exposure)
     if not has_tls:
         return [Listener(entry_point, exposure)]
     if exposure is Exposure.HTTP:
+        # A router with other entry points gets its routes there, so this unusual listener is left out.
         return [with_tls] if is_http_only else []
     # If an HTTPS entry point enables TLS for all its routers, those without `tls` compete with this router too. The
     # labels do not show whether it does, so the router joins both listeners.

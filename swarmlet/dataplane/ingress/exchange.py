@@ -276,7 +276,10 @@ class HttpExchange:
 
     @property
     def task_tls(self) -> TaskTls | None:
-        """The TLS settings for the task, if any. The server name is empty only if the host is not a domain name."""
+        """The TLS settings for connecting to the task, if any.
+
+        The server name defaults to the request's host. It stays empty if that host is not a domain name.
+        """
         tls = self.rule.rule.tls if self.rule is not None else None
         if tls is None or tls.server_name:
             return tls
@@ -414,6 +417,7 @@ class HttpExchange:
             and is_repeatable
             and self._dispatcher.has_usable_task(self.client.address)
         ):
+            # Canary analysis counts the timeout against this task now, because the retry would hide it.
             self._context.canaries.count(self.task, 504, now - self._sent_at)
             self._upstream = None
             self.task = None
@@ -499,8 +503,8 @@ class HttpExchange:
         self._tried_endpoints += (self._upstream.load,)
         # Canary analysis counts the failure against this task now, because a retry on another task would hide it.
         if self.status != SWITCHING_PROTOCOLS and unprocessed is None:
-            self._context.canaries.count(self.task, 502, 0.0)
-            self.task = None
+            self._context.canaries.count(self.task, status=502, took_s=0.0)
+            self.task = None  # so that the request is not counted against it again
         self._upstream = None
 
         # A retry is possible only if no response has started and sending the request again is harmless.

@@ -33,6 +33,8 @@ from swarmlet.dataplane.proxy.tcp_listener import ProxyCounters, ProxyListener, 
 TICK_S = 1.0
 RESERVED_FRACTION = 0.25
 """The fraction of the available file descriptors that new clients must leave free for connections to tasks."""
+CONNECTING_BYTES = 2 * CONNECTION_BYTES
+"""The estimated memory of a client whose connection is being set up, apart from TLS."""
 
 _NO_STACK = ""
 """The owner of the descriptors of ingress clients, which belong to no stack."""
@@ -49,7 +51,7 @@ class _ConnectingClient:
         self.tls: TlsTransport | None = None
 
     def measure_memory(self) -> int:
-        return 2 * CONNECTION_BYTES + (0 if self.tls is None else self.tls.measure_memory())
+        return CONNECTING_BYTES + (0 if self.tls is None else self.tls.measure_memory())
 
     def measure_stall_s(self) -> float:
         return measure_silence_s(self.accepted)
@@ -102,7 +104,7 @@ class IngressPort(TcpPort):
             client = Http1Downstream(self, self._context, self._memory.open_account(connecting))
             self._clients[client] = reservation
             self._context.scope.spawn(self._serve(client, connecting))
-            client.account.charge(2 * CONNECTION_BYTES)
+            client.account.charge(CONNECTING_BYTES)
 
     async def _serve(self, client: Http1Downstream, connecting: _ConnectingClient) -> None:
         """Set up a client connection, and clean up if that fails."""
@@ -125,7 +127,8 @@ class IngressPort(TcpPort):
         if rule is None:
             return False
         try:
-            relay = rule.admit_passthrough(unmap_ipv4(accepted.getpeername()[0].partition("%")[0]))
+            client_ip, _, _ipv6_zone = accepted.getpeername()[0].partition("%")
+            relay = rule.admit_passthrough(unmap_ipv4(client_ip))
         except IngressGeneratedResponse:
             self._counters.not_allowed += 1
         else:
@@ -158,10 +161,11 @@ class IngressPort(TcpPort):
 
         A client's first stream has priority over new clients, which have priority over additional streams.
         """
-        # The fraction of descriptors that must stay free. New clients must leave `RESERVED_FRACTION`.
+        # New clients must leave `RESERVED_FRACTION` free. Having to leave less gives a higher priority.
         spare_fraction = RESERVED_FRACTION / 2 if is_first else RESERVED_FRACTION * 2
         free_descriptors = self._descriptor_quota.limit - self._descriptor_quota.used
-        if free_descriptors > self._descriptor_quota.limit_for(_NO_STACK) * spare_fraction:
+        ingress_limit = self._descriptor_quota.limit_for(_NO_STACK)  # the descriptors that no stack holds
+        if free_descriptors > ingress_limit * spare_fraction:
             return self._descriptor_quota.reserve(1, self._loop.time())
         self._descriptor_quota.record_refusal(self._loop.time())
         self._counters.over_limit += 1

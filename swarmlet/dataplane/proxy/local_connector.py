@@ -30,10 +30,12 @@ from swarmlet.model.task_addresses import task_ipv6
 IP_BIND_ADDRESS_NO_PORT = 24
 """linux/in.h: defer the choice of the source port until `connect`."""
 IPV6_TRANSPARENT = 75
-# A busy local task may drop a SYN, which the kernel retransmits after one second.
 TRANSPARENT_TIMEOUT_S = 1.5
+"""The timeout for connecting from the client's address. A busy task may drop a SYN, which is resent after a second."""
 FALLBACK_TIMEOUT_S = 0.05
+"""The timeout for the retry from the node's address. Only an immediate success suggests a firewall."""
 CONSECUTIVE_FALLBACKS_MAX = 3
+"""After this many successful retries in a row, client addresses are not used for `FALLBACK_PERIOD_S`."""
 FALLBACK_PERIOD_S = 300.0
 RECENT_SUCCESS_S = 30.0
 """A source-preserving connection that succeeded this recently proves that no firewall is blocking them."""
@@ -140,7 +142,7 @@ class LocalTaskConnector:
         if not has_recent_success:
             self._consecutive_fallbacks += 1
         if self._consecutive_fallbacks >= CONSECUTIVE_FALLBACKS_MAX and self._subnet_prefix:
-            self._subnet_prefix = ""
+            self._subnet_prefix = ""  # no task now qualifies for connections from a client's address
             self._preservation_disabled_until = now + FALLBACK_PERIOD_S
             self._consecutive_fallbacks = 0
             log.warning(
@@ -201,8 +203,9 @@ async def probe_port(address: Address) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # close with a reset
         with suppress(BlockingIOError):
             sock.connect(address)
+        # The kernel holds the ACK back for only 200 ms, so avoid the event loop if the task has already responded.
         try:
-            sock.getpeername()  # a local task has usually responded already, and the kernel delays the ACK only 200 ms
+            sock.getpeername()  # raises unless it is connected
         except OSError:
             await _wait_until_connected(sock)
 

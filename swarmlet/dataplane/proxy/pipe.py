@@ -121,7 +121,7 @@ class Pipe(WatchedConnection):
         self._proxy_header = proxy_header
         self._other: Pipe | None = None
         self._early_data: list[bytes] = []
-        """One or two reads that arrived before reading was paused, kept until the join."""
+        """Data that arrived before the other side was connected. Reading pauses then, so there is little of it."""
         self._has_received_eof = False
         self.was_reset = False
         """True if the connection ended with an error before its peer had sent a FIN."""
@@ -129,6 +129,7 @@ class Pipe(WatchedConnection):
         self._account: MemoryAccount | None = None
         """This side's account in the memory budget. It is open while this side is connected."""
         self._has_sized_reads = False
+        """Whether the memory budget limits how much this side reads at once."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Pause reading, send the PROXY header if any, and join the side that is waiting."""
@@ -216,7 +217,7 @@ class Pipe(WatchedConnection):
         return None if transport is None or transport.is_closing() else transport
 
     def _size_reads_if_tight(self) -> None:
-        """Let the memory budget limit the size of reads once memory is short. Doing so costs two calls per read."""
+        """Let the memory budget limit the size of reads once memory is short, and no sooner, as it slows reads."""
         if self._memory.is_tight and not self._has_sized_reads and self.transport is not None:
             self._has_sized_reads = True
             size_reads(self.transport, self._memory)

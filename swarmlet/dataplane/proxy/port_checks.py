@@ -30,7 +30,7 @@ NEXT_PROBE_S = 0.25
 """How long to wait for a task that does not respond before the next task is probed too."""
 # How many ports are remembered. A forgotten port only changes how long its next refusal takes.
 OPEN_PORTS_MAX = 4_096
-CLOSED_MAX = 256
+REFUSED_PORTS_MAX = 256
 
 ValueT = TypeVar("ValueT")
 
@@ -63,6 +63,7 @@ class PortChecker:
             while (route := self._find_route(port)) is not None:
                 changed.clear()
                 refusing_endpoints: list[RoutedEndpoint] = []
+                # A service that scales to zero is always open, because the proxy wakes it for the accepted client.
                 if route.scales_to_zero or await self._probe_tasks(route, client, refusing_endpoints):
                     self._refused_ports.pop(port, None)
                     _store_bounded(self._ports_seen_open, port, None, OPEN_PORTS_MAX)
@@ -80,7 +81,7 @@ class PortChecker:
                     if time.monotonic() - started_at >= CONNECT_TIMEOUT_S:
                         return False
                 elif time.monotonic() - started_at >= self._wait_limit_s(port, route, refusing_endpoints):
-                    _store_bounded(self._refused_ports, port, route, CLOSED_MAX)
+                    _store_bounded(self._refused_ports, port, route, REFUSED_PORTS_MAX)
                     return False
                 await wait_for_event(changed, RETRY_INTERVAL_S)
         return False
@@ -94,7 +95,7 @@ class PortChecker:
         if port in self._refused_ports:
             return 0.0
         do_all_started_tasks_refuse = (
-            not route.unheard
+            not route.unheard  # tasks whose nodes have not reported on them yet
             and 0 < len(refusing_endpoints) == len(route.endpoints)
             and all(has_finished_starting(endpoint, time.time()) for endpoint in refusing_endpoints)
         )

@@ -43,7 +43,7 @@ SYNS_PER_CHECK_MAX = 512
 READ_BATCH_SIZE = 64
 LOG_BUFFER_BYTES = 8 << 20
 """The kernel charges about 8 kB for each logged packet."""
-# linux/netfilter/nfnetlink_log.h
+# From linux/netfilter/nfnetlink_log.h. A message type has the subsystem in its high byte, which is 4 for the log.
 LOG_PACKET = 4 << 8
 LOG_CONFIG = 4 << 8 | 1
 CONFIG_COMMAND = 1
@@ -52,6 +52,7 @@ BIND = 1
 COPY_PACKET = 2
 PAYLOAD = 9
 SO_RCVBUFFORCE = 33
+"""The socket option that sets a receive buffer beyond the system's limit (socket(7))."""
 SYN_BYTES_MAX = 120
 """The largest IPv4 header plus the largest TCP header. Data in a SYN is dropped, and TCP sends it again."""
 
@@ -171,6 +172,7 @@ class HandshakeGate:
         ancillary_data = [(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("I", mark))]
         for syn in syns:
             with suppress(OSError):  # the kernel reports a refused SYN as not permitted
+                # This address only routes the packet to the loopback interface. The SYN keeps its own IP header.
                 self.sockets[RAW_SOCKET].sendmsg([syn], ancillary_data, 0, ("127.0.0.1", 0))
 
 
@@ -202,6 +204,7 @@ def extract_syn(packet: bytes) -> bytes | None:
 
 def _bind_log_group(group: int) -> socket.socket:
     """Open a socket that receives the packets logged to a group. Raises `OSError`."""
+    # The request has netfilter's header (family, version, group), then binds and asks for each packet's first bytes.
     body = struct.pack("!BBH", socket.AF_INET, 0, group) + pack_attribute(CONFIG_COMMAND, bytes([BIND]))
     body += pack_attribute(CONFIG_MODE, struct.pack("!IBx", SYN_BYTES_MAX, COPY_PACKET))
     netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_NETFILTER)

@@ -27,7 +27,7 @@ CHANGES_PER_PASS_MAX = 8
 CONCURRENT_SENDS_MAX = 4
 """The limit is per receiver, so a slow receiver does not delay the others."""
 VERDICT_TIMEOUT_S = 2.0
-# Without a leader each attempt takes five seconds, so recording a delivery's outcome is retried for over an hour.
+# Without a leader, each write times out after five seconds, so these attempts to record a delivery last over an hour.
 RECORD_ATTEMPTS_MAX = 1000
 RECORD_RETRY_S = 0.2
 
@@ -51,7 +51,7 @@ class AlertDispatcher:
         start_sender: SenderStarter,
     ) -> None:
         self._store = store
-        """Records deliveries, which may outlast this node's leadership. `_term_store` writes only while it leads."""
+        """The store for recording deliveries. Unlike `_term_store`, it still writes after this node's leadership."""
         self._state = state
         self._vault = vault
         self._cluster = cluster

@@ -88,7 +88,7 @@ class DatabaseCommands:
         for file in template.files:
             if file.secret:
                 secret_contents.append(file.content)
-            if file.path:
+            if file.path:  # only a file from a bundle has a path
                 bundle_indexes[file.value] = file.content
         redact = TaskOutputFilter(template.environment, secret_contents)
         mounts = {database.target: str(directory)}
@@ -98,7 +98,8 @@ class DatabaseCommands:
             # Provide the service's secrets, configs and bundles. Pinning keeps the bundles in the cache meanwhile.
             bundle_pins.enter_context(self._bundles.pin(bundle_indexes.keys()))
             for file in template.files:
-                if not file.path:
+                is_from_bundle = bool(file.path)
+                if not is_from_bundle:
                     self._files.write(temporary_task_id, template.user, file, file.content)
             self._files.link_bundles(temporary_task_id, await self._bundles.unpack_all(template, bundle_indexes))
             files_dir = str(self._files.files_dir_for(temporary_task_id))

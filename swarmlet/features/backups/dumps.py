@@ -45,8 +45,12 @@ RUN_STRICTLY_THEN = """
 shell=$(command -v bash || echo sh) strict=-e
 if "$shell" -o pipefail -c : 2>/dev/null; then strict='-e -o pipefail'; fi
 "$shell" $strict -c "$1" && """
-# Shell functions for the scripts below. Each dump script defines `is_covered PATH`, which says whether its dump
-# includes that entry of the data directory. `fail` and `find_mount` are defined in `FUNCTIONS`.
+# Shell functions for the scripts below. `fail` and `find_mount` are defined in `FUNCTIONS`.
+# - `wait_until COMMAND...` repeats a command until it succeeds, and shows its output if it never does.
+# - `require_on_volume DIRECTORY` fails unless the directory is on the volume that is being backed up.
+# - `require_none LINES` fails if there are any lines. They name what the dump would omit.
+# - `require_no_other_files DIRECTORY` fails if the volume has files outside this data directory, or if one of the
+#   directory's entries is not in the dump. Each dump script defines `is_covered PATH` to decide that.
 CHECK_FUNCTIONS = r"""
 wait_until() {
   tries=0
@@ -75,6 +79,8 @@ require_no_other_files() {
 POSTGRES_FILES = "postgresql.conf postgresql.auto.conf pg_hba.conf pg_ident.conf"
 """The configuration files that are stored before the dump as SQL comments, so that psql can still run the backup."""
 # Check that pg_dumpall would lose nothing, print the configuration files, and then dump all databases.
+# `is_covered PATH` accepts the entries of the data directory that PostgreSQL creates itself. The strictest checks apply
+# only if swarmlet, and not the user, has chosen to dump (`SWARMLET_IS_AUTOMATIC`).
 POSTGRES_DUMP = rf"""
 is_covered() {{
   case " {POSTGRES_FILES} " in *" ${{1##*/}} "*) return 0 ;; esac
@@ -114,7 +120,8 @@ pg_dumpall -w --clean --if-exists --quote-all-identifiers
 """  # nosec # B608: only constants are inserted. With the ID, bandit warns about each other part of the string.
 # Wait for TCP, since the image's temporary server listens only on a socket while it initializes the volume. Then
 # extract the configuration files, load the SQL, and install those files. The dump drops and recreates every role, which
-# fails for the role that loads it, so sed removes those two statements.
+# fails for the role that loads it, so sed removes those two statements before the first `\connect`. `role` is the
+# role's name, escaped for sed.
 POSTGRES_LOAD = r"""
 wait_until pg_isready -h 127.0.0.1
 directory=$(sql -c 'SHOW data_directory' </dev/null)
@@ -135,6 +142,8 @@ client=$(command -v mariadb || echo mysql)
 sql() { "$client" --user=root --batch --skip-column-names "$@"; }
 """
 # Check that the dump would lose no files, no rows outside InnoDB and no FLOAT digits, and then dump all databases.
+# `is_covered PATH` accepts the server's own files, and each database's directory, which has a file `db.opt`.
+# `set --` puts an option into "$@" only if this dump program knows it.
 MYSQL_DUMP = r"""
 directory=$(sql -e 'SELECT @@datadir')
 require_on_volume "${directory%/}"
@@ -159,7 +168,8 @@ case $("$dump" --help) in *set-gtid-purged*) set -- --set-gtid-purged=OFF ;; *) 
 "$dump" --user=root --all-databases --single-transaction --routines --events --hex-blob --max-allowed-packet=1G "$@"
 """
 # MariaDB's image stores a random password for its health check on the new volume. The dump restores the old password,
-# so the script sets the new password again after loading.
+# so the script sets the new password again after loading. `check` is the file that holds it. The server is ready once
+# it has networking, which the image's temporary server lacks.
 MYSQL_LOAD = r"""
 is_ready() { [ "$(sql -e 'SELECT @@skip_networking')" = 0 ]; }
 wait_until is_ready
@@ -214,6 +224,7 @@ async def dump(
         tail = pending[-len(marker) :]
         await write(pending[: -len(marker)])
 
+    # The prefix runs `script`, which the shell gets as `$1`, and then prints the marker. "dump" is the shell's `$0`.
     argv = ("sh", "-c", f"{RUN_STRICTLY_THEN}printf {marker}", "dump", script)
     environment = {"SWARMLET_VOLUME": database.target, "SWARMLET_IS_AUTOMATIC": "1" if run.is_automatic else ""}
     await execute(Command(argv, environment), write_all_but_tail)

@@ -116,7 +116,8 @@ class StackCopier:
         if not tested_backups:
             raise BackupFailed("the backup was removed")
         for backup in tested_backups.values():
-            # A backup that is suspect for being empty fails at once, since a service could start on it regardless.
+            # An empty backup with a warning fails the test at once. A service might start well on an empty volume, and
+            # the test would then pass.
             if backup.warning and not backup.size_bytes:
                 raise BackupFailed(backup.warning)
 
@@ -212,7 +213,8 @@ class StackCopier:
                 seed_value = copy_secret(SecretKind.CONFIG, mount.seed, mount.seed_value)
                 mounts.append(mount.model_copy(update={"seed_value": seed_value}))
             # A test restore or a clone gets the lowest priority, so that it can never preempt a production service.
-            priority = -PRIORITY_MAX if self._context.is_copy else 0
+            is_test_or_clone = self._context.is_copy
+            priority = -PRIORITY_MAX if is_test_or_clone else 0
             services[name] = spec.with_files(files).with_mounts(mounts).model_copy(update={"priority": priority})
 
         stack = encrypt_templates(state, self._vault, self._key, StackSpec(name=request.name, services=services))
@@ -247,8 +249,7 @@ class StackCopier:
                 "target": counterpart.target,
                 "slot": 1 if is_anonymous else 0,  # an anonymous volume belongs to its service's only replica
                 "is_external": False,
-                # A volume that is filled from a snapshot keeps the original's class, since that is instant only within
-                # btrfs.
+                # Copying a snapshot is instant only from btrfs to btrfs, so such a volume keeps the original's class.
                 "volume_class": restored_class if is_backup else inputs.state.volumes[original].value.volume_class,
             }
             new_volumes[new_name] = original, new_volume(inputs, new_name, request.name).model_copy(update=fields)
@@ -346,14 +347,14 @@ class StackCopier:
         # Loading a dump needs the backup policy. It is encrypted for the original stack, so re-encrypt it for the copy.
         policies = decrypt_texts(policies, request.stack, partial(decrypt_text, source.state, source.vault))
         key = self._key
-        # A dry run has no key, and `str` leaves the texts as they are.
+        # A dry run has no key. It encrypts nothing, for which `str` serves as the identity function.
         encrypt = partial(encrypt_text, self._inputs.state, self._vault, key, request.name) if key else str
         return RestoreSource(
             kind=RestoreSourceKind.BACKUP,
             names=backup_ids,
             records=records,
             policies=convert_sensitive_texts(policies, encrypt),
-            is_compared=is_test_copy(request.name),
+            is_compared=is_test_copy(request.name),  # a test also compares the files with the backup's manifest
         )
 
 

@@ -51,7 +51,8 @@ async def show_session(request: web.Request) -> web.Response:
     """Return the session's user, or null, and whether OIDC login is available."""
     whoami = None
     if sessions.read_csrf_token(request.headers):
-        with suppress(Unauthenticated, web.HTTPTooManyRequests):  # only invalid credentials are rate-limited here
+        # Both errors mean that the session is invalid: repeated failures get status 429 instead of 401.
+        with suppress(Unauthenticated, web.HTTPTooManyRequests):
             principal = await request.app[AUTHENTICATOR].authenticate(request[CALLER], request.headers)
             whoami = WhoAmIView.from_sources(principal).model_dump() if principal.grants else None
     provider = get_oidc_provider(request.app[AGENT].consensus.replica.state)
@@ -111,7 +112,9 @@ async def log_in(request: web.Request) -> web.Response:
     previous_secret = sessions.read_session_secret(request.headers) or ""
     await authenticator.sessions.remove(previous_secret)  # the new session replaces any that this browser had
     login = replace(login, origin=origin, expires_at=now + SESSION_TTL_S)
-    await authenticator.sessions.store(f"{sessions.SESSION_PREFIX}{csrf_token} {cookie}", principal.name, login)
+    # A request needs both the token and the cookie: `read_session_secret` combines them in the same way.
+    session_secret = f"{sessions.SESSION_PREFIX}{csrf_token} {cookie}"
+    await authenticator.sessions.store(session_secret, principal.name, login)
     record_request(agent.audit, principal, request[CALLER].source, "POST", request.path, "done", reason="log in")
 
     response = web.json_response({"csrf_token": csrf_token}, headers=NO_STORE)

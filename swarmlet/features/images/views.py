@@ -123,6 +123,7 @@ class VisibleImages:
             platforms=queries.platforms_of(image),
             copies=copies.available,
             used_by=sorted(self._users_of(image)),
+            # A cached image can be pulled again, so a lack of copies is no problem.
             problems=[copies.problem] if copies.problem and origin != "cached" else [],
             updated_at=tag_record.updated_at if tag_record else image.created_at,
         )

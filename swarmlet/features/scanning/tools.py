@@ -153,6 +153,7 @@ class ScanTools:
         await asyncio.to_thread((self.input / "syft.json").write_bytes, inventory)
         for name in ("grype.json", "log"):  # grype appends to its log
             await asyncio.to_thread((self._output / name).unlink, missing_ok=True)
+        # `parse_report` needs grype's debug log as well as its report.
         environment = {**GRYPE_ENVIRONMENT, "GRYPE_LOG_LEVEL": "debug", "GRYPE_LOG_FILE": "/output/log"}
         arguments = ("sbom:/input/syft.json", "-o", "json=/output/grype.json")
         await self._run_monitored(
@@ -248,7 +249,7 @@ class ScanTools:
         try:
             while not tool_task.done():
                 await self.check_free_space()
-                # Tasks have priority: stop the scan if a new or growing task needs the memory.
+                # Tasks have priority: stop the scan once they have taken half of the headroom that it left them.
                 self._require_memory(HEADROOM_BYTES // 2)
                 await asyncio.wait([tool_task], timeout=POLL_S)
             return tool_task.result()
@@ -273,6 +274,7 @@ class ScanTools:
     def _require_memory(self, needed_bytes: int) -> int:
         """Return the free memory in bytes, or raise `NoRoom` if it is less than needed."""
         if (free_bytes := self._free_memory()) < needed_bytes:
+            # The message always names what a scan needs in order to start, even if less was checked for.
             shortage = f"{format_size(MEMORY_BYTES_MIN + HEADROOM_BYTES)} of memory that tasks neither use nor reserve"
             raise NoRoom(f"lacks {shortage}: lower their reservations, or add memory")
         return free_bytes

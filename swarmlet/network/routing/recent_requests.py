@@ -76,13 +76,14 @@ class RecentRequests:
     def summarize(self, service: str, now: float) -> RequestOutcomes:
         """Return the outcome of a service's latest requests."""
         reports = [report for report in self._reports.get(service, ()) if now - report.at <= RECENT_WORK_S]
-        # Without a server error, the age of the last request is reported in place of the last error's.
-        error_reports = [report for report in reports if report.server_errors] or reports
+        error_reports = [report for report in reports if report.server_errors]
+        # Ages and counts are relative to the last server error or, if there is none, to the last request.
+        reference_reports = error_reports or reports
         return RequestOutcomes(
             requests=sum(report.requests for report in reports),
             client_errors=sum(report.client_errors for report in reports),
             server_errors=sum(report.server_errors for report in reports),
-            requests_since=sum(report.requests for report in reports if report.at > error_reports[-1].at),
-            last_error_age_s=now - error_reports[-1].at if error_reports else RECENT_WORK_S,
-            certificate_problem=error_reports[-1].certificate_problem if error_reports else "",
+            requests_since=sum(report.requests for report in reports if report.at > reference_reports[-1].at),
+            last_error_age_s=now - reference_reports[-1].at if reports else RECENT_WORK_S,
+            certificate_problem=reference_reports[-1].certificate_problem if reports else "",
         )

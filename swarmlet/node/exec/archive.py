@@ -139,7 +139,8 @@ class TarStreamReader:
             self._extended_header = None
             self._padding_bytes_left = -len(block) % BLOCK_BYTES
             return None
-        # A block of zeros ends the archive. Writers pad it to whole records, so some trailing bytes are skipped.
+        # A block of zeros ends the archive. Writers add a second one and pad to a whole record, so up to two
+        # records of trailing bytes are tolerated.
         if not any(block):
             self._has_ended = True
             self._padding_bytes_left = 2 * tarfile.RECORDSIZE

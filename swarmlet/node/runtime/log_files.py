@@ -113,17 +113,17 @@ def _read_batches(path: Path, tail: int | None, follow: bool, parser: _LineParse
                 yield []
                 continue
 
-            # The tail limit applies only to the first files opened. A gap can precede only the start of a file.
             has_skipped_to_tail = tail is not None and _seek_tail(files, tail)
-            is_at_file_start = not has_skipped_to_tail
-            tail = None
+            tail = None  # the limit applies only to the first files opened
+            # Lost lines can precede only the first line of these files, and do not matter if that line is skipped.
+            may_follow_gap = not has_skipped_to_tail
             for file in files:
                 end = inf if follow else os.fstat(file.fileno()).st_size
                 for lines in _read_until_rotated(path, file, end, parser):
-                    if lines and is_at_file_start and _follows_gap(file, lines[0], previous_file, len(files)):
+                    if lines and may_follow_gap and _follows_gap(file, lines[0], previous_file, len(files)):
                         yield [LogLine(lines[0].at, "gap", ROTATED)]
                     if lines:
-                        is_at_file_start = False
+                        may_follow_gap = False
                     yield lines
                 previous_file = os.fstat(file.fileno())
         if not follow:
@@ -156,8 +156,9 @@ def _seek_tail(files: list[BinaryIO], lines_wanted: int) -> bool:
     for file in reversed(files):
         start = 0
         for end, record in _records_in_reverse(file):
-            # A partial record belongs to the line that a later record completes, so it is not counted.
-            if is_last_record or not _PARTIAL_RECORD.match(record):
+            # A long line is split into partial records and a full one. The log's last line may still lack its full one.
+            ends_line = is_last_record or not _PARTIAL_RECORD.match(record)
+            if ends_line:
                 if not lines_wanted:
                     start = end
                     break
@@ -171,15 +172,16 @@ def _records_in_reverse(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
     """Yield each complete record with its end offset, last record first."""
     size = os.fstat(file.fileno()).st_size
     block_start = size
-    record_end = size + 1  # an end offset includes the line break, which the file's final piece lacks
-    partial_record = b""
+    # End offsets include the line break. The text after the last line break is treated as if it had one too.
+    record_end = size + 1
+    cut_off_text = b""
     while block_start:
         block_end = block_start
         block_start = max(0, block_end - READ_BYTES)
         block = os.pread(file.fileno(), block_end - block_start, block_start)
-        records = (block + partial_record).split(b"\n")
+        records = (block + cut_off_text).split(b"\n")
         # A block's first record may begin in the block before it.
-        partial_record = records.pop(0) if block_start else b""
+        cut_off_text = records.pop(0) if block_start else b""
         for record in reversed(records):
             if record_end <= size:  # the text after the last line break is incomplete
                 yield record_end, record
@@ -216,13 +218,16 @@ def _was_rotated(path: Path, file: BinaryIO) -> bool:
 def _follows_gap(
     file: BinaryIO, first_line: LogLine, previous_file: os.stat_result | None, unread_file_count: int
 ) -> bool:
-    """Return whether rotation deleted unread lines between the previously read file and `file`."""
+    """Return whether rotation deleted unread lines between the previously read file and `file`.
+
+    Log files are not numbered, so this is inferred from their times. Deleting a file sets its ctime.
+    """
     created_ns = _creation_time_ns(file)
     if created_ns is None:
         return False
     if previous_file is not None and unread_file_count > 1:
-        # With two unread files, `file` is the older one. If it directly followed the previous file, its last write
-        # happened before the previous file was deleted (which set that file's ctime).
+        # `file` is the older of two unread files. The rotation that ended the previous file's direct successor also
+        # deleted the previous file, so a file that was written after that deletion is not the direct successor.
         return os.fstat(file.fileno()).st_mtime_ns > previous_file.st_ctime_ns
     if previous_file is not None:
         # A file that directly follows the previous file is created before it replaces that file. A later creation time

@@ -114,8 +114,8 @@ class UnauthorizedGossipFilter(GossipComponent):
 
         current = self._members.view.get(claimed.node_id)
         if current is None or current.liveness not in LIVE:
-            # For a node that is not live here, a reported failure would be stored unchecked, and this sender is not
-            # trusted to report failures. A live node needs no filter: it is only told of the report, to refute it.
+            # This sender is not trusted to report failures. A live node gets the chance to refute one, but for
+            # any other node the report would be stored as it is, so it is removed.
             if claimed.liveness is Liveness.DEAD:
                 return None
             if claimed.liveness is Liveness.SUSPECT:
@@ -180,7 +180,8 @@ class UnauthorizedGossipFilter(GossipComponent):
         highest_proven_version = max([known_version, *(entry.version for entry in signed_writes)])
 
         # A delta's spans are the version ranges that the receiver marks as seen. Accept them only if every new write is
-        # signed and they end at or below the highest proven version.
+        # signed and they end at or below the highest proven version. A copy that has diverged from its owner's digest
+        # accepts none, since a worker may have withheld a write.
         are_all_signed = len(signed_writes) == len(new_writes)
         are_spans_proven = all(last <= highest_proven_version for _, last in delta.spans)
         if are_all_signed and are_spans_proven and not delta.reset and not copy.has_diverged:

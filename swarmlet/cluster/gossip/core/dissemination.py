@@ -72,6 +72,7 @@ class BroadcastQueue:
         taken: list[tuple[Subject, int]] = []
         items: list[bytes] = []
         scanned = 0
+        is_search_over = False
         for send_count, bucket in enumerate(self._buckets):
             for subject, item in reversed(bucket.items()):
                 scanned += 1
@@ -79,11 +80,11 @@ class BroadcastQueue:
                     budget_bytes -= len(item)
                     items.append(item)
                     taken.append((subject, send_count))
-                if budget_bytes < ITEM_BYTES_MIN or scanned >= SCANNED_MAX:
+                is_search_over = budget_bytes < ITEM_BYTES_MIN or scanned >= SCANNED_MAX
+                if is_search_over:
                     break
-            else:
-                continue  # this bucket is exhausted and space is left
-            break
+            if is_search_over:
+                break
 
         # Go in reverse, so that the items keep their oldest-first order in the next bucket.
         for subject, send_count in reversed(taken):
@@ -207,9 +208,10 @@ class Broadcaster(GossipComponent):
 
     def _interval_s(self) -> float:
         """Return the time until the next gossip round. It grows with the cluster size and with CPU overload."""
-        slowdown = self._members.interval_scale_factor
+        slowdown = self._members.interval_scale_factor  # grows with the size of the cluster
         if self.dropped > self._dropped_at_last_round:
-            # A queue has overflowed. Slow down further, since state exchanges carry bursts more cheaply.
+            # A queue has overflowed, and state exchanges carry such bursts more cheaply. Apply the factor
+            # a second time, which slows a large cluster much more than a small one.
             slowdown *= slowdown
         elif self._member_queue.has_sent_less_than(self._settings.own_sends):
             # Membership updates are pending, and they spread at full speed in a cluster of any size.

@@ -37,7 +37,7 @@ class SnapshotAssembler:
     def add_chunk(self, chunk: messages.InstallSnapshot) -> Snapshot | None:
         """Add a chunk, and return the snapshot if it is now complete.
 
-        An out-of-order chunk is ignored. The caller then tells the sender which offset is next.
+        A chunk that is out of order or exceeds the size limit is ignored. The caller then reports `next_offset`.
         """
         if chunk.offset != self.next_offset or self.next_offset + len(chunk.data) > self._bytes_max:
             return None

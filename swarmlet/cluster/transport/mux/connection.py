@@ -202,7 +202,7 @@ class Connection:
             if kind == frames.DATA and self._has_received_hello:
                 self._on_data(frame, events)
             else:
-                self._on_control(frame, events)
+                self._on_control(frame, events)  # this also rejects data that precedes the hello
         return events
 
     def _on_data(self, frame: Frame, events: list[Event]) -> None:

@@ -100,7 +100,7 @@ class Http2Session:
         # That is safe because it calls back only while a method of `self` runs.
         _check_allocation(create(self._pointer, callbacks, self, options))
         self._free = weakref.finalize(self, self._library.nghttp2_session_del, self._pointer)
-        self._free.atexit = False
+        self._free.atexit = False  # the process's exit frees the memory anyway
         self._is_freed = False
         self._send_preface()
 
@@ -223,6 +223,7 @@ class Http2Session:
         if self._is_freed:
             return library.FATAL_RESULT
         result = function(self._pointer, *arguments)
+        # The library's fatal errors are the codes below `FATAL_RESULT`. After any other error the session continues.
         if result < library.FATAL_RESULT or self._callback_error is not None:
             error, self._callback_error = self._callback_error, None
             if isinstance(error, _BlockTooLarge):
@@ -267,7 +268,8 @@ class Http2Session:
         if kind == HEADERS:
             # One read can hold thousands of compressed interim (1xx) responses, so their total size is limited. Other
             # header blocks are already limited by the number of streams.
-            is_interim = any(name == b":status" and value.startswith(b"1") for name, value in self._block[:1])
+            first_name, first_value = self._block[0] if self._block else (b"", b"")
+            is_interim = first_name == b":status" and first_value.startswith(b"1")
             if is_interim:
                 self._interim_bytes += self._block_bytes
             if self._interim_bytes > RECEIVED_BLOCK_BYTES_MAX:

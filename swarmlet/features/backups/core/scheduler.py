@@ -105,11 +105,11 @@ class _SchedulingPass:
         self._policies = {volume.name: policy for volume, policy in scheduled_volumes(self._state)}
         self._runs = find_runs(self._state)
         self._active_runs: list[tuple[StackName, BackupRun]] = []
-        """The stack and the first part of each run, including those that this pass starts."""
+        """Each run with its stack, including those that this pass starts."""
         self._wake_times: list[float] = []
         """The future times at which something becomes due."""
         for parts in self._runs.values():
-            stored, run = parts[0]
+            stored, run = parts[0]  # a run has a part for each of its volumes, all with the same node and start time
             self._active_runs.append((stored.value.stack, run))
             self._wake_times.append(run.started_at + RUN_TIMEOUT_S)
 
@@ -226,12 +226,12 @@ class _SchedulingPass:
             uses_other_nodes and newest.repository == policy.repository and newest.node == volume.node
         )
 
-        # A volume that has joined does not count while it has only the backups of a removed volume of its name, which
-        # the user may be about to restore.
         has_group_grown = False
         for member in find_left_out(self._state, newest, group_volumes):
             member_record = self._record_of(member)
-            if member_record.newest_of(member.id) or not member_record.backups:
+            # If all its backups are of a removed volume of the same name, the user may be about to restore one.
+            may_await_restore = not member_record.newest_of(member.id) and bool(member_record.backups)
+            if not may_await_restore:
                 has_group_grown = True
                 break
         return (shares_node_with_backups or has_group_grown) and self._is_stack_settled(group_volumes)
@@ -267,10 +267,12 @@ class _SchedulingPass:
         for run_stack, run in self._active_runs:
             if run.node == group_volumes[0].node:
                 running_stacks.add(run_stack)
+                # A long run gives up its slot, so that it does not block the backups of other stacks.
                 if self._now < run.started_at + SLOT_TIMEOUT_S:
                     slot_release_times.append(run.started_at + SLOT_TIMEOUT_S)
         self._wake_times += slot_release_times
-        return len(slot_release_times) < NODE_RUNS_MAX and stack not in running_stacks
+        used_slots = len(slot_release_times)
+        return used_slots < NODE_RUNS_MAX and stack not in running_stacks
 
     def _start_run(self, group_volumes: Sequence[Volume], record_updates: dict[str, object]) -> Transaction:
         """Build the transaction that starts one backup run for all volumes of a placement group.
@@ -284,6 +286,7 @@ class _SchedulingPass:
         repository = self._require_repository(records[0], group_volumes)
 
         # Choose each volume's method. Avoid a dump if dumps of the volume have failed, or if no test would verify it.
+        # The leader requests a backup with `avoids_dump` after an automatic dump has failed.
         has_dump_failed = request.avoids_dump or records[0].unusable_dumps_of == volume.id
         avoids_dump = has_dump_failed or choose_test_mode(group_volumes) is RestoreTestMode.NONE
         methods = [choose_method(state, member, group_volumes, avoids_dump=avoids_dump) for member in group_volumes]
@@ -435,7 +438,8 @@ def _supervise_run(inputs: ReconcileInput, parts: RunParts) -> Transaction | Non
         if volume is None or (volume.value.id, volume.value.epoch) != (part.volume_id, part.epoch):
             return build_run_failure(parts, now, "the volume was moved, restored or removed during the backup")
 
-    # A node that is down is soon lost. If only its agent is away, it may return and repeat the run until the timeout.
+    # An agent that is away may return and repeat the run, so it gets the run's whole timeout. `is_lost` shortens that
+    # time if the host itself is down.
     if is_lost(inputs, run.node, RUN_TIMEOUT_S):
         return build_run_failure(parts, now, f"its node {node_name(state, run.node)} was lost during the backup")
     if now >= run.started_at + RUN_TIMEOUT_S:
@@ -469,9 +473,10 @@ def _continue_restore(
     # The restore has started: wait for its operation to finish or fail.
     if record.restore_operation:
         operation = state.volume_operations.get(record.restore_operation)
-        if operation is None or operation.value.step is OperationStep.FAILED:
-            # An operation that no longer exists has finished and been pruned, so no error is known.
-            return end_restore(operation.value.error if operation else "")
+        if operation is None:
+            return end_restore("")  # the operation has finished and been pruned, so no error is known
+        if operation.value.step is OperationStep.FAILED:
+            return end_restore(operation.value.error)
         source = operation.value.restore_from
         ref = next(ref for ref in operation.value.volumes if ref.name == record.name)
         backup = record.find(source.names[ref.name]) if source else None
@@ -490,4 +495,5 @@ def _continue_restore(
         # Give up if the volume still has its data. Otherwise its services have nothing to run on, so keep trying.
         if is_available(inputs, volume.node) and not is_missing(inputs, volume):
             return end_restore(str(refusal))
-        return None if record.restore_error == str(refusal) else stored.build_update(restore_error=str(refusal))
+        is_error_recorded = record.restore_error == str(refusal)
+        return None if is_error_recorded else stored.build_update(restore_error=str(refusal))

@@ -57,8 +57,8 @@ async def add_archived_lines(
         # those lines, so that they are not mistaken for new messages.
         if healthy_lines and healthy_revision:
             for task in service.tasks:
-                if task.now:
-                    healthy_lines += [line.text for line in task.now.lines if line.at < healthy_revision.created_at]
+                if snapshot := task.now:
+                    healthy_lines += [line.text for line in snapshot.lines if line.at < healthy_revision.created_at]
         update = {"archived_lines": latest_lines, "healthy_lines": tuple(dict.fromkeys(healthy_lines))}
         services[service.id] = service.model_copy(update=update)
 

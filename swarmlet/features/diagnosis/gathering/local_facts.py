@@ -83,9 +83,8 @@ def collect_local_facts(
     chosen = [service for service in readable_services if not networks.isdisjoint(service.networks)]
     chosen.sort(key=lambda service: (service.id not in in_scope, _seems_healthy(snapshot, service)))
     services = {service.id: service_facts(snapshot, vault, service, scope) for service in chosen[:SERVICES_MAX]}
-    hosts = sorted(
-        (_host_facts(snapshot, node, principal) for node in snapshot.state.nodes), key=lambda host: host.is_alive
-    )
+    hosts = [_host_facts(snapshot, node, principal) for node in snapshot.state.nodes]
+    hosts.sort(key=lambda host: host.is_alive)  # a live node comes later, so it wins below if two share a name
     omitted_count = len(chosen) - len(services)
     return DiagnosisFacts(
         at=snapshot.now,
@@ -158,14 +157,18 @@ def _collect_tasks(
     for task in tasks:
         # A task that the user asked about by id is examined like a failed one, however long ago it was stopped.
         is_only_task_in_scope = scope.tasks == (task.id,)
-        has_failed = failed_attempt == (task.run or task.revision) or is_only_task_in_scope
+        attempt = task.run or task.revision  # only a job's tasks belong to a run
+        has_failed = attempt == failed_attempt or is_only_task_in_scope
         if has_failed or _is_relevant(snapshot, task):
             node_name = snapshot.node_name(task.node)
             status = snapshot.task_status(task)
             relevant.append(TaskFacts.from_task(task, node_name, status, is_of_failed_attempt=has_failed))
 
     named_ids = frozenset(scope.tasks or ())
-    return sorted(_interleave_by_priority(relevant), key=lambda task: task.id not in named_ids)
+    interleaved = _interleave_by_priority(relevant)
+    named = [task for task in interleaved if task.id in named_ids]
+    others = [task for task in interleaved if task.id not in named_ids]
+    return named + others
 
 
 def examination_priority(task: TaskFacts) -> int:
@@ -250,10 +253,12 @@ def _find_failed_attempt(snapshot: ClusterSnapshot, service: Service) -> tuple[s
     The id is a run id or a revision hash. A job run that is still running is returned without a reason.
     """
     state = snapshot.state
-    # Only the latest job run counts.
-    for run in (stored_run.value for stored_run in state.job_runs_of(service.id)[-1:]):
-        if run.state in (RunState.FAILED, RunState.RUNNING):
-            return run.reason if run.state is RunState.FAILED else "", run.id
+    if runs := state.job_runs_of(service.id):
+        latest_run = runs[-1].value
+        if latest_run.state is RunState.FAILED:
+            return latest_run.reason, latest_run.id
+        if latest_run.state is RunState.RUNNING:
+            return "", latest_run.id
 
     # A rollback is a revision of its own, so the revision that failed has the preceding number.
     rollout = state.rollouts.get(service.id)

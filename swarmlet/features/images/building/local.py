@@ -50,13 +50,13 @@ class LocalEngine:
         if checks_for_newer and not image.startswith(LOCAL):
             self._run(["pull", "--quiet", f"--platform={platform}", "--", image], show)
 
-        # Engines label a result with the requested platform even if its base image has another. Podman also keeps only
-        # one platform per image name, and replaces it only if a platform is requested. So a probe build with only
-        # a `FROM` line fetches the base image and reveals its real architecture.
+        # Engines label a result with the requested platform even if its base image has another. A probe build, with
+        # only a `FROM` line, fetches the base image and reveals its real architecture.
         _, requested_architecture = split_platform(platform)
         accepted_architectures = ("", requested_architecture)  # "" if the engine does not have the image yet
         needs_probe = platform != self.platform
         if not needs_probe and self.is_podman:
+            # Podman keeps one platform per image name. If it has a foreign one, the probe fetches the right one.
             needs_probe = self._read_architecture(image) not in accepted_architectures
         if needs_probe:
             with tempfile.TemporaryDirectory(prefix="swarmlet-build-") as folder:

@@ -54,11 +54,12 @@ def authorize_repository(request: web.Request, permission: Permission) -> str:
     repository = resolve_repository(request.match_info["name"])
     stack = owning_stack(repository)
     check_permission(principal_of(request), permission, stack)
-    if repository == RELEASE_REPOSITORY:
+    if repository == RELEASE_REPOSITORY:  # it holds the releases of swarmlet itself, which the nodes install
         check_permission(principal_of(request), Permission.ADMINISTER)
     # Of the repositories that belong to no stack, only the cluster's own can be written, and only by operators.
     if permission is Permission.DEPLOY and stack is None:
-        if not is_pushed(repository):
+        is_upstream_cache = not is_pushed(repository)
+        if is_upstream_cache:
             message = f"{repository} is a read-only cache of its registry: push to STACK/NAME instead"
             raise CatalogError(ErrorCode.DENIED, message)
         check_permission(principal_of(request), Permission.OPERATE)

@@ -56,9 +56,10 @@ class UpstreamCache:
         """Yield a blob or a manifest of an upstream repository from `offset` on. Raises `UpstreamError`."""
         if (image := ImageReference.parse(f"{repository}@{digest}")) is None or not image.registry:
             raise ImageNotFound("that is not an upstream repository")
-        # Registries serve manifests under another path than blobs. Everything that an index names is a manifest.
-        parent = find_linking_manifest(self._calls.state, repository, digest)
-        is_manifest = parent is not None and (parent.digest == digest or bool(parent.children))
+        # Registries serve manifests under another path than blobs. The lookup finds the file itself if it is a recorded
+        # manifest, or a manifest that names it. If that one has children, it is an index and names only manifests.
+        found = find_linking_manifest(self._calls.state, repository, digest)
+        is_manifest = found is not None and (found.digest == digest or bool(found.children))
         async with self.open(image, is_shared=True) as client:
             if is_manifest:
                 yield (await client.fetch("manifests", digest))[offset:]
@@ -92,8 +93,8 @@ class UpstreamCache:
         for child in missing_digests:
             with suppress(ImageNotFound):  # a mirror may have copied only some platforms
                 children.append(await self._download(client, repository, child, files))
-        none_was_recorded = bool(needed_digests) and missing_digests == needed_digests
-        if none_was_recorded and not children:
+        were_all_missing = bool(needed_digests) and missing_digests == needed_digests
+        if were_all_missing and not children:
             raise ImageNotFound(f"{image.registry} lacks the image's parts for the nodes' platforms")
         return FetchedImage(manifest, children, files)
 
@@ -124,6 +125,7 @@ class UpstreamCache:
         if fetched.files or (tags and not is_tag_current):
             steps = [build_manifest_record(state, child) for child in fetched.children]
             steps.append(build_manifest_record(state, manifest.model_copy(update={"created_at": now}), tags))
+            # A merged transaction keeps the reason of its first step, which should name the image and not a child.
             await self._calls.consensus.submit(reduce(Transaction.merge, reversed(steps)))
 
     async def _download(self, client: UpstreamClient, repository: str, name: str, files: list[bytes]) -> ImageManifest:

@@ -42,6 +42,7 @@ class CertificateKeyRpc:
 
     async def fetch(self, hosts: Sequence[str]) -> FetchedCertificates:
         """Get the certificates for up to `FETCH_BATCH_SIZE` host names from a voter. Raises `KeysRefused`."""
+        # While there is no leader, the certificates that were cached on disk keep HTTPS working.
         cached = self._cache.entries
         if not self._voter_rpc.has_leader and (cached_hosts := cached.keys() & hosts):
             return {

@@ -132,7 +132,7 @@ def _check_route(
             )
         else:
             lost_protections.append(label)
-    # `note_lost_protection` returns whether the user has passed that option.
+    # `note_lost_protection` returns True only if the user has passed --allow-unprotected.
     if lost_protections:
         return member.note_lost_protection(INGRESS_KEY, route_label, f"loses {', '.join(lost_protections)}")
     if any(_is_fallback(route, other) for other in protected_routes):

@@ -46,9 +46,10 @@ def container_security_context(member: PodMember) -> Document:
     notes.add_if(security.no_new_privileges and is_privileged, "security_opt", message, LOSES_PROTECTION)
     uid, gid = member.image.resolve_user(template.user)
     default_seccomp_profile = None if is_privileged else {"type": "RuntimeDefault"}
+    has_numeric_user = uid.isdecimal()  # otherwise the image's user and group both apply
     return omit_empty(
-        runAsUser=int(uid) if uid.isdecimal() else None,
-        runAsGroup=int(gid) if gid.isdecimal() and uid.isdecimal() else None,
+        runAsUser=int(uid) if has_numeric_user else None,
+        runAsGroup=int(gid) if gid.isdecimal() and has_numeric_user else None,
         privileged=is_privileged or None,
         readOnlyRootFilesystem=template.read_only or None,
         allowPrivilegeEscalation=None if is_privileged else not template.forbids_new_privileges,

@@ -194,10 +194,11 @@ def _build_unmanaged_source(member: PodMember, storage: PodVolumes, mount: Mount
         notes.add("volumes", f"{path} must exist on every node that runs one of its pods")
         # Require the directory to exist. Otherwise the runtime would create it on a node without the data, and a
         # database would start empty.
-        must_exist = has_data and (mount.may_create_source_directory or mount.driver_options)
+        is_directory = mount.may_create_source_directory or mount.driver_options  # other sources may be files
+        must_exist = has_data and is_directory
         return {"hostPath": omit_empty(path=path, type="Directory" if must_exist else None)}
 
-    # Memory-backed mounts become an emptyDir.
+    # Of the remaining mounts, only a tmpfs has no volume class. It becomes an emptyDir in memory.
     if mount.volume_class is None:
         has_options = mount.mode or mount.options or mount.driver_options
         notes.add_if(has_options, "tmpfs", f"mode and options of {mount.target} are not supported", LOSES_PROTECTION)
@@ -230,8 +231,9 @@ def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, na
 
     # The kind of storage depends on whether other pods mount the volume, and on whether each replica has its own.
     is_used_by_other_pods = any(use.user.names.pod_selector() != names.pod_selector() for use in uses)
-    # A volume is per replica if it is anonymous, if its name has the replica's number, or if a writer asks for that.
+    # A volume is per replica if it is anonymous, or if its name has the replica's number.
     is_per_replica = not mount.source or bool(SLOT_PLACEHOLDER.search(volume))
+    # A service can also ask for that. It counts if a service that writes to the volume, maybe this one, asks too.
     if spec.volume_mode is VolumeMode.PER_REPLICA:
         for use in uses:
             if use.user.spec.volume_mode is VolumeMode.PER_REPLICA and not use.mount.read_only:
@@ -258,7 +260,8 @@ def _note_lost_volume_options(member: PodMember, mount: Mount, volume: str) -> N
     notes = member.notes
     options = member.spec.volume_options.get(volume, VolumeOptions())
     message = f"{volume} is replicated only if its storage class does that"
-    notes.add_if(options.replicas > 1 or mount.needs_lease, "volumes.x-swarmlet.replicas", message, LOSES_PROTECTION)
+    is_replicated = options.replicas > 1 or mount.needs_lease  # a lease lets another node take the volume over
+    notes.add_if(is_replicated, "volumes.x-swarmlet.replicas", message, LOSES_PROTECTION)
     notes.add_if(options.btrfs, "volumes.x-swarmlet.btrfs", f"{volume} no longer has points in time", LOSES_PROTECTION)
     notes.add_if(
         options.size_bytes, "volumes.x-swarmlet.size", f"{volume} is limited by its claim instead", LOSES_PROTECTION
@@ -280,11 +283,11 @@ def _add_claim_template(member: PodMember, storage: PodVolumes, volume: str) -> 
     # The template is sized after the first replica's volume.
     storage.claim_templates[name] = _build_claim(member, name, SLOT_PLACEHOLDER.sub("1", volume), is_shared=False)
 
-    # A slot is a replica's number, starting at 1. Slots beyond the replica count get a claim only if they still have
-    # data. A replica's volume has the slot in place of the name's placeholder, or else, from slot 2, as a `~N` suffix.
+    # A slot is a replica's number, starting at 1. Slots beyond the replica count get a claim if they still have data.
     slots = set(range(1, member.spec.replicas + 1))
     slots.update(existing.slot or 1 for existing in member.facts.volumes.values())
     for slot in sorted(slots):
+        # The slot replaces the placeholder in the volume's name. Without one, the names are `data`, `data~2`, `data~3`.
         slot_volume, has_placeholder = SLOT_PLACEHOLDER.subn(str(slot), volume)
         if not has_placeholder and slot != 1:
             slot_volume = f"{volume}~{slot}"

@@ -91,4 +91,7 @@ def _prune(directory: Path, keep_count: int) -> None:
     for entry in sorted(directory.iterdir(), key=lambda path: path.stat().st_mtime)[:-keep_count]:
         # Host clock: it is compared with a file's modification time.
         if entry.stat().st_mtime < time.time() - RETENTION_MIN_S:
-            shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+            if entry.is_dir():
+                shutil.rmtree(entry)
+            else:
+                entry.unlink()

@@ -74,11 +74,12 @@ def _find_only_copies(inputs: ReconcileInput, node: NodeId) -> Iterator[str]:
     Copies on unavailable nodes do not count as copies.
     """
     state = inputs.state
+    is_member = state.role_of(node) is not None
     for stored_volume in state.volumes.values():
         volume = stored_volume.value
         operation = state.operation_of(volume)
         # A volume that is not provisioned yet counts only while its node is a member, which may still create it.
-        if volume.node == node and (volume.is_provisioned or state.role_of(node)):
+        if volume.node == node and (volume.is_provisioned or is_member):
             yield f"it holds volume {volume.name}: move, restore or remove the volume"
         elif node in volume.replica_nodes and not has_role(inputs, volume.node, volume, CopyRole.PRIMARY):
             yield f"it holds a replica of volume {volume.name}, whose primary is unavailable"

@@ -43,7 +43,8 @@ def report_deliveries(reply: DeployReply, deliveries: Iterable[DeliveryView]) ->
             continue
         path = paths[delivery.volume]
         result = delivery.result
-        if path.is_changed and delivery.revision > reply.revision:
+        is_from_this_deploy = delivery.revision > reply.revision  # it was recorded after the deploy's commit
+        if path.is_changed and is_from_this_deploy:
             _report(f"  {path.path}: {result.added} added, {result.updated} updated, {result.deleted} deleted")
         if _warn_about_undelivered(path, result):
             incomplete.append(path.path)

@@ -33,7 +33,10 @@ class ProvisioningRequest(FrozenModel):
     created: tuple[VolumeId, ...] = ()
     """The unprovisioned volumes whose copy or host path now exists on the node."""
     delivered: tuple[str, Delivery] | None = None
-    """Set instead of the other fields: the mount target of a volume that got deployed files, and the merge's result."""
+    """A volume's mount target, and the result of merging a deploy's files into that volume.
+
+    If it is set, `image_volumes` and `created` are ignored.
+    """
 
 
 # A member reports only on its own tasks.

@@ -25,6 +25,10 @@ CLONE_NEWNET = 0x40000000
 """The flag of setns(2) for a network namespace, from linux/sched.h."""
 ROUTE_LOCALNET = Path("/proc/sys/net/ipv4/conf/all/route_localnet")
 """The sysctl that lets packets with loopback addresses be routed, in the calling thread's network namespace."""
+# `add` and `delete` remove any earlier table, without failing if there is none.
+# `asked` changes the destination of DNS queries for 127.0.0.11 to the node's DNS server.
+# `sent` replaces their loopback source address with the container's, so that the server can reply.
+# `strangers` drops outside packets for loopback addresses, which `ROUTE_LOCALNET` would otherwise let in.
 RULES = """\
 add table ip swarmlet_names
 delete table ip swarmlet_names

@@ -70,6 +70,7 @@ class ExecRunner:
             try:
                 return await self._run_once(container_id, argv, timeout_s)
             except ContainerFailed as refused:
+                # A container is frozen only briefly, for a snapshot, so that refusal alone is worth retrying.
                 if not FROZEN.search(str(refused)) or loop.time() >= retry_until:
                     raise
             await asyncio.sleep(FROZEN_RETRY_S)
@@ -187,7 +188,7 @@ class _ConmonReaper:
 
 
 def _wake_conmon_processes(sessions: frozenset[str]) -> set[str]:
-    """Wake the sleeping conmon processes of these sessions, and return the sessions that had one."""
+    """Cut the sleep of these sessions' conmon processes short with SIGTERM, and return the sessions that had one."""
     parent_by_conmon = {process.pid: process.parent for process in iter_processes() if process.name == "conmon"}
     woken_sessions = set()
     for pid, parent in parent_by_conmon.items():
@@ -201,7 +202,7 @@ def _wake_conmon_processes(sessions: frozenset[str]) -> set[str]:
 
 
 def _session_of(conmon_pid: int) -> str:
-    """Return the exec session id from a conmon process's command line."""
+    """Return the exec session id from a conmon process's command line, where it follows `-u`."""
     try:
         arguments = Path(f"/proc/{conmon_pid}/cmdline").read_text().split("\0")
     except OSError:

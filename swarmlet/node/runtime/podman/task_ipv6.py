@@ -30,6 +30,9 @@ CLEANUP_TIMEOUT_S = 10.0
 CLEANUP_POLL_S = 0.02
 INTERFACE_SETTINGS = {"addr_gen_mode": 1, "accept_ra": 0, "accept_redirects": 0, "disable_ipv6": 0}
 """The sysctls of a container's interface. IPv6 is enabled last, so that no link-local address is ever generated."""
+# `add` and `delete` remove any earlier table, without failing if there is none.
+# `sent` drops packets from any address but the container's own.
+# `received` drops packets for any other address, except the multicast queries for the container's MAC address.
 RULES = """\
 add table ip6 swarmlet_address
 delete table ip6 swarmlet_address
@@ -100,8 +103,8 @@ class TaskIpv6:
 async def wait_for_cleanup(container: ContainerInspection) -> None:
     """Wait, for a limited time, until the monitor of a container's previous run has ended.
 
-    The monitor (conmon) cleans up before it exits. In Podman 4, that would also remove the network of a next run that
-    has been initialised but not started.
+    The monitor (conmon) removes the container's network before it exits. If the next run has been initialised by then
+    but not started, Podman 4 removes that run's network too.
     """
 
     def is_monitor_running() -> bool:
@@ -165,8 +168,7 @@ def _configure(container: ContainerObservation, is_enabled: bool) -> None:
         "ip", [f"address replace {GATEWAY}/64 dev {bridge} nodad", f"route replace {subnet} dev {bridge}"]
     )
 
-    # In the container, add the address, unless IPv6 is turned off there or the container is only in internal networks,
-    # which its MAC prefix shows.
+    # In the container, add the address. A container that is only in internal networks (an isolated MAC) gets none.
     gateway_mac = _read_mac(bridge)
     with container_network_namespace(container):
         if not _read_setting("all", "disable_ipv6") and not _read_mac("eth0").startswith(ISOLATED_MAC_PREFIX):

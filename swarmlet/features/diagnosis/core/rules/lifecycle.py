@@ -110,7 +110,8 @@ class FailingProbeRule(TaskDiagnosisRule):
             failure = f"its probe failed: {message}"
             advice = f"read the quoted lines; if they show no fault, {advice}"
             hypothesis = self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary, failure, output)
-            message = "" if case.errors else message  # quote the program's own error instead, if there is one
+            if case.errors:
+                message = ""  # without a quote here, the finding quotes the program's own error
         return replace(hypothesis, quote=message, advice=advice)
 
 
@@ -132,10 +133,11 @@ class SlowStartRule(TaskDiagnosisRule):
             return None
 
         probe = case.failed_probe
-        # Without a failed probe to tell, a task that has a probed port is assumed not to have opened it yet.
-        is_port_closed = (
-            _CONNECTION_REFUSED.search(f"{probe.message}\n{probe.output}") if probe else template.probed_port
-        )
+        if probe:
+            is_port_closed = bool(_CONNECTION_REFUSED.search(f"{probe.message}\n{probe.output}"))
+        else:
+            # No probe has failed, so assume that the probed port, if there is one, is not open yet.
+            is_port_closed = bool(template.probed_port)
         port_evidence = "it is not listening yet" if is_port_closed and not run.listening_ports else ""
         period_evidence = f"its start period is {template.start_period_s:g} s"
         summary = f"is still starting after {format_duration(case.run_duration_s)}"
@@ -144,7 +146,8 @@ class SlowStartRule(TaskDiagnosisRule):
         # The health check has not given up yet: report a slow start while the port is closed or the start period lasts.
         if not is_unhealthy:
             is_starting = port_evidence or case.run_duration_s < template.start_period_s
-            return hypothesis if case.run_duration_s and is_starting else None
+            has_run = bool(case.run_duration_s)
+            return hypothesis if has_run and is_starting else None
 
         # The health check has given up. That was too early if the program had not even opened its port.
         if not port_evidence:

@@ -29,7 +29,7 @@ class ApplicationErrorRule(TaskDiagnosisRule):
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if a ready task repeats an error, or logs one while its requests fail."""
         if case.is_failing:
-            return None
+            return None  # the task is unready, crashing or unable to start, which other rules explain
         # Connection errors count only for a task that calls other services. Otherwise they are about its clients.
         causes = (*SERVER_SIDE_ERRORS, *CALL_ERRORS) if find_called_services(case) else SERVER_SIDE_ERRORS
         dominant_clues = (clue for clue in case.clues.values() if clue.is_dominant and clue.cause in causes)

@@ -163,6 +163,7 @@ def prepare_for_node(dockerfile: str, args: Mapping[str, str], stack: str) -> st
         else:
             parts.append(command + heredocs)
         if keyword == "FROM":
+            # `NODE_ARG` marks the processes of the build, so that the node can end them.
             parts.append(f"LABEL {CACHE_LABEL}={stack}\nARG {NODE_ARG}\n")
             parts += map(declare, filter(_PROXY_ARG.fullmatch, args))  # proxy arguments apply without an `ARG`
     return "".join(parts)
@@ -209,6 +210,7 @@ def _read_heredocs(command: str, lines: Iterator[str]) -> str:
 def _adapt_flag(scope: str, workdir: str, flag: str) -> str:
     """Drop `--link`, make a mount's target absolute, and scope a cache mount's id. Other flags are unchanged."""
     if not flag.startswith("--mount="):
+        # `--link` is only an optimization, and Podman lacks it up to 5.4.
         return "" if flag in ("--link", "--link=true") else flag
     if workdir:
         flag = _RELATIVE_TARGET.sub(lambda match: match[1] + _join_paths(workdir, match[2]), flag)

@@ -246,6 +246,7 @@ def _debug_payload(name: str, template: TaskTemplate, target: ContainerInspectio
     # The container belongs to no task, cluster or node and has no network of its own, so those names are empty.
     payload = container_payload(ContainerSpec(TaskId(""), ServiceId(""), name, template), "", NodeId(""), "")
     target_namespace = {"nsmode": "container", "value": target.id}
+    # The container joins the target's namespaces, so it must not ask for networks or user ID mappings of its own.
     payload = {key: value for key, value in payload.items() if key not in ("Networks", "idmappings")}
     return payload | {
         # Blank the identity labels, or labels in the image could make this container look like a task's.
