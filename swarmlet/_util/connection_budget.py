@@ -35,7 +35,7 @@ UNAUTHENTICATED_MAX = 256
 PORT_FACTOR = 3
 """A published port may grow until it holds this multiple of the descriptors that are still free.
 
-With 3 held for each one free, it has 3/4 of the descriptors that the other ports do not use.
+For example, if the other ports leave 1,000 descriptors, one port may take 750 of them, and 250 stay free.
 """
 WARNING_DURATION_S = 30.0
 """How long `status` reports a refused connection."""
@@ -60,7 +60,7 @@ class DescriptorReservation:
     def transfer_to(self, quota: "DescriptorQuota", now: float) -> bool:
         """Move the reservation to another quota. Return False and change nothing if that quota is exhausted."""
         if quota is not self._quota:
-            # Only the charge to the new quota is needed. This object remains the reservation that releases it.
+            # Charge the new quota, and discard the reservation that it returns: `self` will release that charge.
             if quota.reserve(self._descriptors, now, self._stack) is None:
                 return False
             self._quota.give_back(self._stack, self._descriptors)

@@ -100,7 +100,8 @@ class ApiListener:
         try:
             first_bytes = await peek_first_bytes(accepted, REQUEST_TIMEOUT_S)
             if self._authenticator is None:
-                # This is the Unix socket. An unnamed principal exempts its client from eviction and from the deadline.
+                # Only the Unix socket has no authenticator. Count its client as authenticated, under the name "", so
+                # that the connection is neither evicted nor closed at the authentication deadline.
                 self._limiter.assign_principal(accepted.fileno(), "", is_limited=False)
                 await asyncio.get_running_loop().connect_accepted_socket(self._server, accepted)
             elif first_bytes.startswith(TLS_HANDSHAKE):

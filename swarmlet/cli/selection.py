@@ -13,9 +13,12 @@ from swarmlet.errors import ActionFailed, quote_for_message
 
 T = TypeVar("T")
 CONDITION = re.compile(r"([\w./ -]+?) *(!=|==?|<=?|>=?) *(.*)", re.DOTALL)
+"""Matches a key, an operator and a value, as in `memory>200M`."""
 NUMBER = re.compile(r"(-?[0-9]+(?:\.[0-9]+)?) ?(?:([kmgt])(?:i?b|i)?)?", re.IGNORECASE)
+"""Matches a number and the first letter of its unit, if any, as in `0.5`, `200M` or `2 GiB`."""
 UNIT_FACTORS = {"k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024**4}
 LEADING_NUMBER = re.compile(r"[0-9]+(\.[0-9]+)?(?![\w.])")
+"""Matches the number at the start of a cell such as `2/3`, but not the start of an ID or an IP address."""
 
 
 class TableColumn(NamedTuple):

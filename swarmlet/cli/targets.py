@@ -62,6 +62,6 @@ def list_target_tasks(
         with suppress(ApiError):
             replicas = [task for task in list_tasks(None, numbered["service"]) if str(task.slot) == numbered["number"]]
             if not replicas:
-                raise no_such_tasks_error(target)
+                raise no_such_tasks_error(target)  # not an `ApiError`, so it reaches the caller
             return replicas
     return list_tasks(None, target)

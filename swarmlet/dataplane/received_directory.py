@@ -57,7 +57,7 @@ class ReceivedServiceDirectory:
             return ()
         services = tuple(trim_default_fields(service) for service in self._services)
         # These are the payloads of the control messages SERVICES, LOCAL_TASKS and NODES.
-        is_up_to_date = False
+        is_up_to_date = False  # so that this copy never replaces newer services that the successor already has
         return (
             (self._version, is_up_to_date, services),
             (self.clients, self.has_all_clients, self.subnet),

@@ -106,7 +106,7 @@ class Listing(Struct, frozen=True):
 
     entries: Annotated[list[Entry], Meta(min_length=1, max_length=BUNDLE_BYTES_MAX // BLOCK_BYTES)]
     owner: tuple[_Id, _Id] | None = None
-    """The deploying user and group. None on systems where Docker does not show owners to containers either."""
+    """The deploying user and group. None if the files came from a system whose owners mean nothing in a container."""
 
 
 class Chunk(FrozenModel):

@@ -36,7 +36,7 @@ class ChunkedBytes:
 
     def __getitem__(self, part: slice, /) -> bytes:
         start, stop, step = part.indices(len(self))
-        assert step == 1, "a piece of bytes is taken as it is"
+        assert step == 1, "slices with a step are not supported"
         return b"".join(self._iter_range(start, stop))
 
     def _iter_range(self, start: int, stop: int) -> Iterator[bytes]:

@@ -24,8 +24,8 @@ _SIZE = re.compile(rf"({_NUMBER}) ?([kmgtp]?)(?:i?b)?", re.IGNORECASE)
 _SECONDS_BY_UNIT = {
     "ns": Decimal("1e-9"),
     "us": Decimal("1e-6"),
-    "µs": Decimal("1e-6"),
-    "μs": Decimal("1e-6"),
+    "µs": Decimal("1e-6"),  # with the micro sign
+    "μs": Decimal("1e-6"),  # with the Greek letter mu
     "ms": Decimal("1e-3"),
     "s": Decimal(1),
     "m": Decimal(60),

@@ -56,7 +56,7 @@ _NO_CREDENTIAL = re.compile(
 _INTERPOLATION = re.compile(r"(\$|\$\$?[A-Za-z_]\w*|\$\$?\{\w+(:?-)?\}|\$\{\w+:?\?[^}]*\}?|\$\$\(\w+)[\]})]*")
 """Matches a variable without a default value, or a command substitution.
 
-In a configuration file that only refers to a credential. In a program's output, the same text could be a password.
+In a configuration file, such a text only refers to a credential. In a program's output, it could be a password.
 """
 _GO_JSON_ESCAPES = {ord(char): f"\\u{ord(char):04x}" for char in "&<>"}
 """The additional characters that Go's JSON encoder escapes."""
@@ -68,6 +68,7 @@ _UNENCODED_CHARACTERS = ("/", "!*'()", "$&+,;=")
 _URL_TAIL = re.compile(r""":\\?/\\?/((?:[^\s":]+|"(?![\s,:}\]>])|:(?!\\?/\\?/))*)""")
 _AUTHORITY = re.compile(r"[^/?#]*")
 _HOST_AND_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?P<port>:(\d{1,5}|\$\{?\w+\}?))?\\?")
+"""Matches a host, which may be an IPv6 address in brackets, and an optional port: a number or a variable."""
 _AT_SIGN = re.compile(r"@(?!sha\d+:)")
 """Matches an `@` that may end the `user:password` of a URL, but not the `@` before an image digest."""
 _SSH_SCHEMES = ("ssh", "sftp", "scp")
@@ -115,6 +116,7 @@ _SETTING_NAMES = (
     re.compile(r"""(?<![\w.-])([\w.-]++)(?:["']: *|: +|["']?(?:=| = ))"""),
     re.compile(r"""(?<![\w-])(--[\w-]++)["']?,? +"""),
 )
+# The value after such a name: in double quotes, in single quotes, a whole `${VARIABLE}`, or a bare word.
 _SETTING_VALUE = re.compile(r""""[^"\n]*"|'[^'\n]*'|\$\{\w+\}(?![^\s"',}\]])|[^\s"',{}\[\]|>]+""")
 
 
@@ -205,7 +207,8 @@ class Redactor:
         """
         # Search beyond the cut, with room for escape sequences and for the longest secret that starts before it.
         longest_secret_chars = max(map(len, self._placeholders_by_spelling), default=0)
-        plain = strip_terminal_escapes(text[: 4 * chars_max + longest_secret_chars])
+        chars_with_escapes = 4 * chars_max
+        plain = strip_terminal_escapes(text[: chars_with_escapes + longest_secret_chars])
         spans = [span for span in self._find_credentials(plain, is_lower_case=is_lower_case) if span.start < chars_max]
         return self._replace(plain[:chars_max], spans)[:chars_max]
 
@@ -452,8 +455,9 @@ def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
     is_web = scheme.endswith(_WEB_SCHEMES)
     authority = _AUTHORITY.match(tail)
     assert authority is not None, "the pattern matches empty text"
-    # By the standard, the login ends at the last `@` before the path. The list is empty if there is no such `@`.
-    login_ends = [position for position in at_signs if position < authority.end()][-1:]
+    # `login_ends` collects each `@` at which the login may end. By the standard, that is the last one before the path.
+    at_signs_before_path = [position for position in at_signs if position < authority.end()]
+    login_ends = [at_signs_before_path[-1]] if at_signs_before_path else []
     address = None if login_ends else _HOST_AND_PORT.fullmatch(authority[0])
     # If the text before the path is a valid host and port, a later `@` is usually just part of the path or query. The
     # exception is a URL like `db://a:12/b@c`, which is no web URL and where '12/b' is probably a password.
@@ -493,12 +497,13 @@ def _find_go_dsn_passwords(text: str) -> Iterator[_Span]:
 def _find_settings(text: str) -> Iterator[_Span]:
     """Yield the value after each name that suggests a credential, as in `db_password: x`.
 
-    Names are also searched for within the values of other settings, which may contain settings themselves.
+    The value of a harmless setting may contain settings itself, so names are searched for there too.
     """
     for pattern in _SETTING_NAMES:
         previous_value_end = 0
         for name in pattern.finditer(text):
-            if name.start() < previous_value_end or not SOUNDS_SECRET.search(name[1]):
+            is_already_hidden = name.start() < previous_value_end
+            if is_already_hidden or not SOUNDS_SECRET.search(name[1]):
                 continue  # reading every value would take quadratic time for 'a=a=a=…'
             value = _SETTING_VALUE.match(text, name.end())
             if value and not is_reference(value[0]):

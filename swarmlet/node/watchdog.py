@@ -36,7 +36,9 @@ from msgspec import Struct
 log = structlog.get_logger()
 
 THRESHOLD_S = 0.1
+"""The event loop counts as stalled if a callback waits longer than this."""
 NON_URGENT_PAUSE_S = 1.0
+"""The additional pause between checks while a short stall would not affect other nodes."""
 FRAMES_MAX = 16
 """Number of innermost stack frames to log; the outer ones are the event loop itself."""
 STALL_POLL_S = 0.02
@@ -44,6 +46,7 @@ STALL_POLL_S = 0.02
 STUCK_AFTER_S = 5.0
 """A stall this long is logged immediately, since it may never end."""
 _FRAMES_LOCK = threading.Lock()
+"""Held while garbage collection is turned off to read a thread's frames."""
 
 
 def run_queue_delay_s(native_thread_id: int) -> float:
@@ -104,6 +107,7 @@ class EventLoopWatchdog:
         while not self._stopping.is_set():
             if not self._is_urgent() and self._stopping.wait(NON_URGENT_PAUSE_S):
                 return
+            # An idle loop needs no ping. A closed loop gets one, whose failure ends this thread.
             if self._loop_is_idle() and not self._loop.is_closed():
                 time.sleep(self._check_interval_s)
                 continue

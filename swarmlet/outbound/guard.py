@@ -27,6 +27,7 @@ from swarmlet.outbound.sockets import BUFFER_BYTES, Streams, open_tunnel
 CONNECTIONS_MAX = 64
 HANDSHAKE_TIMEOUT_S = 10.0
 USER = "swarmlet"
+# Field values of SOCKS 5 (RFC 1928) and its password authentication (RFC 1929).
 SOCKS_VERSION = 5
 PASSWORD_METHOD = 2
 PASSWORD_VERSION = 1
@@ -45,6 +46,7 @@ class Guard:
     def __init__(self, rules: OutboundRules, scheme: str) -> None:
         self._rules = rules
         self._scheme = scheme
+        """The scheme of the program's own connections, such as `https`. It selects the host's proxy, if any."""
         self._password = secrets.token_hex(16)
         self._connections = TaskScope("outbound guard")
         self._last_failure: tuple[Address, ConnectionFailed] | None = None
@@ -190,7 +192,8 @@ async def _relay(client: Streams, server: Streams) -> None:
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Copy until either connection ends. The reader's buffer is bounded, so this yields to the event loop."""
+    """Copy until either connection ends."""
+    # A fast sender cannot starve other tasks: `read` soon empties its small buffer, and then has to wait.
     with suppress(OSError):
         while chunk := await reader.read(BUFFER_BYTES):
             _send(writer, chunk)

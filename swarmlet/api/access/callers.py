@@ -23,6 +23,7 @@ from swarmlet.cluster.transport.sockets import borrow_socket
 PEER_CREDENTIALS = struct.Struct("iII")
 """`struct ucred` of Linux: process, user, group."""
 RELAY_ADDRESS = re.compile(re.escape(CALLER_PREFIX) + rb"\w+/([\w.@-]{1,32})")
+"""Matches the socket address of the ssh relay: its prefix, a random part, and the ssh user's name."""
 
 
 class ApiCaller(Struct, frozen=True):
@@ -70,7 +71,7 @@ class ApiCaller(Struct, frozen=True):
             source,
             certificate=tls.getpeercert(binary_form=True) if tls else None,
             descriptor=connected.fileno(),
-            is_remote_plaintext=tls is None and not _is_local(f"[{source}]"),
+            is_remote_plaintext=tls is None and not _is_local(f"[{source}]"),  # in brackets, as in a Host header
         )
 
 
@@ -86,7 +87,8 @@ def check_browser_headers(caller: ApiCaller, headers: Mapping[str, str]) -> None
     """Raise `HTTPForbidden` for a cross-site or DNS-rebinding request from a browser."""
     host = headers.get("Host", "")
     origin = headers.get("Origin")
-    if caller.user is not None and not _is_local(host):
+    is_unix_socket = caller.user is not None
+    if is_unix_socket and not _is_local(host):
         raise web.HTTPForbidden(text=f"the Host header is {host!r}; this socket only accepts 'localhost'")
     is_cross_origin = origin is not None and (not host or origin.partition("://")[2] != host)
     if is_cross_origin:

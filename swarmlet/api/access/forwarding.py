@@ -48,6 +48,7 @@ TRANSFER_CHUNK_BYTES = 256 * 1024
 WRITE_TIMEOUT_S = 60.0
 """The timeout for writes, until they end or begin a stream. Reads have none, since a log may be idle for long."""
 REPEATED_READ_TIMEOUT_S = 3.0
+"""The timeout for repeating a read on a voter, if the worker's own response has values that it cannot decrypt."""
 CONCURRENT_REQUESTS_MAX = 256
 """The limit on concurrent requests from one worker to one voter."""
 NETWORK = web.AppKey("network", PeerNetwork)
@@ -285,9 +286,10 @@ def _requires_voter(request: web.Request) -> bool:
     """Return whether a worker must forward the request: it is a write, or a read that its route reserves for voters."""
     requirement = get_requirement(request.match_info.handler)
     if requirement is None or requirement.permission is None:
-        return False
-    # A request that any viewer may make, such as for a login link, changes no cluster state.
-    if request.method not in READ_METHODS and requirement.permission is not Permission.READ:
+        return False  # the route needs no credential
+    # The method alone does not decide: a POST that any viewer may make, such as for a login link, changes no state.
+    is_write = request.method not in READ_METHODS and requirement.permission is not Permission.READ
+    if is_write:
         return True
     return requirement.by_voter(request) if callable(requirement.by_voter) else requirement.by_voter
 

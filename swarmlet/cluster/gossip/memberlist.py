@@ -43,8 +43,9 @@ EXCHANGES_MAX = 16
 """Maximum number of concurrent exchanges, one per peer. The core retries skipped ones later."""
 STARTUP_PHASES = (records.Phase.PULLING, records.Phase.STARTING)
 STARTUP_STATUS_DELAY_S = 1.0
+"""How long a large cluster's node holds back a new task's status while the task is in one of `STARTUP_PHASES`."""
 DISTANCES_INTERVAL_PER_NODE_S = 0.5
-"""A node publishes its round-trip times at most once in this time per member, as the record grows with them."""
+"""Multiplied by the cluster's size, the interval at which a node publishes its round-trip times to all members."""
 FAULTS_MAX = 32
 """Maximum number of undecodable parts, such as values added by a newer release, that a record may have."""
 
@@ -186,7 +187,7 @@ class Memberlist:
         try:
             self._step(events.SetRecord(key, encode(downgrade_to_level(value, self._feature_level))))
         except events.RecordRefused as error:
-            # The record exceeds a limit: the task runs, but other nodes won't learn of it.
+            # The record exceeds a limit. This node carries on, but other nodes won't receive the record.
             self.unpublishable += 1
             log.error("gossip_record_refused", key=key, error=str(error))
 

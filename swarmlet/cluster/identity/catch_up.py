@@ -60,7 +60,8 @@ class TrustBundleSync:
             await asyncio.sleep(POLL_INTERVAL_S)
             trusted = self._trust.current
             if self._consensus.has_recent_leader_contact:
-                # A leader treats this node as a member. A disaster recovery may have undone an earlier removal.
+                # A leader contacts only members. So any earlier report of this node's removal is out of date, as after
+                # a disaster recovery.
                 self._trust.set_reported_removed(False)
             elif not self._trust.is_removed(self._network.node_id):
                 others = sorted(trusted.identities.keys() - {self._network.node_id})

@@ -155,7 +155,7 @@ class CertificateRenewer:
         try:
             bundle = await client.join(self._cluster, request, self._key)
             self._refusal = ""
-            self._is_bundle_confirmed = False
+            self._is_bundle_confirmed = False  # `_renew` checks the new bundle once a leader is reachable
             self._trust.adopt_newer_bundle(bundle)
             # The response always has a fresh certificate. Use it only if this node's present one is due for renewal.
             signing_root_id = parse_node_certificate(bundle.certificate).root
@@ -168,6 +168,7 @@ class CertificateRenewer:
             self._trust.set_reported_removed(True)
             log.error("node_removed")
         except JoinUnanswered as error:
+            # Silence is not a refusal. `problems` reports a refusal at once, but a failure only as the expiry nears.
             self._failure = str(error)
             self._refusal = ""
         except SwarmletError as error:

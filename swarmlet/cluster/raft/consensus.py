@@ -256,19 +256,20 @@ class Consensus:
     def _is_sole_voter(self) -> bool:
         """Whether this node is the only voter, so that exactly the entries on its disk are committed."""
         members = self.raft.membership
-        return members.voters == {self.node_id} and not members.outgoing and self.raft.lost_tail is None
+        are_voters_changing = bool(members.outgoing)
+        return members.voters == {self.node_id} and not are_voters_changing and self.raft.lost_tail is None
 
     async def _apply_own_log(self) -> None:
         """Apply the entries on disk directly, in batches, so that reads still see every committed write.
 
         Raft itself cannot deliver them: even a sole voter must write to disk to elect itself.
         """
-        log = self.raft.log
+        raft_log = self.raft.log
         batch_size = self._settings.apply_entries_max
-        first_unapplied = max(self.applied_index, log.base_index) + 1  # entries up to `base_index` are compacted
-        for first in range(first_unapplied, log.persisted_index + 1, batch_size):
-            last = min(first + batch_size - 1, log.persisted_index)
-            self.machine.apply(log.slice(first, last))
+        first_unapplied = max(self.applied_index, raft_log.base_index) + 1  # entries up to `base_index` are compacted
+        for first in range(first_unapplied, raft_log.persisted_index + 1, batch_size):
+            last = min(first + batch_size - 1, raft_log.persisted_index)
+            self.machine.apply(raft_log.slice(first, last))
             await asyncio.sleep(0)
 
     async def _reopen_storage(self) -> RestoredState:

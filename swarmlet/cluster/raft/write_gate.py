@@ -64,6 +64,7 @@ def _prepare_operation(operation: Operation, state: ClusterState, store: Store) 
 def is_leader_only(transaction: Transaction) -> bool:
     """Return whether the transaction writes an object kind that only the leader may write."""
     kinds = _kinds_written(transaction)
+    # Users' own keys have no kind. Testing for that first saves creating the generator.
     return bool(kinds) and any(kind.writer is AllowedWriter.LEADER for kind in kinds)
 
 

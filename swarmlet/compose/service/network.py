@@ -58,6 +58,7 @@ from swarmlet.model.spec import ExposedPort, PublishedPort
 _HOST_NAME = r"(?=.{1,253}$)(?!-)[A-Za-z0-9_-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9_-]{1,63}(?<!-))*\.?"
 """Host names per RFC 1123 and RFC 1035, plus `_`, which container engines allow."""
 _EXAMPLE = "10.0.0.53"
+"""The IP address that error messages give as an example."""
 _ANY_ADDRESS = str(IPv4Address(0))
 EXPOSED_MAX = 64
 """Maximum number of `expose` ports kept per service. A rootless container needs a host port for each."""
@@ -155,7 +156,8 @@ class LongPortFields(ConvertibleMapping[ParsedPortRange]):
 
     def to_value(self) -> ParsedPortRange:
         """Build the port mapping. A published port of 0 means any free port."""
-        published = range(0) if self.published == "0" else _parse_port_range(self.node, self.published)
+        any_free_port = range(0)  # an empty range
+        published = any_free_port if self.published == "0" else _parse_port_range(self.node, self.published)
         targets = range(self.target, self.target + 1)
         return ParsedPortRange(targets, published, self.host_ip, self.protocol, self.node, self.name)
 
@@ -444,6 +446,7 @@ class NetworkingFields(ComposeMapping):
 
     def port_names(self) -> dict[str, int]:
         """Return target ports by SRV record label. Port names that are not DNS labels get no record."""
+        # A DNS label has at most 63 characters, of which the leading `_` takes one.
         named = (port for port in self.ports if re.fullmatch(r"[A-Za-z0-9_-]{1,62}", port.name))
         return {f"_{port.name.lower()}._{port.protocol}": port.targets[0] for port in named}
 
@@ -461,8 +464,8 @@ class NetworkingFields(ComposeMapping):
                 if not on_host:
                     ports = _expand_port_range(item, self.parse_context)
                 else:
-                    # On the host's network, the ports are only recorded, to keep tasks with equal ports on separate
-                    # nodes.
+                    # Nothing is published on the host's network. The TCP ports are only recorded, so that the scheduler
+                    # keeps tasks with equal ports on separate nodes.
                     targets = item.targets if item.protocol == "tcp" else ()
                     ports = [PublishedPort(target=target, published=target) for target in targets]
                 for port in ports:

@@ -151,7 +151,8 @@ class RelativePaths:
         path = parsed.mount.source
         target = parsed.mount.target
         kind = self._file_types[path]
-        # A missing path is accepted if it only has to hold the mount points of data directories.
+        # `kind` is None if the client did not report the path. A path that it reports as missing is accepted if it only
+        # has to hold the mount points of data directories.
         if kind is None or (kind is PathKind.MISSING and not self._list_data_directories_below(path)):
             message = f"{path} is missing, create it before you deploy"
             if context.deploying:
@@ -185,7 +186,8 @@ class RelativePaths:
         if name in context.relative_paths:
             return context.relative_paths[name]
         # A deploy needs the client's description of the content, whereas a validation can do without it.
-        bundle = context.inputs.bundles.get(request.key, None if context.deploying else Bundle())
+        default_bundle = None if context.deploying else Bundle()
+        bundle = context.inputs.bundles.get(request.key, default_bundle)
         # Configuration must come with the fingerprint of its content, or with the reason why it cannot be sent.
         is_described = bundle is not None and (request.is_seed or bundle.fingerprint or bundle.problem)
         if bundle is None or (context.deploying and not is_described):
@@ -197,6 +199,7 @@ class RelativePaths:
         self._bytes_left -= bundle.disk_bytes
 
         writers = [use for use in self._mounts_by_path[path] if not use.mount.read_only]
+        # If the mounts say neither `:ro` nor `:rw`, the choice between volume and configuration was a guess.
         is_guessed = bool(writers) and not any(use.is_declared_writable for use in writers)
         kind = self._file_types[path] or PathKind.MISSING
         volume = f"{context.stack}_{_name_from_path(path)}"

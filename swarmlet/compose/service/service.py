@@ -141,6 +141,7 @@ class ServiceFields(
         restart = deploy.restart_policy or self.restart
         job = None
         if deploy.is_job or extension.has_key("job"):
+            # This records an error only if the key is present.
             extension.report_error("on_crash_loop", "a job has retries instead of crash loops, remove this")
             job = extension.job.policy(deploy.mode, replicas, restart)
             # The cluster's leader retries a job's failed task, so the node must not restart it.

@@ -18,9 +18,10 @@ from typing import NamedTuple
 from swarmlet._util.nftables import NETLINK_NETFILTER
 from swarmlet.model.ids import Address
 
-# IPCTNL_MSG_CT_GET and _DELETE of NFNL_SUBSYS_CTNETLINK; NLMSG_ERROR and _DONE
+# Types of requests: the subsystem NFNL_SUBSYS_CTNETLINK in the high byte, and IPCTNL_MSG_CT_* in the low byte.
 GET = 1 << 8 | 1
 DELETE = 1 << 8 | 2
+# Types of the messages that end a response (NLMSG_*).
 ERROR = 2
 DONE = 3
 # Flags of a netlink message (NLM_F_*).
@@ -42,7 +43,7 @@ DESTINATION = 2
 NUMBER = 1
 SOURCE_PORT = 2
 DESTINATION_PORT = 3
-# Attribute and value of a dump filter.
+# A dump filter's attribute that selects the fields to compare, and the bit in it for the protocol number.
 ORIG_FLAGS = 1
 BY_PROTOCOL = struct.pack("I", 1 << 3)
 SEEN_REPLY = 1 << 1
@@ -56,7 +57,9 @@ ATTRIBUTE = struct.Struct("HH")
 PORT = struct.Struct("!H")
 ERROR_NUMBER = struct.Struct("i")
 NESTED = 0x8000
+"""The flag in the type of an attribute that contains further attributes (NLA_F_NESTED)."""
 KIND_BITS = 0x3FFF
+"""The bits of an attribute's type that are not flags (NLA_TYPE_MASK)."""
 RESPONSE_BYTES_MAX = 8_192
 PROTOCOL_NUMBERS = {"tcp": bytes([socket.IPPROTO_TCP]), "udp": bytes([socket.IPPROTO_UDP])}
 NULL_ADDRESS = Address("0.0.0.0", 0)

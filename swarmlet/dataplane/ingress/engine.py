@@ -121,7 +121,7 @@ class Ingress:
         """The current rules as arguments for `update_rules`, for handover to a successor process."""
         if self._version is None:
             return ()
-        is_up_to_date = False
+        is_up_to_date = False  # so that this copy never replaces newer rules that the successor already has
         packed_rules = tuple(map(trim_default_fields, self._dispatchers))
         return self._version, is_up_to_date, packed_rules
 
@@ -175,6 +175,7 @@ class Ingress:
             # service, `/;x/public` is not `/public`, so the request must not bypass the rule for its literal path.
             literal_match = self._index.find(request.host, decode_path(request.path))
             if literal_match is None:
+                # Only normalization made the path match. An exact or string-prefix rule does not allow that.
                 is_ambiguous = dispatcher.rule.is_exact or dispatcher.rule.is_string_prefix
             else:
                 is_ambiguous = literal_match is not dispatcher and literal_match.rule.restricts_access

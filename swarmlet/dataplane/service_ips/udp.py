@@ -16,6 +16,7 @@ from swarmlet.dataplane.proxy.udp_forwarder import SendReply
 from swarmlet.model.ids import Address
 
 WAITING_MAX = 1_000
+"""The most datagrams that wait for the agent to report the task that sent them. Further ones are dropped."""
 
 log = structlog.get_logger()
 ForwardDatagram = Callable[[Address, bytes, DatagramOrigin, SendReply], None]

@@ -59,7 +59,8 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
     retained = _select_retained(entries.values(), now)
     retained_ids = {entry.id for entry in retained}
     changes = [stored[id_].build_delete() for id_ in sorted(stored.keys() - retained_ids)]
-    changes += [build_write(entry, None) for entry in reversed(retained) if entry.id not in stored]
+    oldest_first = reversed(retained)
+    changes += [build_write(entry, None) for entry in oldest_first if entry.id not in stored]
     if not changes:
         return []
     return [merge_all(changes[:CHANGES_PER_TRANSACTION_MAX], "add and drop events")]
@@ -112,6 +113,7 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
             text = f"{name} by {author} {OUTCOMES[outcome]}"
             if revision.reason:
                 text += f": {revision.reason}"
+            # Alert receivers are notified of `DEPLOY` entries. Being superseded is not a result that they need.
             kind = ActivityKind.ROLLOUT if outcome is RevisionOutcome.SUPERSEDED else ActivityKind.DEPLOY
             is_failure = outcome in (RevisionOutcome.FAILED, RevisionOutcome.ABORTED)
             yield create_activity(f"{dedup_key} {outcome}", revision.ended_at, stack, text, kind, is_failure)
@@ -123,10 +125,12 @@ def _derive_rollouts(state: ClusterState) -> Iterator[Activity]:
         rollout = stored.value
         stack = stack_of(service)
         deploy = state.current_stack_revision(stack)
+        _, _, service_name = service.partition(".")
         # Skip a rollout that the stack's current deploy has started, since the deploy has its own entry.
-        if deploy is None or deploy.value.changed.get(service.partition(".")[2]) == rollout.revision:
+        if deploy is None or deploy.value.changed.get(service_name) == rollout.revision:
             continue
-        if deploy.value.created_at < rollout.started_at:
+        began_after_deploy = deploy.value.created_at < rollout.started_at
+        if began_after_deploy:
             text = f"{service} began {'a rollback' if rollout.rollback else 'to replace its tasks'}"
             dedup_key = f"{service} {rollout.started_at}"
             yield create_activity(dedup_key, rollout.started_at, stack, text, ActivityKind.ROLLOUT, is_failure=False)
@@ -164,8 +168,10 @@ def _derive_nodes(state: ClusterState) -> Iterator[Activity]:
             yield create_activity(dedup_key, failures[-1], "", text, ActivityKind.NODE, is_failure=True)
             continue
         # Include the recorded failures, so that a failure is listed even if the node has already recovered.
-        for at, status in {node.status_since: node.status, **dict.fromkeys(failures, NodeStatus.DOWN)}.items():
-            text = f"node {node.name} {'has joined' if stored.created == stored.revision else NODE_STATES[status]}"
+        status_by_time = {node.status_since: node.status, **dict.fromkeys(failures, NodeStatus.DOWN)}
+        is_new_record = stored.created == stored.revision  # it has not been written since its creation
+        for at, status in status_by_time.items():
+            text = f"node {node.name} {'has joined' if is_new_record else NODE_STATES[status]}"
             yield create_activity(f"{node.id} {at}", at, "", text, ActivityKind.NODE, status is NodeStatus.DOWN)
 
 

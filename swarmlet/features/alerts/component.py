@@ -34,7 +34,7 @@ class AlertsComponent(AgentComponent):
         disks = (cluster.data.path, config.images.dir, *config.alerts.disks)
         grace_s = config.scheduling.agent_grace
         self._gauges = NodeGauges(consensus, clocks, agent.get(Runtime), disks, config.alerts.disk_hours * 3600)
-        verdict = partial(summarize_diagnosis, agent)
+        diagnose = partial(summarize_diagnosis, agent)
         self._evaluator = AlertEvaluator(
             consensus,
             self._receiver_cache.state,
@@ -42,7 +42,7 @@ class AlertsComponent(AgentComponent):
             clocks,
             cluster.vault,
             agent.outbound,
-            verdict,
+            diagnose,
             config.cluster,
             grace_s,
         )

@@ -89,7 +89,10 @@ async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
 
 
 def _clear_failed_deliveries(state: ClusterState, receiver: str) -> list[Transaction]:
-    """Build updates that erase a receiver's failed deliveries of open incidents, so that they are sent again."""
+    """Build updates that erase a receiver's failed deliveries of open incidents, so that they are sent again.
+
+    All updates go into one transaction, so at most `RETRIED_MAX` are returned.
+    """
     updates = []
     for stored in state.tables[INCIDENTS].objects.values():
         incident = stored.value

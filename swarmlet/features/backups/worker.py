@@ -97,8 +97,8 @@ class BackupWorker:
                     for id_ in running.keys() - runs.keys():
                         running.pop(id_).cancel()
                     for id_, parts in runs.items():
-                        _, run = parts[0]
-                        is_taking_snapshot = bool(run.operation)
+                        _, run = parts[0]  # a run has one part for each volume, and any of them shows its progress
+                        is_taking_snapshot = bool(run.operation)  # the snapshot operation that the run waits for
                         if id_ not in running and not is_taking_snapshot:
                             running[id_] = group.create_task(self._run_and_report(parts))
                     # Clean up at startup, and whenever a run has ended.
@@ -234,7 +234,7 @@ class BackupWorker:
         await restic.check()  # a new snapshot may refer to data that the repository has lost
 
         backup = Backup(
-            id=UNKNOWN_ID,
+            id=UNKNOWN_ID,  # restic assigns the id when the snapshot is marked as complete
             set_id=run.id,
             set_size=set_size,
             created_at=run.started_at,
@@ -251,7 +251,7 @@ class BackupWorker:
         """Return whether a repository shares a disk with the volumes of the node that stores it."""
         if url.startswith("/"):
             return Path(url).stat().st_dev == self._store.directory.stat().st_dev
-        return url == NODES_URL
+        return url == NODES_URL  # the repository on nodes always does, and a remote one never
 
     async def _store_dump(self, restic: Restic, run: BackupRun, database: Database) -> tuple[str, Manifest]:
         """Stream a database dump into restic. Return the snapshot's id and the dump's manifest (checksum and size)."""
@@ -324,7 +324,7 @@ class BackupWorker:
         options = ["--no-lock", "--verify", "--target=/", *restic.helper_options]
         if restores_sparsely:
             options.append("--sparse")
-        # Entering the directory clears what an earlier attempt left, so that the free space is measured correctly.
+        # `fill_directory` deletes what an earlier attempt left, so that the free space is measured correctly.
         async with self._store.fill_directory(ref.id, operation):
             # The backup's size includes the holes of sparse files, so it overstates what a sparse restore needs.
             await self._require_space(ref, 0 if restores_sparsely else backup.size_bytes)

@@ -19,7 +19,8 @@ from swarmlet.model.transaction import Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.encryption.templates import ensure_state_key
 
-PAUSE_S, INTERVAL_S = 0.05, 2.0
+PAUSE_S = 0.05
+INTERVAL_S = 2.0
 FOLLOWING_PAUSE_S = 0.25
 RETRY_S = 60.0
 """How often a clone with a problem is tried again, since a node's labels may have changed."""
@@ -34,6 +35,7 @@ class ClonesComponent(AgentComponent):
 
     @override
     def duties(self) -> list[LeaderDuty]:
+        # Both duties pause while the state has objects of a newer release that this node cannot read.
         duty = LeaderDuty(
             name="clones",
             purpose="manage clones",
@@ -53,24 +55,30 @@ class ClonesComponent(AgentComponent):
         return [duty, following]
 
     async def _step(self, term: Term) -> StepResult:
-        observed, jumped_at = self._agent.membership.observed(), term.clocks.clock_jumped_at
+        observed = self._agent.membership.observed()
+        jumped_at = term.clocks.clock_jumped_at
         decisions = advance_clones(ReconcileInput(term.state, observed, term.now(), clock_jumped_at=jumped_at))
         return StepResult(decisions.transactions, min(decisions.wake_at, default=inf), faults=decisions.faults)
 
 
 class _ParentFollower:
-    """Updates the clones whenever a service or a clone has changed. Any stack can take a part of a parent's host."""
+    """Gives the clones their parents' restrictions whenever any stack, service or clone has changed.
+
+    Watching only the parents is not enough, because another stack may add a route to a parent's host name.
+    """
 
     def __init__(self, agent: AgentContext, term: Term) -> None:
-        self._agent, self._term = agent, term
+        self._agent = agent
+        self._term = term
         self._handled_version: tuple[int, int] | None = None
         self._result = StepResult()
 
     async def step(self) -> StepResult:
-        agent, term = self._agent, self._term
+        agent = self._agent
+        term = self._term
         if _compute_version(term.state) == self._handled_version and term.now() < self._result.wake_at:
             return self._result
-        # Texts that this node cannot decrypt yet would look like other passwords.
+        # The passwords of parent and clone are compared in plaintext. Without the keys, equal ones would differ.
         if not agent.vault.is_ready(term.state):
             raise NoDataKey
         key = await ensure_state_key(agent.consensus, agent.vault)
@@ -80,7 +88,7 @@ class _ParentFollower:
         retry_s = inf
         for update in await asyncio.to_thread(plan_updates, inputs, agent.vault, key):
             if refusal := await self._commit(update):
-                problems.append(await self._close(state, update.clone, refusal))
+                problems.append(await self._shut_out_clients(state, update.clone, refusal))
                 retry_s = REFUSAL_RETRY_S
             elif update.problem:
                 problems.append(update.problem)
@@ -94,7 +102,7 @@ class _ParentFollower:
         if not update.transaction.operations:
             return ""
         try:
-            # A conflict needs no retry here, because the other write has changed the version.
+            # A conflict needs no retry here: the other write changes `_compute_version`, so `step` plans again.
             await self._term.submit(update.transaction)
         except INTERRUPTED:
             raise
@@ -102,7 +110,7 @@ class _ParentFollower:
             return str(error)
         return ""
 
-    async def _close(self, state: ClusterState, stored: Versioned[Clone], cause: str) -> str:
+    async def _shut_out_clients(self, state: ClusterState, stored: Versioned[Clone], cause: str) -> str:
         """Close a clone to all outside clients, and return its problem."""
         closure = await asyncio.to_thread(plan_closure, state, stored, cause)
         if not closure.transaction.operations or await self._term.commit(closure.transaction):

@@ -53,8 +53,9 @@ def plan_updates(inputs: ReconcileInput, vault: Vault, key: StateKey | None) -> 
     """
     updates = []
     for name, stored in inputs.state.clones.items():
-        # No client can reach a rehearsal, and a change would falsify its result.
-        if name not in inputs.state.stacks or is_rehearsal(name):
+        is_deployed = name in inputs.state.stacks
+        # A rehearsal is skipped because no client can reach it, and a change would falsify its result.
+        if not is_deployed or is_rehearsal(name):
             continue
         try:
             updates.append(_plan_update(inputs, vault, key, stored))
@@ -83,12 +84,13 @@ def plan_closure(state: ClusterState, stored: Versioned[Clone], cause: str) -> C
 def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, stored: Versioned[Clone]) -> CloneUpdate:
     state = inputs.state
     clone = decrypt_restrictions(state, vault, stored.value)
-    find = partial(decrypt_text, state, vault)
-    decrypt = partial(decrypt_texts, stack=clone.name, find=find)
+    find_plaintext = partial(decrypt_text, state, vault)
+    decrypt = partial(decrypt_texts, stack=clone.name, find=find_plaintext)
     encrypt = partial(convert_sensitive_texts, convert=build_text_encryptor(state, vault, key, clone.name))
     specs = {name: _convert_routes(spec, decrypt) for name, spec in collect_specs(state, clone.name).items()}
 
     def build(record: Restrictions) -> Transaction:
+        """Build the transaction that stores restrictions in the clone's record and imposes them on its services."""
         restricted = impose_restrictions(clone.name, specs, record)
         changed = {}
         for name, spec in restricted.items():
@@ -97,11 +99,11 @@ def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, sto
         return _build_writes(state, stored, encrypt(record), changed)
 
     parent = state.find_parent(clone)
-    if parent is None:
+    if parent is None:  # the parent was removed, so the clone keeps the restrictions that it last recorded
         return CloneUpdate(stored, build(clone.restrictions))
-    recorded = Isolation(state, parent, clone.name, clone=clone).record_restrictions(collect_specs(state, parent))
-    present = decrypt_texts(recorded, parent, find)
-    transaction = build(update_recorded_restrictions(clone.restrictions, present, updates_constraints=True))
+    encrypted = Isolation(state, parent, clone.name, clone=clone).record_restrictions(collect_specs(state, parent))
+    parent_restrictions = decrypt_texts(encrypted, parent, find_plaintext)
+    transaction = build(update_recorded_restrictions(clone.restrictions, parent_restrictions, updates_constraints=True))
     excluded_node = _find_stranded_data(inputs, clone.name, transaction)
     if not excluded_node:
         return CloneUpdate(stored, transaction)
@@ -109,9 +111,9 @@ def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, sto
         f"the clone {clone.name} has data on {excluded_node}, which the placement constraints of {parent} now exclude: "
         f"remove it with 'swarmlet stack rm {clone.name}', and clone again"
     )
-    return CloneUpdate(
-        stored, build(update_recorded_restrictions(clone.restrictions, present, updates_constraints=False)), problem
-    )
+    # The new placement constraints would strand the clone's data, so apply only the other restrictions.
+    partial_update = update_recorded_restrictions(clone.restrictions, parent_restrictions, updates_constraints=False)
+    return CloneUpdate(stored, build(partial_update), problem)
 
 
 def _convert_routes(
@@ -124,7 +126,10 @@ def _convert_routes(
 def _build_writes(
     state: ClusterState, stored: Versioned[Clone], record: Restrictions, changed: Mapping[str, ServiceSpec]
 ) -> Transaction:
-    """Return the writes of a clone's record and services. Only a withdrawn published port replaces tasks."""
+    """Return the writes of a clone's record and services.
+
+    Tasks are replaced only if their template changes, which happens only when a service loses a published port.
+    """
     stack = stored.value.name
     stored_specs = collect_specs(state, stack)
     specs = stored_specs | dict(changed)

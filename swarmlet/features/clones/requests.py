@@ -23,8 +23,9 @@ from swarmlet.workloads.controllers.stacks.revisions import check_no_pending_rev
 from swarmlet.workloads.controllers.stacks.rollback import require_revision
 from swarmlet.workloads.stack_isolation import DATABASE_FILE_PATTERN, Isolation
 
-REHEARSALS_MAX, REHEARSAL_TTL_S_MAX = 3, 3600.0
-"""Per stack. Their names need no permission of their own, so their number and lifetime are limited."""
+# A rehearsal runs under its parent's permissions, so the number of rehearsals per stack and their lifetime are limited.
+REHEARSALS_MAX = 3
+REHEARSAL_TTL_S_MAX = 3600.0
 SANITIZER_HOLD = "waits until the clone's sanitizer has succeeded"
 
 
@@ -36,14 +37,24 @@ def plan_clone(
     preview_of: str = "",
     domain: str = "",
 ) -> CopyRequest:
-    """Choose the services and the data of a clone. Its record lacks its operations and its sanitizer."""
-    state, name, now = inputs.state, StackName(request.name), inputs.now
+    """Choose the services and the data of a clone.
+
+    The returned `Clone` record does not name the volume operations and the sanitizer yet.
+    """
+    state = inputs.state
+    name = StackName(request.name)
+    now = inputs.now
     revision = require_revision(state, parent, None)
     check_no_pending_revision(state, parent)
     _check_name(state, parent, request)
     present_specs = {service.spec.name: service.spec for service in list_services(state, parent)}
     specs = present_specs
-    snapshots, backups, warnings, times = dict[str, SnapshotSource](), dict[str, Backup](), list[str](), [now]
+
+    # Choose the source of the data: backups, the snapshots of an earlier time, or else the present.
+    snapshots = dict[str, SnapshotSource]()
+    backups = dict[str, Backup]()
+    warnings = list[str]()
+    capture_times = [now]
     if request.is_empty and (request.from_backup or request.at is not None or request.sanitizer):
         raise refuse(name, "an empty clone has no data to choose or to sanitize", RefusalKind.INVALID)
     if request.from_backup:
@@ -51,16 +62,18 @@ def plan_clone(
         if not backups:
             when = "" if request.at is None else " of that time or before"
             raise refuse(name, f"{parent} has no backup{when}: see 'swarmlet volume backup ls'")
-        times += (backup.created_at for backup in backups.values())
+        capture_times += (backup.created_at for backup in backups.values())
     elif request.at is not None:
         revision, saved = find_data_at(inputs, parent, request.at)
-        specs, snapshots = (
-            revision.services,
-            {part.volume.name: SnapshotSource(part.node, part.snapshot) for part in saved},
-        )
-        times += (part.taken_at for part in saved)
-    usage, lacks_database = VolumeUsage(state), False
-    for volume in () if request.is_empty else _list_first_volumes(state, usage, parent):
+        specs = revision.services
+        snapshots = {part.volume.name: SnapshotSource(part.node, part.snapshot) for part in saved}
+        capture_times += (part.taken_at for part in saved)
+
+    # Each volume without a source so far gets a new snapshot, or a warning if it cannot be copied.
+    usage = VolumeUsage(state)
+    lacks_database = False  # whether one of the parent's databases starts empty in the clone
+    parent_volumes = () if request.is_empty else _list_first_volumes(state, usage, parent)
+    for volume in parent_volumes:
         if volume.name in snapshots or volume.name in backups:
             continue
         if FILE_NAME_PATTERN.search(volume.path) and not DATABASE_FILE_PATTERN.search(volume.path):
@@ -74,7 +87,9 @@ def plan_clone(
             raise refuse(name, f"the data of volume {volume.name} is not available: wait, or pass --from-backup")
         else:
             snapshots[volume.name] = SnapshotSource(volume.node, f"{CLONE_SNAPSHOT_PREFIX}{state.revision}")
-            warnings += [f"{volume.name} has no points in time, so its data is of now"] if request.at else []
+            if request.at:
+                warnings.append(f"{volume.name} has no points in time, so its data is of now")
+
     clone = Clone(
         name=name,
         parent=parent,
@@ -83,7 +98,7 @@ def plan_clone(
         author=author,
         created_at=now,
         expires_at=compute_expiry(name, request.ttl_s, now),
-        data_at=min(times),
+        data_at=min(capture_times),
         allowances=tuple(sorted(set(request.allowances))),
         has_routes=request.has_routes,
         preview_of=preview_of,
@@ -92,16 +107,17 @@ def plan_clone(
         warnings=tuple(warnings),
         lacks_database=lacks_database,
     )
-    # The revision of an earlier time may be more open than the parent is now.
+    # Take the restrictions from the parent's present specs, because an earlier revision may have allowed more access.
     restrictions = Isolation(state, parent, name, clone=clone).record_restrictions(present_specs)
     clone = clone.model_copy(update={"restrictions": restrictions})
     holds = {}
     if request.sanitizer:
         copies = Isolation(state, parent, name, clone=clone).isolate(specs)
         holds = dict.fromkeys(_select_held(name, copies, request.sanitizer), SANITIZER_HOLD)
-    # A backup may be older than what the init services did.
-    is_current = not (request.from_backup or request.is_empty or lacks_database)
-    release = Release(author, skipped=revision.completed if is_current else (), holds=holds)
+    # Services that have run to completion, such as a migration, are skipped only if the clone's data has their effects.
+    # A backup may predate them.
+    has_their_effects = not (request.from_backup or request.is_empty or lacks_database)
+    release = Release(author, skipped=revision.completed if has_their_effects else (), holds=holds)
     return CopyRequest(
         parent,
         name,
@@ -134,7 +150,7 @@ def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -
     is_incomplete = parent in state.clones and state.clones[parent].value.step is not CloneStep.CREATED
     if is_held or is_incomplete or is_test_copy(parent) or is_rehearsal(parent):
         raise refuse(name, f"{parent} is itself an incomplete or temporary copy")
-    # Such a task would be in the clone's network, and could read its databases.
+    # A task left from an earlier stack of this name would be in the clone's network, and could read unsanitized data.
     if request.sanitizer and any(stack_of(task.value.service) == name for task in state.tasks.values()):
         raise refuse(name, "a stack of that name still has tasks: wait until they have stopped, or choose another name")
     if is_test_copy(name) or (is_rehearsal(name) and find_governing_stack(name) != parent):
@@ -149,19 +165,26 @@ def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -
 def _list_first_volumes(state: ClusterState, usage: VolumeUsage, stack: StackName) -> Iterator[Volume]:
     """Yield the volumes with data that the first replicas of a stack's services mount."""
     claims = usage.claims
-    own = (replica for replica in claims if replica.slot <= 1 and state.services[replica.service].value.stack == stack)
-    for name in sorted({claim.name for replica in own for claim in claims[replica]}):
+    names = set[str]()
+    for replica in claims:
+        is_first = replica.slot <= 1  # replicas are numbered from 1, and those of a global service have slot 0
+        if is_first and state.services[replica.service].value.stack == stack:
+            names.update(claim.name for claim in claims[replica])
+    for name in sorted(names):
         if name in state.volumes and state.volumes[name].value.is_provisioned:
             yield state.volumes[name].value
 
 
 def _select_held(clone: StackName, specs: Mapping[str, ServiceSpec], sanitizer: list[str]) -> set[str]:
-    """Return the clone's services that wait for the sanitizer: all but databases and what its service depends on."""
+    """Return the clone's services that wait for the sanitizer: all but databases and the sanitizer's dependencies.
+
+    `sanitizer` is the name of a service, followed by the command that removes private data.
+    """
     if sanitizer[0] not in specs or len(sanitizer) < 2:
         raise refuse(clone, f"a sanitizer is a service ({', '.join(specs)}) and a command", RefusalKind.INVALID)
 
     def is_reachable(spec: ServiceSpec) -> bool:
-        # An auth service has an ingress port, and its refusals go to the client.
+        # `ingress_ports` covers a forward-auth service. It has no route, but clients see the refusals that it sends.
         return bool(spec.template.ports or spec.unlisted_networks or spec.served_routes or spec.template.ingress_ports)
 
     needed = set[str]()

@@ -168,6 +168,7 @@ class _Tab:
                 await self._execute(msgspec.json.decode(message.data, type=Command))
             elif message.type is WSMsgType.BINARY and (frame := message.data[ID_BYTES:]):
                 channel = int.from_bytes(message.data[:ID_BYTES])
+                # Queue the input. If too much of it is unread, end the terminal.
                 if channel in self._terminals and not self._terminals[channel].offer(frame):
                     self._channels[channel].cancel()
                     await self._send_error(channel, SubrequestFailed(413, "the command does not read its input"))
@@ -193,7 +194,7 @@ class _Tab:
         """Forget a channel whose task has ended, and stop counting it against the user's limit."""
         del self._channels[channel]
         self._terminals.pop(channel, None)
-        self._hub.channel_counts -= Counter([self._principal_name])
+        self._hub.channel_counts -= Counter([self._principal_name])  # subtracts one, and removes the key at zero
 
     async def _serve_channel(self, command: Command) -> None:
         """Run a watch, line stream or terminal session, then tell the tab that it has ended or failed."""

@@ -35,7 +35,11 @@ class InvalidBundle(SwarmletError):
 
 
 def encrypt_chunk(salt: str, content: bytes) -> tuple[bytes, str]:
-    """Return the blob for up to `CHUNK_BYTES_MAX` of content, and its key."""
+    """Return the blob for up to `CHUNK_BYTES_MAX` of content, and its key.
+
+    This is convergent encryption: the key is derived from the content, so an unchanged chunk gives the same blob and
+    need not be uploaded again. Different content gets a different key, which makes the constant nonce safe.
+    """
     compressed = zlib.compress(content, COMPRESSION_LEVEL)
     key = hmac.digest(bytes.fromhex(salt), compressed, "sha256")
     return AESGCM(key).encrypt(NONCE, compressed, None), key.hex()
@@ -63,9 +67,9 @@ def decode_listing(encoded: bytes, disk_bytes_max: int) -> Listing:
     # The first entry must be the root directory, whose path is "". An entry's "signature" is not cryptographic: it is a
     # short text that tells the entry's kind, such as a directory.
     root, *other_entries = listing.entries
-    signatures = {root.path: root.signature}
-    if signatures != {"": DIRECTORY}:
+    if root.path != "" or root.signature != DIRECTORY:
         raise InvalidBundle("its root is not a directory")
+    signatures = {root.path: root.signature}
 
     # Each entry must be new and lie in a listed directory, so that none is written through a link.
     for entry in other_entries:

@@ -60,7 +60,7 @@ async def export_stack(
             },
             volumes=volumes,
             used_bytes=used_bytes,
-            bundles={value: (listing, {}) for value, listing in listings.items()},
+            bundles={value: (listing, {}) for value, listing in listings.items()},  # without the files' contents
             superseded_values=frozenset(file.value for file in files) - current_values,
         )
         stack_spec = StackSpec(name=stack, services={spec.name: spec for spec in specs})

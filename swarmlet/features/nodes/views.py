@@ -31,7 +31,7 @@ def node_views(snapshot: ClusterSnapshot) -> list[NodeView]:
             task_counts[task.value.node] += 1
 
     node_ids = {*filter(snapshot.is_member, snapshot.observed.nodes), *snapshot.state.nodes}
-    # Include the nodes that have joined but never ran.
+    # Include the nodes that have joined but never ran. They have only an identity, which has a role unless removed.
     node_ids.update(filter(snapshot.state.role_of, snapshot.state.identities))
     # Find the data that would be lost with each node: the only copies of image blobs, backups and snapshots.
     last_copies = count_last_copies(snapshot.state)
@@ -140,7 +140,7 @@ def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainVie
             else:
                 has_leaving_task = True  # the task leaves once its volumes have moved
         elif task.slot != 0:
-            # Slot 0 marks a global service's task. It leaves only after all other tasks, so it cannot unblock a drain.
+            # Any other task can leave, except that of a global service (slot 0), which waits for all the others.
             has_leaving_task = True
 
     for service in remaining_counts:

@@ -54,7 +54,10 @@ class SecretDelivery:
     async def ensure_files(self, task: Task) -> str:
         """Write a task's missing or outdated files and return their directory ("" if it has none).
 
-        Raises `HostResourcesExhausted`, `ContainerFailed`.
+        Raises:
+            ContainerFailed: Passed on unchanged, so that the task's start fails.
+            HostResourcesExhausted: If a task without files cannot get them for any other reason. Its message follows
+                the words "required resource unavailable on this node:".
         """
         if not any(file.value for file in task.template.files):
             return ""

@@ -45,14 +45,18 @@ class DecryptedTemplateCache:
         """Plaintext values by ciphertext."""
 
     async def decrypt_template(self, task: Task) -> TaskTemplate:
-        """Return a task's template with all fields decrypted. Raises `HostResourcesExhausted`."""
+        """Return a task's template with all fields decrypted.
+
+        Raises:
+            HostResourcesExhausted: If a field cannot be fetched, which is no fault of the task. Its message follows the
+                words "required resource unavailable on this node:".
+        """
         values = {}
         for field, ciphertext in get_field_ciphertexts(task.template).items():
             if ciphertext not in self._decrypted:
                 try:
                     self._decrypted[ciphertext] = await self._fetch_field(task.id, field)
                 except SwarmletError as error:
-                    # The message names what the task is waiting for.
                     raise HostResourcesExhausted(f"its {field} ({error})") from None
             values[field] = self._decrypted[ciphertext]
         try:

@@ -119,6 +119,7 @@ class TasksComponent(AgentComponent):
         hooks = TaskHooks(
             network=self._network_of,
             volumes=self.mounter,
+            # A task that wakes a service from zero runs a revision that has served before, so it is not observed.
             is_proven=lambda task: is_scale_from_zero_task(cluster.state, task),
             observation_s=self._compute_observation_s,
             provide_template=self._secrets.templates.decrypt_template,
@@ -318,7 +319,7 @@ class TasksComponent(AgentComponent):
         self._inherited = frozenset(task.id for task in self._cluster.state.tasks_on(self._cluster.node_id))
 
     async def _follow_assignments(self) -> None:
-        """Pass this node's tasks to the node loop, restricted until a leader has confirmed them."""
+        """Pass this node's tasks to the reconciler whenever they change."""
         cluster = self._cluster
         with subscribe_to_signals(
             cluster.consensus.replica.changed, cluster.trust.changed, self._may_assign
@@ -332,6 +333,7 @@ class TasksComponent(AgentComponent):
                 elif self._is_current.is_set():
                     self.loop.set_desired_tasks(tasks, state.unreadable_tasks())
                 elif self._has_resumed:
+                    # Without a leader the list may be outdated, so only some existing containers may be restarted.
                     self.loop.set_desired_tasks(tasks, state.unreadable_tasks(), find_restartable_tasks(state, tasks))
                 await changed.wait()
 

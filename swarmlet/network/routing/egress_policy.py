@@ -64,7 +64,8 @@ class EgressPolicyBuilder:
             ipv6_addresses = node.ports.ipv6_addresses if is_trusted else node.ports.ipv6_addresses[:1]
             if is_trusted:
                 node_hosts.update(node.facts.configured_vips if node.facts else ())
-                agent_ports.update((node.address.port,), node.ports.agent)
+                agent_ports.add(node.address.port)
+                agent_ports.update(node.ports.agent)
 
             # The node's other programs are reachable at all of its addresses, including the floating IPs it holds.
             hosts = [node.address.host, node.route.host, *ipv6_addresses]
@@ -86,7 +87,8 @@ class EgressPolicyBuilder:
         # `blocked_hosts`, and no service can unblock them.
         blocked_hosts = set(routable_hosts)
         for addresses in other_program_ports:
-            blocked_hosts.update(host for host in addresses if ":" in host and _is_routable(host))
+            ipv6_hosts = [host for host in addresses if ":" in host]
+            blocked_hosts.update(filter(_is_routable, ipv6_hosts))
 
         public_ports = tuple(sorted(set(_public_ports(table, ingress_ports))))
         services = _egress_by_service(state, self._local, table, routable_hosts)
@@ -102,7 +104,10 @@ def _find_taken_ports(
     other_program_ports: Mapping[tuple[str, ...], tuple[int, ...]],
     blocked_hosts: Collection[str],
 ) -> set[AllowedNodePort]:
-    """Return the public ports on which a node runs another program, at each address of that node."""
+    """Return the public ports on which a node runs another program, at each blocked address of that node.
+
+    `OWN_NODE`, which stands for the task's own node, counts as such an address.
+    """
     public_numbers = {entry.port for entry in public_ports}
     taken_ports: set[AllowedNodePort] = set()
     for hosts, ports in other_program_ports.items():
@@ -169,7 +174,8 @@ def _public_ports(table: RouteTable, ingress_ports: Iterable[int]) -> Iterator[A
         # Skip the routes of service IPs (`ANY_PORT`) and of ingress backends, which are not ports of a node.
         if port != ANY_PORT and not host.startswith(BACKEND_PREFIX):
             yield AllowedNodePort(host, port, protocol)
-    if table.rules:
+    has_ingress_rules = bool(table.rules)
+    if has_ingress_rules:
         for port in ingress_ports:
             yield AllowedNodePort(ANY_NODE, port)
 
@@ -207,7 +213,7 @@ def _fixed_addresses(state: ClusterState, table: RouteTable) -> Mapping[str, Map
     If two stacks claim the same address, the alphabetically first stack gets it.
     """
     addresses: dict[str, dict[str, str]] = {}
-    for service in table.service_records:
+    for service in table.service_records:  # sorted by service id, which begins with the stack
         for network, address in state.services[service.id].value.spec.fixed_addresses.items():
             addresses.setdefault(network, {}).setdefault(address, service.address)
     return addresses

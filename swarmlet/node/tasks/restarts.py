@@ -52,12 +52,17 @@ class RestartTracker:
         self.crash_loop_until: float | None = None
         """Set during a crash loop, which ends when the task is healthy at or after this time."""
         self._crash_count = 0
+        """The exits that count towards a crash loop."""
         self._settings = settings
         self._task = task
         self._attempts_in_a_row = 0
+        """Restarts since the task was last healthy for long, also after successful exits. It sets the backoff."""
         self._failed_in_a_row = 0
+        """Consecutive exits that were failures. Too many park the task."""
         self._unrunnable_in_a_row = 0
+        """Consecutive attempts in which the program could not even start. These have a limit of their own."""
         self._parked_in_a_row = 0
+        """Consecutive restarts of a parked task. It sets the backoff while the task is parked."""
         self._has_run = False
         """The last attempt was a real run rather than a refused start."""
 

@@ -73,11 +73,12 @@ def check_task_limit(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
         spec_sizes[id_] = max(spec_sizes[id_], measure_spec(spec))
     count, size_bytes = _sum_tasks_and_sizes(task_counts + one_off_counts, spec_sizes)
 
-    # A stack that is already over the limit may stay as large as it is. The limit also bounds the total size of the
-    # tasks' specs, at an average of `BYTES_PER_TASK` each.
+    # The limit bounds the number of tasks, and the total size of their specs at an average of `BYTES_PER_TASK` each. A
+    # stack that already exceeds either may stay as large as it is.
     limit = effective_policy(state, stack).tasks_max
     assert limit is not None
-    size_bytes_max = max(max(limit, count) * BYTES_PER_TASK, size_before)
+    size_budget_bytes = max(limit, count) * BYTES_PER_TASK
+    size_bytes_max = max(size_budget_bytes, size_before)
     if count > max(limit, count_before):
         usage = f"would have up to {count:,} tasks"
         yield _refusal(stack, describe_exceeded_limit(stack, usage, f"{limit:,}", "--max-tasks N"))

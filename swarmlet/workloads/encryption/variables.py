@@ -80,11 +80,13 @@ def build_variables_change(
 
 def _decrypt_values(state: ClusterState, vault: Vault, variables: StackVariables) -> dict[str, str]:
     """Return a stack's variables, or none if their key is lost. Raises `NoDataKey` if this node awaits its keys."""
-    if variables.values and not vault.is_data_key_missing(state, variables.values):
+    if not variables.values:
+        return {}
+    if not vault.is_data_key_missing(state, variables.values):
         return json.decode(vault.decrypt(state, variables.values), type=dict[str, str])
-    if variables.values and not vault.is_ready(state):
+    if not vault.is_ready(state):
         raise NoDataKey
-    return {}  # no voter has the key, so any values are lost
+    return {}  # no voter has the key, so the values are lost
 
 
 def _refuse(stack: str, why: str) -> AdmissionError:

@@ -37,7 +37,8 @@ def data_locality(request: PlacementRequest, cluster: ClusterTopology) -> NodeFi
     def refusal(node: SchedulerNode) -> str | None:
         if node.id not in data_nodes:
             return "does not have its data"
-        return "has only part of its data" if len(data_nodes) > 1 else None
+        is_data_split = len(data_nodes) > 1  # the task's volumes are on different nodes, so no node has them all
+        return "has only part of its data" if is_data_split else None
 
     if data_nodes:
         yield NodeFilter(refusal)

@@ -95,7 +95,7 @@ class Preemption:
         """Return the cheapest victims on one node, from the cache if its reservations are unchanged."""
         node = self._ledger.cluster.nodes.get(node_id)
         cached_result = self._results.get(node_id)
-        if node is None:
+        if node is None:  # the ledger does not know this node, so there is nothing to search
             return cached_result
         if cached_result is not None and cached_result.reservation_version == node.reservation_version:
             return cached_result

@@ -37,8 +37,10 @@ KEY_BYTES = 32
 SEND_TIME_BYTES = 4
 """Size of the send time that precedes each payload, in milliseconds since the session began."""
 HEADER = struct.Struct(f"!{len(DATA)}s{SESSION_ID_BYTES}sI")
+"""The unencrypted start of a data packet: the prefix `DATA`, the session ID and the packet counter."""
 OVERHEAD_BYTES = HEADER.size + SEND_TIME_BYTES + datagram_security.TAG_SIZE_BYTES
 RENEWAL_GRACE_S = 3600.0
+"""How long a session remains usable after it has become due for new keys."""
 SESSIONS_PER_NODE_MAX = 6
 """Sessions kept per peer. Both ends may start one at once, and a host may send from a second address."""
 ROUTES_MAX = 16_384
@@ -112,8 +114,8 @@ class PairwiseCipher:
         return [_encrypt(session, payload, now) for _, payload in _recent_payloads(destination, now)]
 
     def _is_member(self, node: NodeId) -> bool:
-        """Return whether a node is known and has not been removed, which is when it has a registered name."""
-        return bool(self.signers.name_of(node))
+        """Return whether a node is known and has not been removed."""
+        return bool(self.signers.name_of(node))  # only members have a name
 
     def _add_session(self, session: EncryptionSession) -> None:
         """Store a session, and drop the peer's oldest session if the peer has too many."""
@@ -169,8 +171,9 @@ class PairwiseCipher:
             return self._on_data(packet, source, now)
         if packet.startswith(RESET):
             return self._on_reset(packet.removeprefix(RESET), now)
-        has_own_version = DATA.startswith(packet[:1])  # the first byte of every packet is its format version
-        return DatagramDecryptResult(refusal=DropReason.MALFORMED if has_own_version else DropReason.FOREIGN_VERSION)
+        # The first byte of every packet is its format version.
+        has_other_version = len(packet) > 0 and packet[0] != GOSSIP_ENCRYPTION_VERSION
+        return DatagramDecryptResult(refusal=DropReason.FOREIGN_VERSION if has_other_version else DropReason.MALFORMED)
 
     def _on_data(self, packet: bytes, source: Address, now: float) -> DatagramDecryptResult:
         """Authenticate and decrypt a data packet. If its session is unusable, the result carries a RESET reply."""

@@ -125,7 +125,7 @@ class Raft(RaftState):
     def _receive(self, sender: NodeId, message: messages.Message) -> None:
         match message:
             case messages.PreVoteRequest():
-                # Its term is only proposed, so it must not reach the rules below, which would enter it.
+                # The request's term is only a proposal. Return early, so that this server does not adopt that term.
                 granted = handle_pre_vote_request(self, self._sticks_to_leader, sender, message)
                 if granted and isinstance(self._role, Candidate):
                     self._become(self._role.yield_to_rival(sender, message))
@@ -150,7 +150,10 @@ class Raft(RaftState):
 
     @property
     def _sticks_to_leader(self) -> bool:
-        """Whether leader stickiness applies. It always does for a leader, which steps down without a quorum."""
+        """Whether this server refuses votes because it believes that a leader is alive (thesis §4.2.3).
+
+        A leader always refuses. That cannot block an election for long, since it steps down once it loses its quorum.
+        """
         return self.role is Role.LEADER or self.has_recent_leader_contact
 
     def _reject_stale_message(self, sender: NodeId, message: messages.Message) -> None:

@@ -47,6 +47,7 @@ DISK_FULL_MESSAGE = "the disk is full, or the log has reached its size limit: fr
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 PIECES_DROPPED_AT_ONCE = 2
+"""Chunks of old snapshots (rows of the table `snapshot_piece`) deleted per step."""
 ENTRIES_DROPPED_AT_ONCE = 500
 """Entries deleted per step. Ten thousand would delay writes by over 20 ms, on all nodes at once."""
 _CHUNK_NUMBER_BITS = 20
@@ -217,7 +218,7 @@ class LogDatabase:
         last_index, last_term, membership, size_bytes = header
         data = combine_chunks(self._read_snapshot_chunks(last_index))
         self._snapshot_index = last_index
-        self._has_unused_chunks = True
+        self._has_unused_chunks = True  # the previous process may have left chunks of older snapshots
         if len(data) != size_bytes:
             raise DamagedLog(self._path, "the snapshot", f"has {len(data)} bytes of {size_bytes}")
         return Snapshot(last_index, last_term, membership, data)

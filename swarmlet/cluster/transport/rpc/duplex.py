@@ -63,7 +63,9 @@ class DuplexStream:
     def add(self, received: DataReceived) -> None:
         """Buffer data received from the multiplexer."""
         try:
-            self._mark_consumed(self._messages.add(received))
+            # The parts of the next message count as read on arrival, so that the peer can send the rest of it.
+            credit_bytes = self._messages.add(received)
+            self._mark_consumed(credit_bytes)
         except MessageTooLarge as error:
             self.end(RemoteError(type(error).__name__, str(error)))
         self._arrived.set()

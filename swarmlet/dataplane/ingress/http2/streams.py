@@ -26,6 +26,7 @@ from swarmlet.dataplane.ingress.http2.messages import MalformedMessage, parse_tr
 from swarmlet.dataplane.ingress.http2.session import Http2Session
 
 QUEUE_ENTRY_BYTES = 400
+"""The estimated memory of an entry in a stream's send queue, in addition to its data."""
 COALESCE_BYTES_MAX = 1_024
 """Smaller chunks are coalesced, because of the overhead of a queue entry."""
 
@@ -164,7 +165,10 @@ class Http2Stream(ABC):
         self._trailers: Fields = []
 
     def measure_queue(self) -> int:
-        """Return an estimate of the bytes that wait to be sent. A partly sent chunk is kept whole."""
+        """Return an estimate of the memory that the queue holds.
+
+        A partly sent chunk counts in full, because the view of its rest keeps the whole buffer (`obj`) alive.
+        """
         size_bytes = QUEUE_ENTRY_BYTES * len(self.queue)
         for item in self.queue:
             size_bytes += measure_fields(item) if isinstance(item, list) else memoryview(item.obj).nbytes
@@ -194,6 +198,7 @@ class Http2Stream(ABC):
             return
         while self.queue and not self._base_connection.is_full and (frames := self._send_next()):
             self.frames += frames
+            # The peer may respond to these frames with frames of its own, which must not count as a flood.
             self._base_connection.flood_guard.add_credit(frames * CREDIT_PER_SENT_FRAME)
         if self._has_ended_locally and not self.queue:
             self._on_all_sent()
@@ -209,10 +214,10 @@ class Http2Stream(ABC):
         if isinstance(first, list):  # a header block
             self._session.send_headers(self.id, first, is_last=is_last)
             self.queue.popleft()
-            return 1
+            return 1  # counted as one frame
         sent_bytes = self._session.send_data(self.id, first, is_last=is_last)
         if sent_bytes is None:
-            return 0
+            return 0  # no frame, because a flow control window is closed
         if sent_bytes < len(first):
             self.queue[0] = first[sent_bytes:]
         else:

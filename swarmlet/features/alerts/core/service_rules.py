@@ -90,7 +90,7 @@ class ServiceAlertRules:
             outcome = "is paused:"
         elif rollout.rollback and previous is not None and previous.value.outcome is RevisionOutcome.FAILED:
             number = previous.value.number
-            outcome = "goes"  # the rollout's reason continues the sentence: "back to revision 2: …"
+            outcome = "goes"  # a rollback's reason begins with "back to revision N", which completes the summary below
         else:
             return
 
@@ -122,7 +122,7 @@ class ServiceAlertRules:
         context = self._context
         service = self._service
         spec = self._service.spec
-        # The leader's scheduler reports the tasks that it cannot place.
+        # These rules run only on the leader, whose scheduler reports the tasks that it cannot place.
         leader = context.observed.nodes.get(context.local_node)
         problem = leader.problems.get(service.id) if leader else None
         unplaceable_count = sum(group.count for group in problem.unplaceable) if problem else 0
@@ -168,6 +168,7 @@ class ServiceAlertRules:
         """Yield a condition if any of the service's tasks is near its memory limit."""
         for task, _ in self._tasks:
             limit_bytes = task.template.limits.memory_bytes
+            # A node reports a percentage only for the tasks that are near their limit.
             if limit_bytes and (percent := self._context.problems(task.node).readings.memory_percent.get(task.id)):
                 used = f"uses {percent} % of its {format_size(limit_bytes)} of memory"
                 summary = f"task {task.id} on {self._context.node_name(task.node)} {used}"

@@ -20,6 +20,7 @@ from swarmlet.model.evidence import DiskSpace, NodePressure
 PRESSURE_DIR = Path("/proc/pressure")
 DISKS_MAX = 16
 HANG_TIMEOUT_S = 0.8
+"""A path counts as hanging after this time. A measurement waits at least this long, even with a shorter timeout."""
 
 
 def read_node_pressure(folder: Path = PRESSURE_DIR) -> NodePressure:
@@ -57,7 +58,8 @@ class DiskMeter:
             now = time.monotonic()
             # Skip a path on which an earlier call is still hanging, or this thread would hang on it too.
             pending_since = self._pending_since.setdefault(path, now)
-            if now - pending_since < HANG_TIMEOUT_S:
+            is_hanging = now - pending_since >= HANG_TIMEOUT_S
+            if not is_hanging:
                 with suppress(OSError, ValueError):
                     disk = os.statvfs(path)
                     if disk.f_blocks:  # a virtual file system, such as /proc, has no size

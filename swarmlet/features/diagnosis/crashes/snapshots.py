@@ -150,8 +150,10 @@ class TaskSnapshotCollector:
             variable, _, actual_value = assignment.partition("=")
             actual_values[variable] = actual_value
         values = {name: actual_values.get(name, value) for name, value in self._task.template.environment.items()}
+        # Search the container's actual command line for private arguments too.
         template = self._task.template.model_copy(update={"entrypoint": self._diagnostics.command})
-        # Passing no secrets marks the filter as incomplete, so that the log lines are withheld.
+        # If the actual environment is unknown, its values cannot be redacted. `secrets=None` then marks the filter as
+        # incomplete, so that the log lines are withheld.
         is_environment_known = actual_values or not values
         secrets = self._secrets if is_environment_known else None
         return TaskOutputFilter(values, secrets, find_private_arguments(template))
@@ -176,7 +178,7 @@ class TaskSnapshotCollector:
     async def _read_lines(self) -> None:
         if self._container is not None:
             tail = LINES_MAX + (LINES_OF_THE_NEXT_RUN_MAX if self._end else 0)
-            async with aclosing(self._sources.runtime.logs(self._container, tail, False)) as lines:
+            async with aclosing(self._sources.runtime.logs(self._container, tail, follow=False)) as lines:
                 self._lines = [line async for line in lines]
 
     async def _read_host(self, timeout_s: float) -> None:
@@ -220,7 +222,8 @@ class TaskSnapshotCollector:
                 gaps.append(line.text)
             else:
                 redacted.append(OutputLine(at=line.at, stream=line.stream, text=redact(line.text)))
-        self._missing += gaps[:1]
+        if gaps:
+            self._missing.append(gaps[0])
         return tuple(redacted)
 
     def _build_snapshot(self) -> TaskSnapshot:
@@ -230,7 +233,7 @@ class TaskSnapshotCollector:
         template = self._task.template
         history = self._history
         diagnostics = self._diagnostics
-        limits = {
+        gauge_updates = {
             "memory_limit_bytes": history.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
             "pids_limit": history.gauges.pids_limit or template.limits.pids or None,
         }
@@ -240,7 +243,8 @@ class TaskSnapshotCollector:
             and end.by is TerminationCause.OUT_OF_MEMORY
             and diagnostics.gauges.memory_peak_bytes is None
         ):
-            limits["memory_peak_bytes"] = None  # the last sample was taken before the peak that caused the kill
+            # The last sample was taken before the peak that caused the kill, so report the peak as unknown.
+            gauge_updates["memory_peak_bytes"] = None
         command = diagnostics.command or (*(template.entrypoint or ()), *(template.command or ()))
         return TaskSnapshot(
             at=(diagnostics.finished_at if self._exited_while_agent_was_down else None) or self._taken_at,
@@ -248,7 +252,7 @@ class TaskSnapshotCollector:
             started_at=diagnostics.started_at,
             was_ready=history.was_ready,
             command=tuple(map(redact, command[:ITEMS_MAX])),
-            gauges=history.gauges.model_copy(update=limits),
+            gauges=history.gauges.model_copy(update=gauge_updates),
             oom_killed_at=history.oom_killed_at,
             memory_history=history.memory_history(),
             listening_ports=history.listening_ports,

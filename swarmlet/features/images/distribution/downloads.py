@@ -48,7 +48,8 @@ resumes. It runs on voters, and on a worker only if no voter delivers the blob.
 TRANSFERS_MAX = 4
 """Concurrent transfers from each kind of source, for each repository.
 
-With a shared limit, nodes that follow each other could deadlock, and one large or slow image would delay all pulls.
+With a shared limit, nodes that read each other's running downloads could deadlock, and one large or slow image would
+delay all pulls.
 """
 RESUMES_MAX = 16
 """How often one download may return to a source that has failed."""
@@ -59,7 +60,7 @@ UPSTREAM_STALL_S = 120.0
 ABANDONED_S = 360.0
 """A download ends this long after its last caller has stopped waiting. This exceeds a task's retry backoff."""
 HEARTBEAT = b""
-"""An empty chunk, which tells a follower that the download is alive."""
+"""An empty chunk, which tells a peer that reads (follows) a running download that the download is alive."""
 UNRECORDED_MAX = 4096
 """How many digests of recent upstream downloads are remembered in memory."""
 REASONS_SHOWN_MAX = 4
@@ -173,19 +174,22 @@ class Downloads:
     def count_bytes(self, repository: str, digest: str) -> int:
         """Return how much a blob's running download has received, or 0 without one."""
         running = self._running.get(_download_key(repository, digest))
-        return running[0].upload.size_bytes if running else 0
+        if running is None:
+            return 0
+        download, _task = running
+        return download.upload.size_bytes
 
     async def ensure(self, repository: str, digest: str, preferred_node: NodeId | None = None) -> int:
         """Download a blob unless this node has it, and return its size. `preferred_node` is asked first."""
         while (size_bytes := await self.find_local(repository, digest)) is None:
             download, task = self.start(repository, digest, preferred_node)
             with download.awaited():
-                result = await asyncio.shield(task)
-            if isinstance(result, int):
-                return result
+                size_or_error = await asyncio.shield(task)
+            if isinstance(size_or_error, int):
+                return size_or_error
             # If the failed download was started for another repository, try again for this one.
             if download.repository == repository:
-                raise result
+                raise size_or_error
         return size_bytes
 
     async def follow(
@@ -207,8 +211,9 @@ class Downloads:
             with download.awaited(), subscribe_to_signals(download.changed) as changed:
                 while not task.done():
                     upload = download.upload
-                    if followed_upload not in (None, upload):
-                        break  # the download has started again, so the offset no longer applies
+                    has_started_over = followed_upload not in (None, upload)
+                    if has_started_over:
+                        break  # the offset does not apply to the new file
                     changed.clear()
                     if is_fetcher and download.upstream_error:
                         raise BlobUnavailable(download.upstream_error)
@@ -222,8 +227,10 @@ class Downloads:
 
             # The download has ended. Fail if it failed, or if the bytes yielded so far came from a rejected attempt.
             if isinstance(result, SwarmletError) and download.repository == repository:
-                raise BlobUnavailable(download.upstream_error) if is_fetcher and download.upstream_error else result
-            if followed_upload and followed_upload.digest != digest:
+                if is_fetcher and download.upstream_error:
+                    raise BlobUnavailable(download.upstream_error)
+                raise result
+            if followed_upload and followed_upload.digest != digest:  # the file that was yielded is not the blob
                 raise TransferFailed(f"a source has sent wrong content for blob {digest[:19]}")
             await self.ensure(repository, digest)  # downloads again if another repository's download has failed
 
@@ -316,9 +323,11 @@ class Downloads:
                 self._counters["digest_mismatches" if is_mismatch else "sources_failed"] += 1
                 failure_by_source.setdefault(f"upstream, from {name}" if is_upstream_source else name, str(error))
 
-                # A source that delivered some bytes before it failed is tried again. So is a source whose digest
-                # mismatch may be due to the bytes that an earlier source had delivered.
-                may_retry = offset > 0 if is_mismatch else download.upload.size_bytes > offset
+                has_resumed_earlier_bytes = offset > 0
+                has_delivered_bytes = download.upload.size_bytes > offset
+                # A digest mismatch may be due to the earlier bytes, and not to this source. After any other error, only
+                # a source that made progress is worth another try.
+                may_retry = has_resumed_earlier_bytes if is_mismatch else has_delivered_bytes
                 if may_retry and resumes_left > 0:
                     resumes_left -= 1
                     if is_upstream_source or is_mismatch:

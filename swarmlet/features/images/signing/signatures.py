@@ -90,8 +90,10 @@ def select_signature(
             payload = base64.b64decode(signature.payload)
             if not is_signed_by(key, payload, signature.signature):
                 continue
-            if not (reason := describe_payload_mismatch(payload, image, digest)):
+            mismatch = describe_payload_mismatch(payload, image, digest)
+            if not mismatch:
                 return key, signature
+            reason = mismatch
     raise ImageUnverified(reason)
 
 

@@ -45,7 +45,11 @@ status=$?
 kill $! 2>/dev/null; rm -r "$directory"
 exit $status
 """
-"""Runs its arguments with sudo. The first input line is the password, and the rest is the command's input."""
+"""Runs its arguments with sudo. The first input line is the password, and the rest is the command's input.
+
+sudo's own input is only the password. A background `cat` copies the rest into a named pipe, through descriptor 3
+because a background job has no standard input. The inner shell gets the pipe as `$0`, and makes it the command's input.
+"""
 PREAMBLE = "export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin; umask 022; cd /\n"
 WRONG_PASSWORD = "sudo rejected the password: try again with the password of that user"
 KNOWN_FAILURES = {
@@ -104,7 +108,8 @@ class HostConnection:
             else:
                 process.wait()
                 problem = _summarize(_read_text(errors)) or banner or "ssh ended without a message"
-                hint = "" if problem in KNOWN_FAILURES.values() else ": check that ssh logs you in there"
+                has_own_advice = problem in KNOWN_FAILURES.values()
+                hint = "" if has_own_advice else ": check that ssh logs you in there"
                 raise HostFailed(self.destination, problem + hint)
         if privilege == "none":
             raise HostFailed(self.destination, "this user is not root, and sudo is not installed: log in as root")
@@ -128,6 +133,7 @@ class HostConnection:
             stdin: The script's input, which it must read before it prints much.
             on_line: Called with each line of output as it arrives.
         """
+        # The first argument after a script ("swarmlet") becomes its `$0`.
         argv = ["sh", "-ec", PREAMBLE + script, "swarmlet", *arguments]
         if self.needs_password:
             argv = ["sh", "-c", SUDO_WITH_PASSWORD, "swarmlet", *argv]

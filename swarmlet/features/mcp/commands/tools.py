@@ -87,7 +87,8 @@ class Tools:
 
     async def history(self, context: Context, stack: Stack, changes_of: Revision = 0) -> str:
         """List a stack's revisions, or with `changes_of` show how that revision differs from the one before."""
-        command = ("diff", stack, str(max(changes_of - 1, 1)), str(changes_of)) if changes_of else ("history", stack)
+        revision_before = max(changes_of - 1, 1)  # the first revision is compared with itself
+        command = ("diff", stack, str(revision_before), str(changes_of)) if changes_of else ("history", stack)
         return await self._run(context, stack, "stack", *command)
 
     async def source(self, context: Context, stack: Stack, revision: Revision = 0) -> str:
@@ -115,8 +116,9 @@ class Tools:
 
     async def deploy(self, context: Context, stack: Stack, file: File = "") -> str:
         """Deploy the project's files to an existing stack or clone, and wait for the outcome. Rehearse first."""
+        is_clone = await self._check_target(stack)
         # Unless the stack is a clone, snapshot its volumes first, in case the new code destroys data.
-        snapshot = () if await self._check_target(stack) else ("--snapshot",)
+        snapshot = () if is_clone else ("--snapshot",)
         return await self._run_exclusively(context, stack, "deploy", stack, *snapshot, *_select_file(file))
 
     async def rollback(self, context: Context, stack: Stack, to: Revision = 0) -> str:
@@ -144,7 +146,7 @@ class Tools:
         context_option = _format_options(context=CONTEXT.get())
         command = (
             sys.executable,
-            "-P",
+            "-P",  # imports no module from the project's directory
             "-c",
             "from swarmlet.main.entry import main; main()",
             *arguments,
@@ -165,8 +167,9 @@ class Tools:
                     await context.report_progress(len(output))
                     if len(output) > OUTPUT_BYTES_MAX:
                         # Drop the older half, up to the end of a line.
-                        line_end = output.find(b"\n", OUTPUT_BYTES_MAX // 2) + 1
-                        del output[: line_end or len(output)]
+                        line_break = output.find(b"\n", OUTPUT_BYTES_MAX // 2)
+                        dropped_bytes = len(output) if line_break < 0 else line_break + 1
+                        del output[:dropped_bytes]
                 await process.wait()
             if process.returncode is None:
                 process.terminate()
@@ -180,6 +183,7 @@ class Tools:
 
     def _list_secrets(self, stack: str) -> list[str]:
         """Return the values to mask in a command's output: stored variables, and local ones with secret-like names."""
+        # The shell's working directories only sound like passwords.
         local_variables = [(name, value) for name, value in os.environ.items() if name not in ("PWD", "OLDPWD")]
         with suppress(SwarmletError):  # the command reports a malformed file
             local_variables += load_variables(Path(), {}).items()

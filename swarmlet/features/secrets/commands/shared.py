@@ -82,7 +82,7 @@ def list_secrets(context: typer.Context) -> None:
         "name version changed stacks mounted_by note",
         empty=f"none found: create one with 'swarmlet {_secret_kind(context)} create NAME --stack STACK'",
         version=lambda secret: next(version.version for version in secret.versions if version.is_current),
-        changed=lambda secret: format_age(secret.versions[0].created_at),
+        changed=lambda secret: format_age(secret.versions[0].created_at),  # the newest version is first
         stacks=lambda secret: ", ".join(secret.stacks),
         mounted_by=_format_mounting_services,
         note=lambda secret: _lost_value_note(secret, _secret_kind(context)),
@@ -127,7 +127,7 @@ def inspect(context: typer.Context, name: NameArgument) -> None:
 def create(
     context: typer.Context,
     name: Annotated[str, typer.Argument(metavar="NAME", help="The name that Compose files refer to.")],
-    stacks: StacksOption = [],  # noqa: B006 - a secret such as logs.headers_from is for no stack
+    stacks: StacksOption = [],  # noqa: B006 - empty for a secret that only the cluster's settings use
     file: FileOption = None,
     command: CommandOption = None,
     generate: Annotated[bool, typer.Option("--generate", help="Store 64 random hexadecimal digits.")] = False,
@@ -169,6 +169,7 @@ def rotate(
     kind = _secret_kind(context)
     progress = ProgressPrinter()
     value = _encrypt_value(client, kind, name, _read_value(file, command))
+    # Skip client-side validation, whose error messages could quote the value. The agent validates the request.
     request = SecretRotation.model_construct(value=value, signal=signal_code)
     reply = client.call(_select_endpoints(context).rotate, name, body=request)
 
@@ -249,7 +250,7 @@ def _read_value(file: Path | None, command: str | None) -> bytes:
 def _read_command_output(command: str) -> bytes:
     """Run a command and return its standard output without the final newline, like a shell's `$(…)`."""
     try:
-        words = shlex.split(command) or [""]
+        words = shlex.split(command) or [""]  # an empty command then fails with `OSError`, not `IndexError`
         process = subprocess.run(words, stdout=subprocess.PIPE, timeout=COMMAND_TIMEOUT_S, check=False)
     except subprocess.TimeoutExpired:
         raise ActionFailed("CommandFailed", f"--command did not finish within {COMMAND_TIMEOUT_S:g} s") from None

@@ -191,9 +191,11 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
         if node not in (primary, *assigned) and is_available(inputs, node) and not stored_node.value.cordoned:
             candidates.append(node)
     # Add no replicas to the volumes of a removed stack, because its placement constraints are no longer known.
-    has_services = bool(group.replicas)
+    has_services = bool(group.replicas)  # these are replicas of services, not of volumes
     is_orphaned = not has_services and not all(volume.is_external for volume in volumes)
-    if len(chosen) == count or not candidates or failing_count >= FAILING_REPLICAS_MAX or is_orphaned:
+    # If several replicas fail, the cause is probably the primary, and further nodes would fail too.
+    is_primary_suspect = failing_count >= FAILING_REPLICAS_MAX
+    if len(chosen) == count or not candidates or is_primary_suspect or is_orphaned:
         return chosen
 
     # Fill the remaining places one at a time, since each choice changes the zones that are taken.
@@ -223,7 +225,9 @@ def _may_keep_replica(inputs: ReconcileInput, group: PlacementGroup, node: NodeI
     A member whose attributes are not known at the moment keeps it.
     """
     observed_node = inputs.observed.nodes.get(node)
-    return may_hold_data(inputs, group, node) if observed_node and observed_node.facts else node in inputs.state.nodes
+    if observed_node and observed_node.facts:
+        return may_hold_data(inputs, group, node)
+    return node in inputs.state.nodes
 
 
 def _has_error(inputs: ReconcileInput, node: NodeId, volume: Volume) -> bool:

@@ -67,8 +67,8 @@ def advance_operations(inputs: ReconcileInput, decisions: Decisions) -> None:
         with decisions.isolate(f"operation {stored.value.id}"):
             progress = _Progress(inputs, stored.value, decisions)
             step = progress.decide()
-            # Joint operations must all succeed in one transaction, so `advance_jointly` advances them. Only a failure
-            # is committed here.
+            # A joint operation must succeed in the same transaction as its partners, so it is left to `advance_jointly`
+            # unless it has failed.
             if step and (progress.has_failed or not stored.value.is_joint):
                 decisions.transactions.append(step)
 
@@ -137,7 +137,8 @@ class _Progress:
                     return self._succeed()
                 return self._go_to(OperationStep.STOPPING)
             case OperationStep.STOPPING if operation.kind is OperationKind.RESTORE:
-                # The target has the restored data. If it is also the source, it reports the later step instead.
+                # The target has the restored data once it has completed PREPARING. A target that is also the source
+                # goes on to report STOPPING as completed.
                 is_ready = self._has_completed(operation.target, OperationStep.PREPARING, OperationStep.STOPPING)
                 # A lost source cannot confirm that its tasks have stopped. That is acceptable, because its data is
                 # being replaced, and the new epoch keeps that data from being used again.
@@ -166,7 +167,7 @@ class _Progress:
             return None
 
         reports = self._reports(operation.target)
-        # All snapshots of the group are from one instant. Only the first volume, which fetches them, reports their age.
+        # The group's replicas are all from one instant, so one age applies to all. The other reports have None.
         age_s = min((report.replica_age_s for report in reports if report.replica_age_s is not None), default=None)
         if not operation.is_forced and (refusal := self._find_excessive_loss(age_s)):
             return self._fail(refusal)
@@ -175,6 +176,7 @@ class _Progress:
         skips_grace_period = operation.is_forced or self._state.is_down(operation.source)
         grace_s = 0.0 if skips_grace_period else inputs.settings.agent_grace_s
         is_primary_lost = is_lost(inputs, operation.source, grace_s)
+        # A primary that is up but reports all its data as missing is not worth waiting for either.
         if not is_primary_lost and not all(is_missing(inputs, volume) for volume in self._volumes):
             return None
 
@@ -220,7 +222,8 @@ class _Progress:
         if fencing.recheck_at is not None:
             self._decisions.wake_at.append(fencing.recheck_at)
         unfenced_writers = [id_ for id_ in fencing.unreachable if self._is_writer(self._state.tasks[id_].value)]
-        # Even a forced operation waits for pending tasks. They are certain to stop soon, and may write until then.
+        # `fencing.pending` are the tasks that are certain to stop soon. They may write until then, so even a forced
+        # operation waits for them.
         return not fencing.pending and (is_forced or not unfenced_writers)
 
     def _is_writer(self, task: Task) -> bool:

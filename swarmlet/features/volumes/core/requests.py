@@ -88,7 +88,10 @@ def build_create(
     options: VolumeOptions = DEFAULT_OPTIONS,
     source: RestoreSource | None = None,
 ) -> NewOperation:
-    """Create a volume, empty or from an upload or a backup. `build_failure` describes the result of a failure."""
+    """Start the operation that creates a volume, empty or from an upload or a backup.
+
+    If the operation fails, the volume is removed again, unless deployed services wait for its data.
+    """
     source = source or RestoreSource(kind=RestoreSourceKind.EMPTY)
     return build_restore(inputs, [new_volume(inputs, name, stack, options)], source, node=node)
 
@@ -238,6 +241,7 @@ def build_lock(state: ClusterState, stack: StackName, lock: str, expected: str |
     usage = VolumeUsage(state)
     # Locked volumes share one token, and the others have an empty one, so the maximum is the token if there is any.
     present_lock = max((stored.value.lock for stored in stack_volumes), default="")
+    # If the present token is already `lock`, this is a repeated request, and not a conflict.
     if stack_volumes and expected is not None and present_lock not in (expected, lock):
         name = stack_volumes[0].value.name
         raise _refusal(name, "another command has locked or unlocked it: see 'swarmlet auth audit'")
@@ -276,7 +280,7 @@ def build_promote(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> 
     refusals = find_refusals(inputs, group)
 
     def rank(candidate: NodeId) -> tuple[int, bool, float, bool]:
-        """Prefer the latest epoch, then once-mounted data, then the newest replica, then room for the services."""
+        """Prefer the latest epoch, then a former primary's data, then the newest replica, then room for the tasks."""
         report = promotable_copies[candidate]
         return report.epoch, report.has_data, report.synced_at, not refusals[candidate]
 
@@ -397,7 +401,10 @@ def _is_data_lost(inputs: ReconcileInput, volume: Volume) -> bool:
 
 
 def _find_promotable(inputs: ReconcileInput, node: NodeId, volume: Volume) -> CopyReport | None:
-    """Return a node's report if its copy could become the primary: once-mounted data, or a complete replica."""
+    """Return a node's report if its copy could become the primary.
+
+    That is a copy that tasks have mounted before (`has_data`), or a complete replica of the current or an older epoch.
+    """
     report = live_report(inputs, node, volume)
     if report is None:
         return None

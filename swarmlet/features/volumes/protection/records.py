@@ -95,7 +95,7 @@ def find_restores(state: ClusterState, record: VolumeBackups) -> Iterator[tuple[
 def find_backups_in_use(state: ClusterState, record: VolumeBackups) -> set[str]:
     """Return the ids of the backups that a restore or a test reads, or is about to.
 
-    The set includes "" if no restore is pending, so use `any` to test whether a backup is in use.
+    The set may also contain "", which stands for no backup. So `any(ids)`, not `bool(ids)`, tells if one is in use.
     """
     ids = {record.pending_restore}
     for test in tests_of(state).values():
@@ -107,9 +107,9 @@ def find_backups_in_use(state: ClusterState, record: VolumeBackups) -> set[str]:
 
 
 def record_of(state: ClusterState, volume: Volume) -> VolumeBackups | None:
-    """Return the backup record of a volume's name in its own stack, and never one of another stack.
+    """Return a volume's backup record, or None if it has none.
 
-    The record is found even if it was archived because another stack has used the name since.
+    Records are stored by volume name. If another stack has used that name since, the volume's own record is archived.
     """
     stored = records_of(state).get(volume.name)
     if stored and stored.value.stack == volume.stack:
@@ -157,7 +157,7 @@ def next_scheduled(policy: BackupPolicy, after: float) -> float:
 
 
 def scheduled_volumes(state: ClusterState) -> list[tuple[Volume, BackupPolicy]]:
-    """Return the volumes that are backed up on a schedule. A volume that no service mounts does not change."""
+    """Return the volumes that are backed up on a schedule. Unmounted volumes do not change, so they are left out."""
     declared = []
     for _, stored in sorted(state.volumes.items()):
         if policy := stored.value.options.backup:

@@ -104,6 +104,7 @@ class _GroupProtection:
         """Yield warnings about data that the group's backups omit, and about problems with their repositories."""
         policies = {name: options.backup for name, options in self.options.items() if options.backup}
         claims = self._claims.values()
+        # A mount's class ignores replication, so `LOCAL` covers every volume that swarmlet manages.
         omitted = [claim.mount.target for claim in claims if claim.mount.volume_class is not VolumeClass.LOCAL]
         if policies and omitted:
             yield (
@@ -142,8 +143,8 @@ class _GroupProtection:
 
         # Backups on nodes need an allowed node other than the one that has, or will get, the volume itself.
         allowed = find_storage_nodes(self._inputs, self._group, primary=NO_NODE)
-        takes_allowed_node = volume not in state.volumes or state.volumes[volume].value.node in allowed
-        other_node_count = len(allowed) - int(takes_allowed_node)
+        is_volume_on_allowed_node = volume not in state.volumes or state.volumes[volume].value.node in allowed
+        other_node_count = len(allowed) - 1 if is_volume_on_allowed_node else len(allowed)
         if url == NODES_URL and other_node_count < 1:
             cause = "no other node that its placement constraints allow can store them"
             return f"gets NO BACKUPS, because {cause}: choose S3, SFTP or a second disk with {set_command}"

@@ -375,8 +375,9 @@ class PodmanEngine:
         def request(client: PodmanClient) -> EngineVolume | None:
             # Check existence first, because an inspection would also match a volume whose name only begins like this.
             path = f"/volumes/{quote(volume, safe='')}"
-            exists = _get_if_found(client, f"{path}/exists")
-            response = exists and _get_if_found(client, f"{path}/json")
+            if _get_if_found(client, f"{path}/exists") is None:
+                return None
+            response = _get_if_found(client, f"{path}/json")
             return None if response is None else parse_response(EngineVolume, response.content)
 
         return await self._read("inspect a volume", request)
@@ -405,6 +406,7 @@ class PodmanEngine:
         return await self._read(f"look up {name}", lambda client: _get_if_found(client, path) is not None)
 
     async def _resize(self, path: str, rows: int, columns: int, container: str = "") -> None:
+        # With `running=False`, Podman also resizes a container whose program has not started yet.
         params = {"h": rows, "w": columns, "running": False}
         await self._write(
             "resize a terminal", lambda client: client.api.post(path, params=params).raise_for_status(), container

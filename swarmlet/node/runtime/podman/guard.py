@@ -69,11 +69,13 @@ exit {LEASE_EXPIRED_EXIT_CODE}
 """
 """The guard's shell script, which receives the task's command as its arguments.
 
-`leased` compares the lease file with the boot id and the uptime. `ended` tests whether the task's process is gone or a
-zombie. `start` runs the command from the image's PATH.
-
-Descriptor 3 is an empty pipe, and reading it with a timeout sleeps without forking. Descriptor 4 passes standard input
-to the task.
+- `leased` reads a boot id and an expiry time in centiseconds from the lease file. Dropping the decimal point from the
+  uptime gives the current time in the same unit.
+- `ended` tests whether the task's process is gone or a zombie (state Z, which follows the name in parentheses).
+- `start` runs its arguments as a command. It searches the PATH itself, since busybox would prefer its own programs.
+- Descriptor 5 is the pipe of an empty here-document. Descriptor 3 reopens it for writing too, so it never reaches its
+  end, and reading it with a timeout sleeps without forking.
+- Descriptor 4 passes standard input to the task.
 """
 
 

@@ -99,6 +99,7 @@ def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
         stack = restore_test.value.stack
     stack = find_governing_stack(stack)
     cluster = stored_policy(state, CLUSTER_SCOPE)
+    # A caller may ask for the cluster's policy itself. No stack's settings then override it.
     own = SecurityPolicy(scope=stack) if stack == CLUSTER_SCOPE else stored_policy(state, stack)
     policy = own.model_copy(
         update={
@@ -259,14 +260,14 @@ def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -
             yield f"swarmlet policy allow-path {stack} {shlex.join(sorted(paths_by_stack[stack]))}"
             continue
 
+        # `RESTRICTED` contains the rules of every security level. Any other rule is one that an admin has added.
+        breaks_only_level_rules = broken_rules.issubset(RESTRICTED)
         if is_session:
             duration = " --for 1h"
-        elif broken_rules.issubset(RESTRICTED):  # the strictest security level has the rules of all levels
-            # An image needs its privileges permanently, so an exception from a security level does not expire. An
-            # admin's additional requirements are meant to be met eventually, so exceptions from them do.
-            duration = ""
+        elif breaks_only_level_rules:
+            duration = ""  # no expiry, because an image needs its privileges permanently
         else:
-            duration = " --for 30d"
+            duration = " --for 30d"  # an admin's rule is meant to be met eventually
         yield f"swarmlet policy allow {finding.service} {' '.join(sorted(broken_rules))}{duration}"
 
 

@@ -44,8 +44,10 @@ CLEAR_DESTINATION = {
     CopyAction.REPLACE: 'rm -rf $work/new; [ ! -e "$data" ] || mv -T "$data" $work/new',
     CopyAction.SET_ASIDE: 'mv -T "$data" "$work/before-$stamp"',
 }
+# `chmod g-s` drops a setgid bit inherited from the claim, which the unpacked directories would inherit in turn.
 CREATE_STAGING_DIRECTORY = "; rm -rf $work/new; mkdir -p $work/new; chmod g-s $work/new"
-# tar accepts an archive that was truncated between two files, so the pod also prints the digest of its input.
+# tar accepts an archive that was truncated between two files, so the pod also prints the digest of its input: `tee`
+# copies the input to descriptor 3, which leads to `sha256sum`, while tar's own output goes to standard error.
 TAR_TEMPLATE = (
     "{{ tee /dev/fd/3 | LC_ALL=C tar -f - --ignore-zeros --numeric-owner -C $work/new {} >&2; }} 3>&1 | sha256sum"
 )
@@ -53,7 +55,8 @@ TAR_ATTRIBUTE_OPTIONS = "--acls --xattrs --xattrs-include='user.*' --xattrs-incl
 # This filter of tar's output fails if an ACL or extended attribute was lost. tar itself only warns about that, and
 # `--compare` ignores it, although a lost ACL grants the permissions of its mask to the file's group. On a file system
 # without ACLs, tar warns about every file, so that warning counts only if some file has an ACL, which tar's listing
-# shows as a `+` after the ten characters of the mode.
+# shows as a `+` after the ten characters of the mode. The four awk rules handle, in order: a line of the listing, a
+# warning that ACLs are unsupported, a warning about a lost attribute or ACL, and any other message of tar.
 CHECK_ATTRIBUTES = """awk '
   !/^tar: / { if (substr($0, 11, 1) == "+") has_acls = 1; next }
   /^tar: acl_[a-z_]*_at: / { refused = $0; next }

@@ -135,7 +135,7 @@ class StackBuilder:
                 if manifest.platform:
                     descriptor = Descriptor(manifest.media_type, manifest.digest, manifest.size_bytes)
                     earlier_manifests[manifest.platform] = descriptor
-        has_usable_platform = len(missing_platforms) < len(platforms)
+        has_usable_platform = len(missing_platforms) < len(platforms)  # the earlier build covers some platform
         return self._build_and_tag(
             service, context, missing_platforms, earlier_manifests, has_usable_platform=has_usable_platform
         )
@@ -166,8 +166,8 @@ class StackBuilder:
         if source.startswith(SERVICE_CONTEXT) and source.removeprefix(SERVICE_CONTEXT) not in self._specs:
             raise ActionFailed("BuildFailed", f"{source} has no 'build': choose from {', '.join(self._specs)}")
 
-        # An image that a service of this stack builds means that service. The exception is the building service's own
-        # image name: with `image: nginx` and `FROM nginx`, the base is the registry's nginx.
+        # If another service of this stack builds the named image, that service is the source. A service is never its
+        # own source: with `image: nginx` and `FROM nginx`, the base is the registry's nginx.
         image = qualify_as_docker(source.removeprefix(IMAGE_CONTEXT))
         if source.startswith(IMAGE_CONTEXT) and image != spec.image:
             for service, service_spec in self._specs.items():
@@ -283,6 +283,7 @@ class StackBuilder:
             # Another service's image, or a directory, is built first. The engine's cache makes a repetition cheap.
             base = self._read_context(context.spec, source)
             image = self._build_locally(engine, base, base_platform, show)
+            # If the base's files changed while it was built, this image does not match its fingerprint either.
             context.is_unchanged &= base.is_unchanged
             return image
 
@@ -350,7 +351,8 @@ class StackBuilder:
 
         def update(layer: str, _step: str, done_bytes: int, total_bytes: int) -> None:
             layers[layer] = done_bytes, total_bytes
-            done, total = (format_size(sum(sizes)) for sizes in zip(*layers.values(), strict=True))
+            done = format_size(sum(sent_bytes for sent_bytes, _ in layers.values()))
+            total = format_size(sum(size_bytes for _, size_bytes in layers.values()))
             self._progress.update_row(service, "pushing", f"[{done} of {total}]")
 
         with nullcontext(update) if self._progress.is_live else show_layer_progress() as progress:

@@ -14,6 +14,7 @@ from swarmlet.features.volumes.storage.helper.digest import hash_file, walk_tree
 from swarmlet.features.volumes.storage.helper.linux import run
 
 HOLE_BYTES_MIN = 1 << 20
+"""A file counts as sparse if its holes add up to this size."""
 
 
 def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]:
@@ -22,7 +23,7 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
     file_count = 0
     size_bytes = 0
     is_sparse = False
-    prefix_length = len(os.fsencode(root)) + 1
+    prefix_length = len(os.fsencode(root)) + 1  # cutting off the root and its slash makes a path relative
 
     def is_included(path: bytes) -> bool:
         return not is_excluded(os.fsdecode(path[prefix_length:]), exclusions)

@@ -39,7 +39,10 @@ class Record(CheckedModel):
     claims: list[str] = Field(default_factory=list)
     """The names of the claims into which any attempt may have copied data."""
     started: list[str] = Field(default_factory=list)
-    """The stamps (`stamp_of`) of the copies on which workloads were started, and which may thus have been modified."""
+    """The copies on which workloads were started, and which may thus have been modified.
+
+    Each is identified by its stamp, a string that names the version of the volume that was copied (`stamp_of`).
+    """
     is_committed: bool = False
     """Whether Kubernetes may have served clients. From then on no data is copied, and the source stays locked."""
     is_complete: bool = False
@@ -116,7 +119,7 @@ def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str
         )
     if plan.record.is_committed:
         # After the commit, only the objects that admit clients (`is_entry_point`) are left to apply.
-        has_copied_volumes = bool(plan.record.started)
+        has_copied_volumes = bool(plan.record.started)  # `started` lists the copies that workloads were started on
         if has_copied_volumes and not is_own_lock:
             yield (
                 f"{stack} was migrated to this namespace and then unlocked, so both sides may have new data: "
