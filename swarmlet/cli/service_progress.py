@@ -40,6 +40,7 @@ def measure_services(services: Sequence[ServiceView], progress: ProgressPrinter)
         progress.measure((service.id, "completed"), service.ready)
         progress.measure((service.id, "replaced"), -service.outdated)  # negated, since fewer old tasks are progress
         canary_percent = service.rollout.canary_percent if service.rollout else None
+        # This key has no value: a new state or canary step is a new key, and so counts as progress.
         progress.measure((service.id, service.state, canary_percent))
         if service.pull is not None:
             # `done_bytes` drops when a node finishes its pull. The key changes then too, which resets the maximum.

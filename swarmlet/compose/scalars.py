@@ -182,7 +182,7 @@ def file_mode(node: Node) -> int:
     # Five digits already exceed the largest mode, so a longer number need not be converted whole.
     if is_decimal and int(raw[:5]) <= _FILE_MODE_MAX:
         octal = f"{int(raw[:5]):04o}"
-        # The author probably meant the digits as octal, unless they include an 8 or a 9.
+        # For 440, suggest 0440: the author probably meant octal. 288 cannot be octal, so suggest its value, 0440 too.
         suggestion = octal.lstrip("0") if set(raw) & set("89") else raw
         raise compose_error_at(node, f"{raw} is decimal for {octal}, write 0{suggestion}")
     digits = raw.removeprefix("0o")

@@ -158,7 +158,7 @@ class ClusterState:
         """Load the decryption keys again. If there is a new one, decode the objects that could not be decrypted."""
         former_ids = self.text_keys.ids
         self.text_keys = self._load_text_keys(self)
-        if self.text_keys.ids <= former_ids:
+        if self.text_keys.ids <= former_ids:  # a subset, so no key is new
             return
         for key, value in list(self._undecrypted.items()):
             self.put(key, value, self.revision_of(key))
@@ -188,7 +188,7 @@ class ClusterState:
         return self.resolve_reference(code, data)
 
     def _resolve_and_record(self, key: str, value: bytes, referenced_keys: list[str], code: int, data: bytes) -> object:
-        """Resolve a msgpack extension value, and record the object's references and whether it lacks a key."""
+        """Resolve a msgpack extension value, and record it if it is a reference or cannot be decrypted yet."""
         resolved = self.resolve_extension(key, code, data)
         if code == REFERENCE_EXT_TYPE:
             referenced_keys.append(data.decode())

@@ -39,6 +39,7 @@ class IdTokenAuthenticator:
         # A role mapping may have been removed while this node was down.
         await self._agent.consensus.catch_up_after_restart()
         state = self._agent.consensus.replica.state
+        # A provider that this release cannot fully decode counts as absent, so that its tokens grant nothing.
         if (stored := get_oidc_provider(state)) is None or stored.key in state.unreadable:
             return None
         keys = await self._get_key_cache(stored.value.client)

@@ -99,7 +99,9 @@ class ConnectionOffers:
             return False
 
         connection = _OfferedConnection(self._listener, is_rpc=self._is_rpc)
-        context = credentials.context_for((ALPN_RPC if self._is_rpc else ALPN_RELAY) + OFFERED)
+        # The suffix `OFFERED` in the TLS protocol name (ALPN) tells the peer that the dialling side is the server.
+        protocol_name = ALPN_RPC if self._is_rpc else ALPN_RELAY
+        context = credentials.context_for(protocol_name + OFFERED)
         check_peer = credentials.check_rpc_peer if self._is_rpc else credentials.check_peer
         self._running_dials += 1
         try:

@@ -21,11 +21,10 @@ from swarmlet.errors import quote_for_message
 
 _TOKEN = re.compile(r"\s*(&&|\|\||[()!,]|[A-Za-z]+|`[^`]*`|\"[^\"\\]*\")")
 _ANY_HOST = re.compile(r"\^?\.[+*]\$?|\{\w+:\.[+*]\}")
-_SUBDOMAINS = (
-    re.compile(r"\^(?P<label>(?:\.|\[[^\]]+\])[+*])(?P<parent>(?:\\\.[a-z0-9-]+)+)\$"),
-    re.compile(r"\{\w+:(?P<label>(?:\.|\[[^\]]+\])[+*])\}(?P<parent>(?:\.[a-z0-9-]+)+)"),
-)
-"""Patterns for the subdomains of one parent, in the syntax of Traefik 3 and 2."""
+_SUBDOMAINS_V3 = re.compile(r"\^(?P<label>(?:\.|\[[^\]]+\])[+*])(?P<parent>(?:\\\.[a-z0-9-]+)+)\$")
+r"""Traefik 3's pattern for the subdomains of one parent, such as `^[a-z]+\.example\.org$`."""
+_SUBDOMAINS_V2 = re.compile(r"\{\w+:(?P<label>(?:\.|\[[^\]]+\])[+*])\}(?P<parent>(?:\.[a-z0-9-]+)+)")
+"""The same in the syntax of Traefik 2, such as `{name:[a-z]+}.example.org`."""
 _DEPTH_MAX = 20
 
 
@@ -102,7 +101,7 @@ class _RuleParser:
     def _parse_term(self) -> list[RuleMatch]:
         """Parse a bracketed rule or a matcher call such as Host(`a`, `b`), either of which may be negated."""
         is_negated = False
-        while self._accept("!"):
+        while self._accept("!"):  # any number of negations is unsupported, so two do not cancel out
             is_negated = True
         if self._accept("("):
             matches = self._parse_or()
@@ -125,7 +124,8 @@ class _RuleParser:
         if name == self._host_matcher:
             url_scope = HostAndPath(approximate_host(value))
             problem = f"{quote_for_message(value)} is not a valid host name (a variable that is not set?)"
-            return [RuleMatch(url_scope, problem if url_scope.host.startswith(SOME_HOSTS) else "")]
+            is_invalid_name = url_scope.host.startswith(SOME_HOSTS)  # `approximate_host` marks it with this prefix
+            return [RuleMatch(url_scope, problem if is_invalid_name else "")]
         if name == "hostregexp":
             return _parse_host_pattern(value)
         if name not in ("path", "pathprefix"):
@@ -160,8 +160,9 @@ def _parse_host_pattern(pattern: str) -> list[RuleMatch]:
     if _ANY_HOST.fullmatch(pattern):
         return [RuleMatch()]
     uncertainty = f"the ingress cannot match exactly the hosts of {quote_for_message(pattern)}"
-    match = _SUBDOMAINS[0].fullmatch(pattern) or _SUBDOMAINS[1].fullmatch(pattern)
+    match = _SUBDOMAINS_V3.fullmatch(pattern) or _SUBDOMAINS_V2.fullmatch(pattern)
     parent = match["parent"].replace("\\", "") if match else ""
+    # `SOME_HOSTS` marks a pattern that no route can express: an unknown subset of the hosts below `parent`.
     partial_match = RuleMatch(HostAndPath(SOME_HOSTS + parent), uncertainty)
     is_valid_wildcard = approximate_host(f"*{parent}") == f"*{parent}"
     if match is None or not is_valid_wildcard:
@@ -180,6 +181,7 @@ def _intersect(left: RuleMatch, right: RuleMatch) -> RuleMatch | None:
         (left.url_scope.host, right.url_scope.host), key=lambda host: (bool(host), not host.startswith(SOME_HOSTS))
     )
     for wide, narrow in (hosts, hosts[::-1]):
+        # An inexact pattern (`SOME_HOSTS`) may match any host, so it is assumed to cover the other.
         if wide.startswith(SOME_HOSTS) or HostAndPath(wide).covers_host(narrow):
             for outer, inner in ((left.url_scope, right.url_scope), (right.url_scope, left.url_scope)):
                 if outer.covers_path(inner):

@@ -97,6 +97,7 @@ class _TreeBuilder:
         """Build the node that starts with `event`, consuming the events of its children."""
         if depth > DEPTH_MAX:
             raise self._error_at(event, f"nested deeper than {DEPTH_MAX} levels, write it flatter")
+        # Key paths stay empty ("") here. They are assigned when aliases are expanded.
         node: Node
         match event:
             case yaml.AliasEvent():
@@ -104,7 +105,7 @@ class _TreeBuilder:
             case yaml.ScalarEvent():
                 tag = self._read_merge_tag(event, _PLAIN_TAGS | _STRING_TAGS)
                 # A plain scalar's text decides its type. A standard tag such as `!!str` overrides the quoting style.
-                has_standard_tag = event.tag and tag is MergeTag.MERGE
+                has_standard_tag = event.tag and event.tag not in _MERGE_TAGS
                 is_unquoted = not event.style
                 plain = event.tag in _PLAIN_TAGS if has_standard_tag else is_unquoted
                 node = Scalar(self._place(event), "", event.value, plain, tag)

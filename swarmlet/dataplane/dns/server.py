@@ -47,11 +47,14 @@ from swarmlet.dataplane.proxy.udp.sockets import BUFFER_BYTES
 from swarmlet.model.ids import Address, ServiceId, stack_of
 
 NEW_TASK_WAIT_S = 3.0
+"""How long a query from an unknown IP waits for the agent to report the task that has it."""
 WAKE_WAIT_S = 2.0
-"""musl retries after 2.5 s, and glibc after 5 s."""
+"""How long a query waits for a service that starts from zero. musl retries after 2.5 s, and glibc after 5 s."""
 WAITING_MAX = 1_000
+"""The limit on the TCP connections and pending UDP queries of all stacks together."""
 PENDING_PER_TASK_MAX = 500
 UNKNOWN_STACK = "?"
+"""The stack name under which queries from unknown IPs count towards that limit."""
 READ_BATCH_SIZE = 32
 """Queries to read before yielding to the event loop."""
 CACHE_SIZE_MAX = 10_000
@@ -97,7 +100,10 @@ class DiscoveryState:
 
     def translate_static_ip(self, destination: Address, client: ServiceEntry | None) -> Address:
         """Return the destination with a static IP (a fixed address of a service) replaced by its service IP."""
-        service_ip = self.egress.for_service(client.id).fixed.get(destination.host) if client is not None else None
+        if client is None:
+            return destination
+        service_ip_by_static_ip = self.egress.for_service(client.id).fixed
+        service_ip = service_ip_by_static_ip.get(destination.host)
         return destination if service_ip is None else Address(service_ip, destination.port)
 
     def name_servers(self, client: ServiceEntry, task_ip: str) -> list[str]:
@@ -113,6 +119,7 @@ class DiscoveryState:
                 if self.is_connection_allowed(service, DNS_PORT, task_ip, client):
                     servers.append(service.address)
             elif host != DOCKER_DNS_ADDRESS and not self.directory.is_cluster_address(host):
+                # Any other server is used, except Docker's alias for this very server and cluster IPs of no service.
                 is_loopback = host.startswith("127.") or host.partition("%")[0] in ("::1", "::", "0.0.0.0")
                 servers.append(task_ip if is_loopback else host)
         return servers
@@ -180,7 +187,7 @@ class DnsServer:
         self._scope = TaskScope("name server")
         self._udp_socket: socket.socket | None = None
         self._response_cache: dict[tuple[str, bytes], bytes] = {}
-        """Cached responses by client IP and query, both without the message ID. Each fits in any datagram."""
+        """Responses by client IP and query. Queries and responses are stored without their two-byte message ID."""
         self._cache_source: tuple[ServiceDirectory, RoutesByPort] = discovery.directory, discovery.routes
         """The directory and routes from which the cached responses were computed."""
         # TCP connections and pending queries, by task IP.
@@ -244,9 +251,9 @@ class DnsServer:
                 self._on_query(query, source)
         for response, source in responses:
             try:
-                udp_socket.sendto(response, source)
+                udp_socket.sendto(response, source)  # `_send`, inlined for speed
             except OSError:
-                continue  # resolvers retry; this is the same as `_send`, which is not called for speed
+                continue  # the resolver will retry
 
     def _on_query(self, query: bytes, source: tuple[str, int]) -> None:
         """Answer an uncached UDP query at once if possible, or else start a background task for it."""
@@ -356,12 +363,14 @@ class DnsServer:
             and is_caller_allowed(discovery.allowed_callers(service), task_ip, client)
         ):
             self._wake(service.id)
-            # A service IP can be returned at once, but a list of tasks must wait until the first task runs.
+            # A service IP can be returned at once, but a list of tasks must wait until the first task runs. Returning
+            # the service tells the caller to wait.
             return service if lists_tasks else result
 
         # Cache the response, without the two-byte message ID. A TCP connection may outlive its task, so check that the
         # IP still belongs to the same service.
-        if max(len(query), len(result)) <= DATAGRAM_BYTES and discovery.directory.service_of_task_ip(task_ip) is client:
+        is_small = max(len(query), len(result)) <= DATAGRAM_BYTES  # cached responses are sent without truncation
+        if is_small and discovery.directory.service_of_task_ip(task_ip) is client:
             self._current_cache()[task_ip, query[2:]] = result[2:]
         return result
 

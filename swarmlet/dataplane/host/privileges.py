@@ -25,6 +25,7 @@ DATA_PLANE_UID = 65_521
 """The UID and GID. Neither Debian nor systemd assigns this number to an account (https://systemd.io/UIDS-GIDS)."""
 DIRECTORY_NAME = "dataplane"
 WORKING_DIRECTORY = Path()
+"""The data plane's user cannot enter the data directory, so it reaches its own directory only as `.`."""
 
 CAP_DAC_READ_SEARCH = 2
 CAP_NET_BIND_SERVICE = 10
@@ -51,6 +52,7 @@ def drop_privileges(directory: Path) -> Path:
         return directory
     _make_own_directory(directory)
     os.chdir(directory / DIRECTORY_NAME)
+    # If only root can read swarmlet or Python, later imports need the capability to read all files.
     read_capabilities = () if _is_world_readable() else (CAP_DAC_READ_SEARCH,)
     permitted_capabilities = _capabilities("CapPrm")
     _become_user({CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, *read_capabilities} & permitted_capabilities)

@@ -95,9 +95,10 @@ def _resolve_via_proxy(
     """Extend the forwarding headers from a trusted proxy. Each proxy appends the address of its peer."""
     chain = _parse_forwarded_for(control_headers.get(b"x-forwarded-for", b"").decode("latin-1"))
     address = _original_client(chain, trusted_proxies) or proxy.address
-    # The real client is unknown if the chain goes back beyond `address`, or if the headers name a client but hold no
-    # usable chain.
-    is_behind_untrusted_proxy = address != chain[0] if chain else not CLIENT_ADDRESS_HEADERS.isdisjoint(control_headers)
+    # If the chain begins before `address`, then `address` is itself a proxy, but not a trusted one.
+    has_earlier_hops = bool(chain) and address != chain[0]
+    names_client_without_chain = not chain and not CLIENT_ADDRESS_HEADERS.isdisjoint(control_headers)
+    is_behind_untrusted_proxy = has_earlier_hops or names_client_without_chain
     client = proxy._replace(address=address, is_behind_untrusted_proxy=is_behind_untrusted_proxy)
 
     # Adopt the scheme, port, host and request ID that the proxy reports, where they are valid.

@@ -16,8 +16,10 @@ from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 
 AUTHORITY = re.compile(rb"([A-Za-z0-9._-]{1,255}|\[[0-9A-Fa-f:.]{2,45}\])(?::([0-9]{0,5}))?")
 DOMAIN_NAME = re.compile(rb"(?=.{1,253}$)([\w-]{1,63}\.)*[a-z][\w-]{0,62}")
+"""The last label must start with a letter, which excludes IP addresses."""
 URI = re.compile(rb"(?i:https?)://([^/?]*)(.*)", re.DOTALL)
 BAD_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})|%00")
+"""Matches a `%` without two hex digits, and an encoded NUL."""
 UNQUOTED = "/:@!$&'()*+,;="
 """The characters that a path may contain without percent-encoding, besides unreserved ones (RFC 3986, 3.3)."""
 AMBIGUOUS_PATH = re.compile(rb"[%;\\]|//|/\.")
@@ -25,6 +27,7 @@ AMBIGUOUS_PATH = re.compile(rb"[%;\\]|//|/\.")
 SLASH = re.compile(rb"[/\\]")
 """Browsers and many services accept both separators (https://url.spec.whatwg.org)."""
 ESCAPED_UNRESERVED = re.compile(rb"(?i)%(2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9A]|5F|7E)")
+"""Matches the percent-encoding of a letter, a digit or one of `-._~`, which never need it."""
 NON_ASCII = re.compile(rb"[\x80-\xff]")
 INVALID_IN_TARGET = re.compile(rb"[^!-~]|#")
 """Fragments, which clients must not send, and characters that are invalid in a URI."""

@@ -64,7 +64,7 @@ def render_egress_rules(
         *(f"{match} return" for match in _render_port_matches(ip, policy.taken)),
         *(f"{match} accept" for match in _render_port_matches(ip, policy.public)),
         "}\nchain refuse {",
-        # An unidentified container's service may be allowed, and TCP retries a dropped packet.
+        # A new container may not be in @tasks yet. Its packets are dropped silently, so that TCP tries again later.
         f"{ip} saddr != @tasks drop",
         "meta l4proto tcp reject with tcp reset",
         "reject\n}",
@@ -74,14 +74,15 @@ def render_egress_rules(
         *metadata_exceptions,
         "goto refuse\n}",
         "chain to_node {",
-        # Only the first packet is checked, because the kernel may lose track of a connection during a flush.
+        # Check only the SYN that opens a TCP connection. `ct state` alone would not do: the kernel may forget an open
+        # connection while the rules are replaced.
         "tcp flags & (syn | ack) != syn accept",
         "ct state established,related accept",
-        "ct status dnat accept",
-        'iif "lo" accept',
-        f"meta l4proto {icmp} accept",
-        "jump to_public",
-        *node_exceptions,
+        "ct status dnat accept",  # redirected by a NAT rule, as for a service IP
+        'iif "lo" accept',  # sent by the node itself
+        f"meta l4proto {icmp} accept",  # ping
+        "jump to_public",  # published ports and the ingress
+        *node_exceptions,  # the ports opened to particular services
         "goto refuse\n}",
         # The hooks send the tasks' packets for this node, other nodes and metadata addresses to the chains above.
         "chain entering {\ntype filter hook input priority -190;",
@@ -90,6 +91,7 @@ def render_egress_rules(
         "ct state established accept",
         *(f"{ip} saddr {source} {ip} daddr @nodes goto to_node" for source in sources),
         *(f"{ip} saddr {source} {ip} daddr {metadata} goto to_metadata" for source in sources),
+        # The containers of image builds are not tasks, but must not reach the metadata addresses either.
         f'iifname "{BUILD_BRIDGE}" {ip} daddr {metadata} goto to_metadata',
         "}",
     ]
@@ -148,11 +150,13 @@ def _render_static_ip_redirects(static_ips: Collection[str], subnet: str, ports:
     """Yield the chain that redirects packets for static IPs to the data plane. `ports` has its port by protocol."""
     if not static_ips:
         return
+    # @fixed pairs each task IP with the static IPs that the task may use.
     yield "chain arriving {\ntype nat hook prerouting priority -115;"
     for protocol, port in ports.items():
         if port:
             yield f"ip saddr . ip daddr @fixed meta l4proto {protocol} redirect to :{port}"
     yield "ip saddr . ip daddr @fixed drop"  # an external host may have the same address
     if subnet:
+        # A new container may not be in @tasks yet. Its packets must not reach such an external host either.
         yield f"ip saddr {subnet} ip saddr != @tasks ip daddr {nft_anonymous_set(static_ips)} drop"
     yield "}"

@@ -26,7 +26,7 @@ class PortFailures(NamedTuple):
     reset: int = 0
     """Connections that the task reset."""
     connections: int = 0
-    """All connections from the first of these failures on."""
+    """The connections since the first of these failures, including the failed ones."""
     connections_since: int = 0
     """The connections after the last failure."""
     last_failed_at: float = 0.0

@@ -86,7 +86,8 @@ class MemoryIncidentStore:
     def drop_undelivered(self) -> None:
         """Drop the incidents that reached no receiver, once this voter has a leader again.
 
-        If nothing could be sent, this voter was the one that was cut off, and the leader has reported that already.
+        If no alert could be sent, it was this voter that was cut off from the network. The leader reports such a node
+        itself, so a late alert from here would only repeat that.
         """
         delivered = {}
         for incident in self.all():

@@ -27,6 +27,7 @@ LINE_BYTES_MAX = 128
 def select_files(state: ClusterState) -> dict[str, str]:
     """Return the files to back up. Each digest maps to a repository through which the file can be read."""
     manifests = (stored.value for stored in state.tables[IMAGE_MANIFESTS].objects.values())
+    # Only images that were loaded from an archive or pushed by a stack cannot be fetched again.
     roots = (manifest for manifest in manifests if manifest.was_loaded or owning_stack(manifest.repository))
     return list_files(walk_manifests(state, roots, with_referrers=True))
 
@@ -87,7 +88,7 @@ class FileStreamParser:
         """Parse a complete header line, `DIGEST SIZE`, and prepare to read the file's content."""
         digest, _, size = self._header_line[:LINE_BYTES_MAX].decode(errors="replace").partition(" ")
         self._header_line = b""
-        if size == "-1":
+        if size == "-1":  # no node could deliver this file
             self.missing.append(digest)
         elif digest and size.isascii() and size.isdigit():
             self._digest = digest
@@ -135,5 +136,7 @@ def build_cluster_restore(state: ClusterState, node: NodeId, present: Container[
 def _list_own_artifacts(state: ClusterState) -> Iterator[str]:
     """Yield the keys of the tags and manifests that the cluster itself has pushed, which backups leave out."""
     for stored in (*state.tables[IMAGE_TAGS].objects.values(), *state.tables[IMAGE_MANIFESTS].objects.values()):
-        if is_pushed(stored.value.repository) and not owning_stack(stored.value.repository):
+        repository = stored.value.repository
+        is_system_repository = is_pushed(repository) and not owning_stack(repository)
+        if is_system_repository:
             yield stored.key

@@ -149,6 +149,7 @@ class LogArchive:
                 break
 
         with self._transaction() as database:
+            # The id is assigned by SQLite. Each row has the block's source, period, gap, size and body.
             database.executemany("INSERT INTO blocks VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
             database.execute("REPLACE INTO positions VALUES ('cursors', ?)", [msgpack.encode(cursors)])
         self.cursors = dict(cursors)

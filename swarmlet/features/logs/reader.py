@@ -48,7 +48,7 @@ def list_revisions(state: ClusterState, task: Task) -> list[tuple[float, int]]:
     was_version_deployed = any(revision.changed.get(service_name) == task.revision for revision in history)
 
     revisions = []
-    has_task_version = True
+    has_task_version = True  # carries over to the stack revisions that leave the service unchanged
     for revision in history:
         service_revision = revision.changed.get(service_name)
         if service_revision and was_version_deployed:
@@ -156,8 +156,9 @@ class LogReader:
         if previous_state != self._observed_state:
             # A running container's log is being followed already. Any other change may have added lines.
             was_running = previous_state[0] is ContainerState.RUNNING
-            self._may_have_unread_lines |= not was_running
-            self.read_until = 0.0
+            if not was_running:
+                self._may_have_unread_lines = True
+            self.read_until = 0.0  # no part of the log is known to be fully read any more
             self.woken.set()
         return previous_state != self._observed_state or not self._secret_versions
 
@@ -229,8 +230,8 @@ class LogReader:
         try:
             while self._may_have_unread_lines or not self._is_ending:
                 if not self._may_have_unread_lines:
-                    # Sleep until the container changes. Buffered lines are written at once, because after a restart the
-                    # agent would no longer have the secrets with which to redact an ended task's lines.
+                    # Sleep until the container changes. Have the buffered lines archived first: if the agent restarted,
+                    # it would no longer have the ended task's secrets, which it needs to redact them.
                     self.read_until = inf
                     self._request_flush(bool(self.lines))
                     self._changed.notify()
@@ -290,14 +291,14 @@ class LogReader:
                         continue
                     # This line is newer than the cursor. If the cursor's own line has not appeared yet, then either the
                     # clock was set back and that line is still ahead, or log rotation has deleted it.
-                    is_cursor_unseen = repeats_to_skip == self._lines_at_last_time
+                    is_cursor_unseen = repeats_to_skip == self._lines_at_last_time  # none was skipped yet
                     is_cursor_line_ahead = is_cursor_unseen and (
                         is_cursor_line_ahead or await self._is_cursor_line_in_log()
                     )
                     if is_cursor_line_ahead:
                         continue
                     is_past_cursor = True
-                    if repeats_to_skip == self._lines_at_last_time and line.stream != "gap":
+                    if is_cursor_unseen and line.stream != "gap":
                         # The cursor's line is gone from the log, so later lines may be gone too.
                         self.lines.append(LogLine(line.at, "gap", ROTATED))
 

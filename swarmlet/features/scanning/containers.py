@@ -76,7 +76,9 @@ async def run_tool(runtime: PodmanRuntime, node: NodeId, run: ToolRun, memory_by
         raise ScannerUnavailable(f"{run.image} did not run ({error}): see 'swarmlet doctor'") from error
 
     if exit_code == KILLED_EXIT_CODE:
-        cause = "scanning.memory" if memory_bytes < run.memory_bytes else "all that the node could spare"
+        # `run.memory_bytes` is what the node can spare. Only the setting `scanning.memory` makes the limit lower.
+        is_limited_by_setting = memory_bytes < run.memory_bytes
+        cause = "scanning.memory" if is_limited_by_setting else "all that the node could spare"
         raise ScanFailed(f"{run.image} was killed, probably at its limit of {format_size(memory_bytes)} ({cause})")
     if exit_code:
         raise ScanFailed(f"{run.image} exited with {exit_code}: {' '.join(output.split())[-300:]}")
@@ -94,20 +96,21 @@ async def _lower_io_priority(pid: int) -> None:
 def _build_payload(name: str, run: ToolRun, image: str, memory_bytes: int, host: EngineHost) -> dict[str, object]:
     """Build Podman's request to create the sandboxed container for one run of a tool."""
     # The host's default memory limit is 0 if it cannot enforce one. The container then gets no limit either.
-    memory_bytes = min(memory_bytes, host.limits.memory_bytes or memory_bytes)
+    enforced_bytes = min(memory_bytes, host.limits.memory_bytes)
+    allowed_bytes = enforced_bytes or memory_bytes
     shares = 0 if host.is_rootless else CPU_SHARES
     template = TaskTemplate(
         image=image,
         command=run.arguments,
         # The tools are Go programs. Near GOMEMLIMIT they collect garbage more often, which keeps them below the
         # container's memory limit.
-        environment={**run.environment, "HOME": TOOL_TMP, "GOMEMLIMIT": str(memory_bytes * 3 // 4), "NO_COLOR": "1"},
+        environment={**run.environment, "HOME": TOOL_TMP, "GOMEMLIMIT": str(allowed_bytes * 3 // 4), "NO_COLOR": "1"},
         user="0",  # the owner of the mounts
         working_dir="/",
         read_only=True,
         cap_drop=("ALL",),
         # Rootless Podman usually lacks the CPU controller, and may lack the one for memory.
-        limits=Resources(cpus=0 if host.is_rootless else 1, memory_bytes=min(memory_bytes, host.limits.memory_bytes)),
+        limits=Resources(cpus=0 if host.is_rootless else 1, memory_bytes=enforced_bytes),
         options=ContainerOptions(network=NetworkMode.NONE, oom_score_adj=1000, cpu_shares=shares),
     )
 

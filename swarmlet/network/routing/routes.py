@@ -342,6 +342,7 @@ def _mark_far_endpoints(
     """Record each endpoint's distance, and whether it is outside the preferred locality."""
     distances_ms = {endpoint.node: observed.distance_ms(local, endpoint.node) for endpoint in route.endpoints}
     are_all_distances_zero = not any(distances_ms.values())
+    # No endpoint is far then, and the route needs no change.
     if locality in (Locality.NEAR, Locality.ANY) and are_all_distances_zero:
         return route
     healthy_endpoints = (
@@ -384,7 +385,7 @@ def _apply_balancing(
     is_round_robin = balancing.method is BalancingMethod.ROUND_ROBIN
     is_weighted = label != ""
     options = BalancingOptions(balancing.sticky, balancing.slow_start_s, is_round_robin, is_weighted)
-    return route._replace(choice=options)
+    return route._replace(choice=options)  # `choice` holds the options for choosing an endpoint
 
 
 def _apply_limits(route: Route, limits: ConnectionLimits) -> Route:
@@ -520,8 +521,8 @@ def _build_service_ip_route(
 def _own_host_name(task: Task, node_name: str) -> str:
     """Return the host name that resolves to this task alone, or "" if all tasks of its service share one."""
     hostname = task.template.options.hostname
-    # A replica's default host name depends on whether its image has volumes, which only the task's node knows. Every
-    # replica therefore gets a DNS record for that name.
+    # By default, only a replica that stores data gets a stable host name. That depends on its image's volumes, which
+    # only the task's node knows, so the name is published for every replica.
     if not hostname:
         _stack, _, service_name = task.service.partition(".")
         return replica_host_name(service_name, task.slot, node_name)
@@ -538,7 +539,8 @@ def _is_reachable_while_starting(task: Task, status: TaskStatus) -> bool:
     """
     is_starting = status.phase is Phase.RUNNING and status.health is Health.UNKNOWN
     has_own_address = status.address != ""
-    return is_starting and has_own_address and not status.unready and not task.template.needs_lease
+    fails_readiness_probe = status.unready
+    return is_starting and has_own_address and not fails_readiness_probe and not task.template.needs_lease
 
 
 def _task_ip(task: Task, status: TaskStatus, state: ClusterState, observed: ObservedState) -> str:
@@ -560,6 +562,7 @@ def _build_service_record(service: ServiceId, state: ClusterState) -> ServiceEnt
     definition = state.services[service].value
     links = {alias: service_id(definition.stack, name) for alias, name in definition.spec.links.items()}
     tasks_have_cluster_ips = bool(state.tables[SUBNETS].objects)
+    # The ports are for SRV records, which point to tasks, and so are useless unless those have cluster-wide IPs.
     ports = tuple(sorted({port.target for port in definition.spec.template.ports})) if tasks_have_cluster_ips else ()
     spec = definition.spec
     is_single = (
@@ -601,8 +604,10 @@ def _has_reported(status: TaskStatus | None) -> bool:
     """
     if status is None:
         return False
-    if status.exit_code is not None and status.phase is not Phase.RUNNING and not status.is_unobserved:
-        return True  # the task has exited, and has no address until it is restarted
+    has_exited = status.exit_code is not None and status.phase is not Phase.RUNNING
+    # A task is "unobserved" until a restarted agent has heard of it from the engine, and may be running again.
+    if has_exited and not status.is_unobserved:
+        return True
     is_health_known = status.health is not Health.UNKNOWN
     is_starting_or_running = status.phase in (Phase.PENDING, Phase.STARTING, Phase.RUNNING)
     return is_health_known or not is_starting_or_running

@@ -89,7 +89,11 @@ Signature = Annotated[bytes, Meta(max_length=settings.SIGNATURE_BYTES_MAX)]
 
 
 class DigestRow(Struct, array_like=True, forbid_unknown_fields=True):
-    """The wire form of a summary of one node's gossip records. `base` and `top_from` are sent only if it has a gap."""
+    """The wire form of a summary of one node's gossip records (`DigestEntry`).
+
+    The sender has seen all versions up to `top`. If it lacks some, it also sends `base` and `top_from`, and has seen
+    only those from 1 to `base` and from `top_from` to `top`.
+    """
 
     node_id: Id
     generation: Number
@@ -111,7 +115,8 @@ _BROADCAST_FIELDS: dict[MessageKind, tuple[Any, ...]] = {
     **dict.fromkeys(LIVENESS_BY_KIND, (Id, Number, Number, Id)),
     MessageKind.RECORD: (Id, Number, Number, Key, Value),
 }
-# A decoder for each message kind. The leading `int` of every message is the kind itself.
+# A decoder for each message kind. The leading `int` of every message is the kind itself. A signed broadcast has the
+# flag `SIGNED` added to its kind, and its signature as an extra field.
 _DECODERS: dict[int, Decoder[Any]] = {
     MessageKind.PING: _list_decoder(int, Number, Id),
     MessageKind.PING_REQUEST: _list_decoder(int, Number, Id, str, Port),
@@ -306,9 +311,11 @@ COMPRESSED_SIZE_BYTES_MAX = 1 << 20
 LIVENESS_CODES = (Liveness.ALIVE, Liveness.SUSPECT, Liveness.DEAD, Liveness.LEFT)
 """A liveness is sent as its index in this tuple."""
 SPANS_MAX = 4
+"""The most version ranges that a delta may list."""
 LivenessCode = Annotated[int, Meta(ge=0, lt=len(LIVENESS_CODES))]
 Age = Annotated[float, Meta(ge=0, lt=1e12)]
 SpanRow = tuple[Annotated[int, Meta(ge=1, le=(1 << 63) - 1)], Number]
+"""An inclusive range of record versions, as (first, last)."""
 
 
 class MemberRow(Struct, array_like=True, forbid_unknown_fields=True):
@@ -343,8 +350,8 @@ DeltaRow = tuple[
     Number,  # generation
     Annotated[list[SpanRow], Meta(max_length=SPANS_MAX)],
     Annotated[list[EntryRow], Meta(max_length=settings.RECORDS_MAX + settings.TOMBSTONES_MAX)],
-    bool,  # reset
-    Number,  # floor
+    bool,  # reset: whether this is the sender's full copy
+    Number,  # floor: the version up to which tombstones have been purged
 ]
 """The wire form of a batch of writes to one node's records (`NodeDelta`)."""
 _ROWS_MAX = Meta(max_length=settings.MEMBERS_MAX)

@@ -267,7 +267,7 @@ class StateExchanger(GossipComponent):
         local_generation = self._local.member.generation
         is_same_generation = generation == local_generation == own.generation
         if generation > local_generation or (is_same_generation and version > own.version):
-            # Pass at least the next generation. With the current one, only the incarnation would be raised.
+            # The generation must rise even if the peer's equals ours: a new incarnation alone discards no records.
             self._local.raise_incarnation_above(max(generation, local_generation + 1), incarnation=0)
             self._liveness.announce(now)
 
@@ -402,9 +402,10 @@ class DigestComparer(GossipComponent):
                 continue
 
             copy = self._records.get_copy(entry.node_id)
-            if self._local.signers:
-                # `overfull` marks a copy that hit the size limit, and is therefore expected to differ from its owner's.
-                # Clear it where gossip is signed: an untrusted worker may have filled the copy with old writes.
+            has_untrusted_peers = self._local.signers is not None  # only the simulator trusts every peer
+            if has_untrusted_peers:
+                # A copy that hit its size limit (`overfull`) is normally allowed to differ from its owner's records.
+                # An untrusted peer may have filled it with old writes, so here a difference must lead to a new fetch.
                 copy.overfull = False
             is_copy_plausible = copy.compare_digest(entry, from_owner=sender == entry.node_id)
             if not is_copy_plausible:
@@ -414,7 +415,7 @@ class DigestComparer(GossipComponent):
                 copy.known.clear()
                 copy.has_diverged = True
                 # Only the owner's digest can prove a copy wrong, so the sender is the owner. Fetch from it directly.
-                if self._local.signers and (owner := self._members.get(sender)):
+                if has_untrusted_peers and (owner := self._members.get(sender)):
                     self._exchanger.schedule_exchange(sender, owner.address)
 
             # If the sender has newer writes, check again later, since their broadcast may still be on its way.

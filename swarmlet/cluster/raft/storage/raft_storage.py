@@ -76,7 +76,7 @@ class RaftStorage:
         be retried later.
         """
         with self._database_lock:
-            self._check_free_space()
+            self._probe_disk_space()  # first, so that the log is not touched while the disk is still full
             self._database.close()
             self._database = LogDatabase.open(self.path, self._size_bytes_max)
             restored = self._database.load()
@@ -84,7 +84,7 @@ class RaftStorage:
         self._failure = None
         return restored
 
-    def _check_free_space(self) -> None:
+    def _probe_disk_space(self) -> None:
         """Test for free disk space with a scratch file, without touching the log."""
         probe = self.path.with_name(self.path.name + ".probe")
         with translate_storage_errors(self.path):
@@ -155,7 +155,8 @@ class RaftStorage:
             if self._has_background_work:
                 self._do_background_step()
             elif not group:
-                # The thread is idle, so sync the progress file, which is not synced with every write.
+                # The progress file records the last acknowledged write, to detect data loss. Syncing it with every
+                # write would double the latency, so it is synced now that the thread is idle.
                 self._try_database_operation(lambda database: database.progress_file.sync())
 
     def _write(self, group: list[tuple[Persist, OnDone]]) -> None:

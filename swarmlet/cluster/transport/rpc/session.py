@@ -83,7 +83,8 @@ class RpcSession(MuxProtocol):
 
         cost_bytes = assembler.add(received)
         message = None
-        if assembler:  # its length counts complete messages, so this data has completed the message
+        has_complete_message = len(assembler) > 0
+        if has_complete_message:
             message, rest_bytes = assembler.pop_message()
             cost_bytes += rest_bytes
             del self._partial_messages[stream]

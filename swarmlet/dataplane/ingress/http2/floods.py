@@ -29,6 +29,7 @@ class FloodGuard:
 
     def __init__(self, *, is_client: bool) -> None:
         self._credit = INITIAL_CREDIT
+        # `is_client` is our own role. As the server, we receive the client's preface before its first frame.
         self._next_frame_at = 0 if is_client else CLIENT_PREFACE_BYTES
         """The offset at which the next frame starts in the data that is received next."""
         self._partial_header = b""

@@ -21,7 +21,7 @@ from swarmlet.dataplane.proxy.pipe import WRITE_OVERHEAD_BYTES
 REPLAYED_BYTES_MAX = 64 << 10
 """Bodies up to this size are kept for a retry if the task refuses the stream (RFC 9113, 8.7)."""
 STREAM_ID_MAX = 1 << 30
-"""Half of a connection's stream ID space."""
+"""A connection is no longer reused from this stream ID on, well before the IDs run out at 2**31."""
 
 
 class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
@@ -50,6 +50,7 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
         # The memory accounts are collected first, because handling the data may finish and remove the stream.
         accounts = [stream.account for stream in self.streams.values()]
         super().data_received(data)
+        # Only a task that provokes control replies, but does not read them, can fill the write buffer this far.
         if self.transport is not None and self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX:
             self.reset()
         for account in accounts:

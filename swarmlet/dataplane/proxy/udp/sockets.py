@@ -18,16 +18,19 @@ READ_BATCH_SIZE = 32
 BUFFER_BYTES = 1 << 20
 """Size of the kernel's receive buffer."""
 LINGER_S = 1.0
-# The discard port, from which nothing is sent (RFC 863).
+"""How long a socket can still send replies after it has handed its port to a successor process."""
+# A socket stops receiving by connecting to the discard port, from which nothing is ever sent (RFC 863).
 DISCARD_ADDRESS = ("127.0.0.1", 9)
 DISCARD_ADDRESS_V6 = ("::1", 9)
 IP_PKTINFO = 8
 """linux/in.h; Python has no name for it."""
 ANCILLARY_BYTES = socket.CMSG_SPACE(20)
+"""Room for a datagram's packet info. The IPv6 form is the larger one, with 20 bytes."""
 IPV4_INFO = slice(4, 8)
 """Position of the local address in `struct in_pktinfo`."""
 IPV6_ADDRESS = slice(0, 16)
 MAPPED_IPV4_ADDRESS = slice(12, 16)
+"""Positions in `struct in6_pktinfo`: the local address, and the IPv4 part of a mapped one (`::ffff:10.0.0.1`)."""
 
 
 class DatagramOrigin(NamedTuple):

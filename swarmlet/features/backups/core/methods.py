@@ -78,8 +78,10 @@ def require_writer(state: ClusterState, volume: Volume, policy: BackupPolicy) ->
     writers = []
     for writer in find_writers(state, volume):
         service = writer.service
-        is_own_server = service.stack == volume.stack and service.spec.job is None
-        if is_own_server and policy.service in ("", service.spec.name):
+        is_in_same_stack = service.stack == volume.stack
+        is_job = service.spec.job is not None
+        is_allowed_by_policy = not policy.service or policy.service == service.spec.name
+        if is_in_same_stack and not is_job and is_allowed_by_policy:
             writers.append(writer)
 
     candidates = [writer for writer in writers if _method_for_image(writer.service)] or writers

@@ -181,7 +181,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         for task in self.service.tasks:
             if task.revision not in healthy_revisions:
                 continue
-            # Use the task's current run and its latest ended run, if they became ready.
+            # Use the snapshots of the task's current run (`now`) and of its latest ended run, if they became ready.
             for run in (task.now, *task.crashes[:1]):
                 if run and run.was_ready:
                     healthy_lines += [line.text for line in run.lines]
@@ -223,7 +223,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
                 continue
             if error.has_trace and (len(error.times) >= REPEATS_MIN or is_full_of_traces):
                 return error
-            # An error without a trace must make up a third of all messages. If it has a known cause, it is a clue.
+            # An error without a trace must make up a third of all messages. Recognized errors are left to `clues`.
             fills_output = len(error.times) >= max(REPEATS_MIN, message_count / 3)
             if fills_output and cause_by_text[error.text] is None:
                 return error
@@ -291,13 +291,15 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         reported_causes: set[RootCause] = set()
         for distance_from_end, entry in enumerate(reversed(classified_lines)):
             line, cause = entry
-            # The program connected or began to listen here, so earlier errors do not explain its exit.
+            # The program connected or began to listen here, so earlier errors do not explain its exit. They may still
+            # explain a failed probe.
             if entry.reports_success and self.run.end is not None and not self.failed_probe:
                 return
             if not cause or cause in reported_causes:
                 continue
 
-            # Skip a line that is well before the end of the output, and a warning after which the program printed more.
+            # Skip a line that is well before the end of the output. Also skip a warning that the program survived, as
+            # later lines show, unless there is a failed probe that the warning could explain.
             is_stale = distance_from_end >= FINAL_OUTPUT_LINES and lines[-1].at - line.at > FINAL_OUTPUT_WINDOW_S
             is_minor = _MINOR_LOG_LEVEL.search(line.text[:LEVEL_PREFIX_CHARS]) is not None
             is_nonfatal_warning = is_minor and distance_from_end > 0 and not self.failed_probe
@@ -380,8 +382,9 @@ def _is_last_error(cause: RootCause, following_lines: Sequence[_ClassifiedLine])
 def build_task_case(facts: DiagnosisFacts, service: ServiceFacts, task: TaskFacts) -> TaskUnderDiagnosis | None:
     """Determine a task's symptom and the run that shows it. Return None if there is nothing to examine."""
     # A ready task that crashed once and now fails its requests is diagnosed by the present failure, not by the crash.
-    if task.is_desired and task.is_ready and task.now and len(failed_runs(task)) == 1:
-        live_case = TaskUnderDiagnosis(facts, service, task, TaskSymptom.NONE, task.now)
+    live_snapshot = task.now
+    if task.is_desired and task.is_ready and live_snapshot and len(failed_runs(task)) == 1:
+        live_case = TaskUnderDiagnosis(facts, service, task, TaskSymptom.NONE, live_snapshot)
         if live_case.malfunctions:
             return live_case
     symptom_and_run = _examine_desired_task(task, facts.at) if task.is_desired else _examine_stopped_task(task)
@@ -409,7 +412,8 @@ def failed_runs(task: TaskFacts) -> list[TaskSnapshot]:
 def _examine_desired_task(task: TaskFacts, diagnosed_at: float) -> tuple[TaskSymptom, TaskSnapshot] | None:
     """Return the symptom of a task that should be running, and the run that shows it. None if there is no evidence."""
     status = task.status
-    current_run = task.now or TaskSnapshot(at=diagnosed_at)
+    live_snapshot = task.now  # None if the task's node was not queried or did not respond
+    current_run = live_snapshot or TaskSnapshot(at=diagnosed_at)
     if status is None:
         return None
     if status.phase is Phase.EXITED and status.exit_code == 0:
@@ -434,8 +438,8 @@ def _examine_desired_task(task: TaskFacts, diagnosed_at: float) -> tuple[TaskSym
 
     # The task is ready, or is still not ready after the usual start time.
     if status.ready:
-        return (TaskSymptom.NONE, current_run) if task.now else None
-    waited_s = _run_duration_s(current_run) if task.now else diagnosed_at - status.changed_at
+        return (TaskSymptom.NONE, current_run) if live_snapshot else None
+    waited_s = _run_duration_s(current_run) if live_snapshot else diagnosed_at - status.changed_at
     is_late = waited_s >= USUAL_START_S or current_run.was_ready or status.health is Health.UNHEALTHY
     return (TaskSymptom.UNREADY, current_run) if status.phase is Phase.RUNNING and is_late else None
 
@@ -455,7 +459,8 @@ def _best_documented_run(failed: Sequence[TaskSnapshot]) -> TaskSnapshot:
                 break
 
     # If the log of the chosen run could not be read, prefer a run that ended in the same way and has a log.
-    if latest.missing and not latest.lines:
+    is_log_unread = latest.missing and not latest.lines  # `missing` lists the data that could not be collected
+    if is_log_unread:
         for run in similar_runs:
             if run.lines and run.end == latest.end:
                 return run
@@ -484,7 +489,8 @@ def _examine_stopped_task(task: TaskFacts) -> tuple[TaskSymptom, TaskSnapshot] |
     if task.is_of_failed_attempt and (failed := failed_runs(task)) and failed[0].end:
         return _symptom_of(failed[0].end), _best_documented_run(failed)
 
-    # A task that never crashed has still failed if it was stopped before it became ready.
+    # Without a failed run, the task has still failed if it was stopped before it became ready. `task.crashes` also has
+    # the records of such stopped runs, newest first.
     last_run = task.crashes[0] if task.is_of_failed_attempt and task.crashes else None
     is_stopped_unready = (
         last_run and last_run.end and last_run.end.by is TerminationCause.STOP and not last_run.was_ready

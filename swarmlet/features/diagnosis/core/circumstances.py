@@ -49,6 +49,7 @@ def describe_service_changes(service: ServiceFacts, cause: RootCause, now: float
 
     That happens if no task could be scheduled, or a rolled back revision left no records.
     """
+    # A rollback without records has the cause UNKNOWN.
     if cause in (RootCause.UNSCHEDULABLE, RootCause.UNKNOWN):
         # Revisions are listed newest first. A rollback is itself a revision, so the failed revision is then the second.
         is_rolled_back = service.failure and not service.is_job and not service.is_unplaceable
@@ -60,6 +61,7 @@ def describe_service_changes(service: ServiceFacts, cause: RootCause, now: float
 def describe_changes(revision: RevisionFacts, now: float) -> Iterator[str]:
     """Yield the differences between a revision and the last healthy one."""
     if revision.healthy_before is None:
+        # No earlier revision was healthy, so there is nothing to compare with.
         yield f"revision {revision.number} {'was ready at first' if revision.was_healthy else 'has never been healthy'}"
     else:
         subject = f"revision {revision.number} ({format_duration(now - revision.started_at)} old)"

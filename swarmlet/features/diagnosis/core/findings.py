@@ -231,7 +231,8 @@ def _is_diagnosed_failure(problem: _Problem) -> bool:
 
 def _is_unexamined(problem: _Problem) -> bool:
     """Return whether a problem has no evidence because no snapshot was taken of any of its tasks."""
-    return problem.hypothesis.score == EvidenceStrength.NONE and all(case.task.now is None for case in problem.cases)
+    live_snapshots = (case.task.now for case in problem.cases)
+    return problem.hypothesis.score == EvidenceStrength.NONE and all(snapshot is None for snapshot in live_snapshots)
 
 
 def _causal_chain(effect: _Problem, problems: dict[str, list[_Problem]]) -> list[_Problem]:
@@ -266,8 +267,10 @@ def _find_explaining_problems(problem: _Problem, problems: dict[str, list[_Probl
             callee_hypothesis = callee_problem.hypothesis
             # A callee's past rollback, or a conflict on its published port, does not affect calls to its tasks.
             # (A rollback is reported as a problem of the whole service, without tasks and with the cause UNKNOWN.)
-            is_rollback_or_port_conflict = callee_hypothesis.cause in (RootCause.UNKNOWN, RootCause.PORT_CONFLICT)
-            if callee_problem.is_past or (is_rollback_or_port_conflict and not callee_problem.cases):
+            is_about_whole_service = not callee_problem.cases
+            is_rollback = is_about_whole_service and callee_hypothesis.cause is RootCause.UNKNOWN
+            is_port_conflict = is_about_whole_service and callee_hypothesis.cause is RootCause.PORT_CONFLICT
+            if callee_problem.is_past or is_rollback or is_port_conflict:
                 continue
             # A finished init service also has no tasks, so a callee without tasks counts only if it was really called.
             if (
@@ -322,7 +325,7 @@ def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]], *, with_
             problem_by_owner[problem.owner] = problem
 
     is_rolled_back = root.is_past and root.cases[0].is_failing and root.cases[0].service.failure
-    if is_rolled_back and not hypothesis.origin:
+    if is_rolled_back and not hypothesis.origin:  # with an `origin`, the cause lies in another service or node
         summary = f"{root.subject} was rolled back: its new revision {hypothesis.summary}"
     else:
         summary = f"{root.subject} {hypothesis.summary}"
@@ -365,7 +368,8 @@ def _describe_root(facts: DiagnosisFacts, root: _Problem) -> list[str]:
     if root.cases:
         evidence += _describe_case(root.cases[0], hypothesis)
         evidence += circumstances.describe_failure_context(root.cases)
-        if root.owner != root.subject:
+        is_caused_elsewhere = root.owner != root.subject
+        if is_caused_elsewhere:  # say which service's tasks the evidence comes from
             return [f"{root.owner}: {line}" for line in evidence]
     elif root.subject in facts.services:
         evidence += circumstances.describe_service_changes(facts.services[root.subject], hypothesis.cause, facts.at)
@@ -409,12 +413,13 @@ def _quote_headline(problem: _Problem) -> str:
         is_warning_or_error = line.group.severity >= SEVERITY_WARNING
         if is_warning_or_error and (line.is_near_failure or case.is_failing):
             notable_groups.append(line.group)
-    latest_groups = group_lines(case.run.lines) if case.is_failing else []
+    latest_groups = group_lines(case.run.lines) if case.is_failing else []  # the latest message first
 
     has_exited = case.is_failing and case.run.end is not None
     for group in notable_groups:
         # For a task that has exited, a mere warning is quoted only if it is among the last lines.
-        if not has_exited or group.severity > SEVERITY_WARNING or group in latest_groups[: timeline.LAST_LINES_MAX]:
+        is_error = group.severity > SEVERITY_WARNING
+        if not has_exited or is_error or group in latest_groups[: timeline.LAST_LINES_MAX]:
             return quote(group.text)
     return quote(latest_groups[0].text) if latest_groups else ""
 

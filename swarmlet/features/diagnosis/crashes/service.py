@@ -123,6 +123,7 @@ class CrashReportService:
                 statuses.append(status)
 
         stored = state.services.get(service)
+        # Count the assigned tasks. A replicated service declares its number, which includes tasks not yet placed.
         desired = sum(task.desired is DesiredTaskState.RUN for task in tasks)
         if stored is not None and stored.value.spec.mode is ServiceMode.REPLICATED and stored.value.spec.job is None:
             desired = stored.value.spec.replicas

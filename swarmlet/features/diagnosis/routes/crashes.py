@@ -79,9 +79,9 @@ async def get_snapshot(snapshot: ClusterSnapshot, call: Call) -> TaskSnapshotVie
     evidence = await call.agent.get(CrashReportService).query_node(
         task.node, EvidenceQuery(tasks=(task.id,), crashes_max=0)
     )
-    if not evidence.tasks or (now := evidence.tasks[0].now) is None:
+    if not evidence.tasks or (live_snapshot := evidence.tasks[0].now) is None:
         raise NotFound(f"{name} has not received task {task.id} yet: try again shortly")
-    return _build_record_view(evidence.tasks[0], now, name, call.principal)
+    return _build_record_view(evidence.tasks[0], live_snapshot, name, call.principal)
 
 
 def _build_evidence_query(options: CrashesQuery, principal: Principal) -> EvidenceQuery:
@@ -89,6 +89,7 @@ def _build_evidence_query(options: CrashesQuery, principal: Principal) -> Eviden
     task = options.task
     service = options.service
     stack = options.stack
+    # `services` holds glob patterns for service ids, which have the form STACK.SERVICE.
     if named := service or stack:
         check_permission(principal, Permission.READ, named.partition(".")[0])
         services = [glob.escape(named) + ("" if service else ".*")]
@@ -99,7 +100,7 @@ def _build_evidence_query(options: CrashesQuery, principal: Principal) -> Eviden
                 services.append(f"{pattern}.*")
     return EvidenceQuery(
         tasks=(TaskId(task),) if task else (),
-        services=() if task else tuple(services),
+        services=() if task else tuple(services),  # patterns would select other tasks besides the named one
         include_live=False,
         only_failures=not options.all,
     )

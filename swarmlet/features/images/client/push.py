@@ -255,7 +255,7 @@ def _read_layers(repository: Repository, digest: str) -> dict[str, _KnownLayer]:
     """Return an image's gzip layers by diff id. An index, an artifact or an unreadable image has none."""
     with suppress(ApiError, ValueError, KeyError, TypeError):
         config, *layers = list_blobs(json.loads(repository.read_manifest(digest)))
-        if config.size_bytes <= READ_BYTES:
+        if config.size_bytes <= READ_BYTES:  # it is read into memory whole
             diff_ids = json.loads(b"".join(repository.read_blob(config)))["rootfs"]["diff_ids"]
             return {
                 diff_id: _KnownLayer(repository.name, layer._replace(media_type=DOCKER_LAYER))

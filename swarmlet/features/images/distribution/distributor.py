@@ -96,11 +96,12 @@ class Distributor:
         with suppress(BlobMissing):  # the local copy is corrupt, and `read` replaces it
             async with aclosing(self.downloads.follow(repository, digest)) as chunks:
                 async for chunk in chunks:
-                    # An empty chunk is only a heartbeat.
-                    if chunk and withheld_chunk:
+                    if not chunk:
+                        continue  # only a heartbeat
+                    if withheld_chunk:
                         yield withheld_chunk
-                    withheld_chunk = chunk or withheld_chunk
-                    offset = offset + len(chunk)
+                    withheld_chunk = chunk
+                    offset += len(chunk)
         # The rest, beginning with the chunk that was held back, comes from the verified copy.
         async with aclosing(self.read(repository, digest, offset - len(withheld_chunk))) as chunks:
             async for chunk in chunks:
@@ -241,7 +242,7 @@ class Distributor:
             return
         stored = state.image_blobs.get(digest)
         if stored and stored.value.is_upstream and self.calls.reachable_nodes().intersection(stored.value.holders):
-            return
+            return  # it is already recorded as an upstream blob, with a reachable holder
 
         async def register() -> None:
             try:

@@ -52,9 +52,13 @@ def is_draining(state: ClusterState, node: NodeId) -> bool:
     return node in state.nodes and state.nodes[node].value.drain is not None
 
 
+def _is_member(state: ClusterState, node: NodeId) -> bool:
+    return state.role_of(node) is not None  # an unknown or removed node has no role
+
+
 def find_stable_nodes(state: ClusterState, now: float) -> set[NodeId]:
     """Return the nodes whose copies count: members that are neither down, stopped for long, nor draining."""
-    stable = {node for node in state.identities if state.role_of(node)}  # only a current member has a role
+    stable = {node for node in state.identities if _is_member(state, node)}
     for stored in state.nodes.values():
         node = stored.value
         is_restarting = node.status is NodeStatus.LEFT and now - node.status_since < RESTART_GRACE_S
@@ -65,7 +69,7 @@ def find_stable_nodes(state: ClusterState, now: float) -> set[NodeId]:
 
 def count_required_copies(state: ClusterState, copies: int) -> int:
     """Return how many nodes must have a blob before a push is acknowledged."""
-    member_count = sum(1 for node in state.identities if state.role_of(node))
+    member_count = sum(1 for node in state.identities if _is_member(state, node))
     return max(1, min(copies, member_count))
 
 
@@ -90,7 +94,7 @@ def count_last_copies(state: ClusterState) -> Counter[NodeId]:
     for stored in state.image_blobs.values():
         blob = stored.value
         if blob.copies > 1:  # a cached upstream blob has one copy, and can be fetched again
-            holders = [node for node in blob.holders if state.role_of(node)]
+            holders = [node for node in blob.holders if _is_member(state, node)]
             if len(holders) == 1:
                 counts[holders[0]] += 1
     return counts
@@ -103,6 +107,6 @@ def merge_holders(
 
     Surplus and unstable holders are dropped, but only if enough stable holders remain.
     """
-    holders = [node for node in dict.fromkeys((*confirmed, *blob.holders)) if state.role_of(node)]
+    holders = [node for node in dict.fromkeys((*confirmed, *blob.holders)) if _is_member(state, node)]
     stable_holders = [node for node in holders if node in stable][: blob.copies]
     return tuple(sorted(stable_holders if len(stable_holders) == blob.copies else holders))

@@ -39,6 +39,7 @@ from swarmlet.workloads.admission.policies.enforcement import effective_policy
 
 UPLOADS_PATH = REPOSITORY_PATH + "/blobs/uploads/"
 UPLOAD_PATH = UPLOADS_PATH + "{upload_node:[^/_]+}{upload:[^/]*}"
+"""Ends with the node that holds the upload, an underscore, and the id of the upload."""
 # The limits on a node's open uploads, for one stack and for all. They leave room for the node's own downloads.
 STACK_UPLOADS_MAX = 64
 CLIENT_UPLOADS_MAX = 256
@@ -155,7 +156,7 @@ async def _open_upload(request: web.Request, repository: str) -> Upload:
 def _find_upload(request: web.Request) -> Upload:
     """Return the open upload that the request's path names, after checking the caller's permission."""
     repository = authorize_repository(request, Permission.DEPLOY)
-    upload_id = request.match_info["upload"].removeprefix("_")  # the path ends with NODE_UPLOAD
+    upload_id = request.match_info["upload"].removeprefix("_")  # an underscore separates it from the node's id
     upload = request.app[AGENT].get(ImageServices).store.uploads.get(upload_id)
     if upload is None or upload.repository != repository:
         message = "the upload is unknown: it was idle for too long, or its node has restarted: push again"
@@ -231,8 +232,8 @@ def _measure_uploads(agent: AgentContext, stack: str) -> int:
 async def _check_disk_share(agent: AgentContext, stack: str) -> None:
     """Raise `CatalogError` if a stack's images take more than its fair share of this node's disk."""
     free_bytes, total_bytes = await agent.get(ImageServices).store.measure_disk()
-    # Adding up a stack's images is slow, so it is skipped if even the disk's whole usage is within one share. A
-    # completely full disk is reported by the store.
+    # Adding up a stack's images is slow. It is unnecessary if the stack would be within its share even if everything
+    # on the disk were its own. A completely full disk is reported by the store instead.
     if not free_bytes or is_within_share(total_bytes - free_bytes, free_bytes):
         return
     used_bytes = stored_bytes_of(agent.consensus.replica.state, stack) + _measure_uploads(agent, stack)

@@ -68,7 +68,7 @@ def build_workload_manifest(storage: PodVolumes, pod: Document, kind: str) -> Do
         kind_fields = {
             "replicas": None if spec.autoscale else spec.replicas,
             "serviceName": group.regular_members[0].names.name,
-            "ordinals": {"start": 1},
+            "ordinals": {"start": 1},  # like swarmlet's replica numbers
             "podManagementPolicy": "Parallel",  # the first member of a cluster is not ready without the others
             "volumeClaimTemplates": list(storage.claim_templates.values()),
         }
@@ -91,7 +91,7 @@ def _build_deployment_fields(primary: PodMember, has_single_writer: bool) -> Doc
     spec = primary.spec
     rollout = primary.spec.rollout
     message = "needs a Deployment, where a deleted pod and its replacement may briefly write to the same volume"
-    # A single pod with a claim would be a StatefulSet, were it not for its `hostname`. So the note names that key.
+    # The note is about `hostname`, because only that key keeps a single pod with a claim from being a StatefulSet.
     primary.notes.add_if(has_single_writer, "hostname", message, LOSES_PROTECTION)
     batch_size = rollout.update.max_parallel_updates(max(spec.replicas, 1))
     # Kubernetes requires a deadline above `minReadySeconds`.
@@ -215,8 +215,8 @@ def _build_scaling_rules(rules: ScalingRules) -> Document:
 def build_disruption_budgets(group: PodGroup) -> list[Document]:
     """Return a list with the PodDisruptionBudget manifest, or an empty list if none is useful.
 
-    A budget would only block drains for a single replica, and the pods of a Job serve no traffic and are replaced
-    anyway.
+    With a single replica, a budget could do nothing but block drains. The pods of a Job serve no traffic, and are
+    replaced anyway.
     """
     spec = group.primary_member.spec
     names = group.primary_member.names

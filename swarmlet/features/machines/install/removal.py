@@ -84,7 +84,7 @@ def locate_data() -> HostData:
     """Return the configured directories, or the defaults if there is no configuration. Raises `ConfigError`."""
     file = default_config_path()
     if not file.exists():
-        state = default_data_dir("", 0)
+        state = default_data_dir(name="", effective_user_id=0)  # root's directory does not depend on the name
         return HostData(Path(f"{state}-volumes"), Path(f"{state}-images"), state, file.parent)
     config = Config.load(file)
     return HostData(config.volumes.dir, config.images.dir, config.data_dir, file.parent)

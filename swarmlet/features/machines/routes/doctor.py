@@ -56,6 +56,7 @@ async def _collect_cluster_facts(agent: AgentContext) -> ExaminedCluster:
     return ExaminedCluster(
         nodes=tuple(_collect_node_facts(snapshot, node, raft_members.get(node), surveys.get(node)) for node in members),
         leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,
+        # The remaining lifetime of a certificate that has reached the age at which it causes a warning.
         certificate_alarm_s=CERTIFICATE_LIFETIME_S - ALARM_AFTER_S,
         certificate_problems=tuple(list_certificate_problems(snapshot.state, snapshot.now)),
     )

@@ -189,7 +189,7 @@ def fit_release(plan: HostPlan, facts: HostFacts, release_id: str, targets: Sequ
 
 def _check_system(host: DeclaredHost, facts: HostFacts) -> Target:
     """Return the host's Python version and architecture. Raises `SwarmletError` if its system is unsupported."""
-    # On an unsupported system the installer adds no packages, so Podman must be there, and its own Python is used.
+    # On an unsupported system the installer adds no packages, so the host must already have Podman and Python.
     may_be_unsupported = host.allow_unsupported_os and facts.has_podman
     target = detect_target(facts.os_release, facts.machine, facts.python if may_be_unsupported else None)
     if not facts.has_systemd:
@@ -320,7 +320,7 @@ def _list_steps(
         yield Step.ALLOW_API
     if not facts.is_running:
         if is_founder and member is None:
-            if not facts.has_run:
+            if not facts.has_run:  # if its agent has ever run, an earlier attempt has created the cluster
                 yield Step.RESTORE if inputs.restores_cluster else Step.CREATE
         elif not (facts.has_certificate and facts.is_configured):
             yield Step.JOIN

@@ -15,7 +15,8 @@ from swarmlet.features.machines.ssh.reach import Probe
 LIFETIME_S = 600
 TIMEOUT_S = 240.0
 # Defines `flush PROTOCOL PORT TOKEN`, which sends a token to the host's own listener until it is recorded. That proves
-# that the listener works, and that all tokens which arrived earlier are recorded too.
+# that the listener works, and that all tokens which arrived earlier are recorded too. Within `bash -c`, the three
+# arguments are $0, $1 and $2.
 FLUSH = f"""
 flush() {{
   timeout 30 bash -c 'until grep -qs "$2" /run/{LISTENERS}/$0; do echo "$2" >/dev/$0/127.0.0.1/$1; sleep .1; done' \\
@@ -38,7 +39,7 @@ cat /run/{LISTENERS}/* | grep -ao "$2[0-9]*" | sort -u
 """
 # Sends one probe per input line `KIND ADDRESS PORT TOKEN`. A TCP listener closes the connection once it has recorded
 # the token. UDP datagrams may be lost, so they are repeated. A cluster member runs no listener, so a `member` probe
-# only connects, and prints the outcome.
+# only connects, and prints the outcome. xargs passes the four words of a line to bash as $0 to $3.
 SEND = r"""
 LC_ALL=C xargs -r -L1 -P64 timeout 6 bash -c '
   case $0 in

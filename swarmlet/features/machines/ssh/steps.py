@@ -20,6 +20,7 @@ STEP_TIMEOUT_S = 900.0
 INSTALL_TIMEOUT_S = 3_600.0
 RESTORE_TIMEOUT_S = 6 * 3_600.0
 """A restore downloads all pushed images."""
+# Runs the script $1 with the remaining arguments, once it has the host's setup lock. It says so if it must wait.
 WITH_LOCK = """
 flock --nonblock /run/swarmlet-setup.lock true || echo "waiting for a step of an earlier run"
 exec flock --close /run/swarmlet-setup.lock sh -ec "$@"
@@ -64,12 +65,15 @@ if ! output=$(swarmlet cluster restore "$@" -- "$url" 2>&1); then
 fi
 echo "$output" | grep -v "start its agent"
 """
+# Passes its arguments to `swarmlet join`, unless the agent already runs.
 JOIN = 'systemctl is-active --quiet swarmlet || swarmlet join --no-start "$@" >/dev/null'
+# Starts the agent unless it already runs. Prints the command's warnings, or all of its output if it fails.
 START = """
 if systemctl is-active --quiet swarmlet; then exit; fi
 output=$(exec 2>&1; swarmlet agent start) || { echo "$output" >&2; exit 1; }
 echo "$output" | grep ^warning: || true
 """
+# Uninstalls swarmlet, and deletes the node's state and configuration.
 UNINSTALL = """
 if command -v swarmlet >/dev/null; then swarmlet uninstall --yes >/dev/null; fi
 rm -rf --one-file-system /var/lib/swarmlet /etc/swarmlet/node.toml

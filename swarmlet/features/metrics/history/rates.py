@@ -56,6 +56,7 @@ def attribute_usage(
     measured_tasks = [(service, task) for task, service in service_by_task.items() if task in usage_by_task]
     for service, task in sorted(measured_tasks):
         usage = usage_by_task[task]
+        # CPU seconds are a counter here. `compute_sample` turns them into a rate, which is the number of cores.
         measured = {Metric.CPU_CORES: usage.cpu_s, Metric.MEMORY_BYTES: usage.memory_bytes}
         if usage.io and usage.io.disk:
             measured.update(zip(DISK_IO, usage.io.disk, strict=True))

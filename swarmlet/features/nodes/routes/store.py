@@ -68,7 +68,7 @@ async def backup(call: Call[None, StateBackupQuery]) -> web.StreamResponse:
 
     call.audit_read()
     agent = call.agent
-    await call.read_snapshot(default="linearizable")
+    await call.read_snapshot(default="linearizable")  # only waits until the local store is fresh enough
     consensus = agent.consensus
     if consensus.machine.is_diverged:
         raise StateDiverged

@@ -82,7 +82,8 @@ def download_bundle(client: ApiClient, encoded_index: bytes) -> dict[str, bytes]
     def read(chunks: Iterable[Chunk]) -> bytes:
         contents = []
         for chunk in chunks:
-            blob = b"".join(repository.read_blob(Descriptor(CHUNK_TYPE, chunk.digest, 0)))
+            descriptor = Descriptor(CHUNK_TYPE, chunk.digest, size_bytes=0)  # the index records no chunk sizes
+            blob = b"".join(repository.read_blob(descriptor))
             contents.append(decrypt_chunk(chunk, blob))
         return b"".join(contents)
 

@@ -91,7 +91,6 @@ class ComposeCheckView(ApiModel):
     accepted: bool
     findings: list[FindingView]
     """Errors, then warnings, each in file order."""
-    """Images that must be built before the stack can run, by service."""
 
 
 @app.command("ls")
@@ -174,6 +173,7 @@ def remove(
     volumes_note = ""
     if reply.kept_volumes:
         volumes_note = f"; kept {', '.join(reply.kept_volumes)}: see 'swarmlet volume ls {stack}'"
+    # The variables were kept for the sake of volumes that are gone now. A second removal deletes them too.
     if reply.keeps_variables and not reply.kept_volumes:
         reply = client.call(REMOVE_STACK, stack)
     variables_note = "; its stored variables and keys stay with them" if reply.keeps_variables else ""
@@ -217,6 +217,7 @@ def _check_files(
     except ComposeError as error:
         return ComposeCheckView(files=names, accepted=False, findings=[_make_finding(Severity.ERROR, error)])
 
+    # Findings should name the first file by the path that the user gave.
     first, *others = given.sources
     named = replace(given, sources=(ComposeSource(names[0], first.text), *others))
     checked = check_stack(stack, named)

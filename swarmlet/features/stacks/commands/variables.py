@@ -63,6 +63,7 @@ def set_variables(
     for assignment in assignments or ():
         name, has_value, value = assignment.partition("=")
         values[name] = value if has_value else _read_value(name)
+    # `model_construct` leaves the validation to the server.
     _change(stack, VariablesChange.model_construct(values=dict(values), generate=generate or []), "set")
 
 

@@ -18,9 +18,13 @@ from swarmlet.model.volumes import (
 )
 
 RECENT_POINTS = 15
+"""All points of this many latest snapshot intervals are kept."""
 THINNING_FACTOR = 10
+"""Before those, one point is kept per "medium period", which lasts this many intervals."""
 MEDIUM_POINTS = 12
+"""A point is old after this many medium periods."""
 OLD_POINTS = 24
+"""About this many old points are kept, spread over the whole retention time."""
 DEPLOY_SNAPSHOTS_MAX = 10
 DEPLOY_SNAPSHOT_KEPT_S = 7 * 86_400.0
 SHORT_OF_SPACE_RESERVES = 2
@@ -72,10 +76,11 @@ def select_for_space(snapshots: Sequence[SnapshotInfo], free_bytes: int, capacit
     reserve_bytes = compute_reserve_bytes(capacity_bytes)
     others = sorted([*list_points(snapshots), *deploy_snapshots[:-1]], key=lambda info: info.created_at)
     names_in_drop_order = [info.name for info in (*others, *deploy_snapshots[-1:])]
-    # A full disk drops all snapshots but the last one, or else that last one. A nearly full disk drops the older half.
     if free_bytes < reserve_bytes:
+        # The disk is full. One snapshot is spared, unless it is the only one left to drop.
         return names_in_drop_order[:-1] or names_in_drop_order
     if free_bytes < SHORT_OF_SPACE_RESERVES * reserve_bytes:
+        # The disk is nearly full, so the older half goes.
         return names_in_drop_order[: len(names_in_drop_order) // 2]
     return []
 

@@ -39,6 +39,7 @@ class Copy:
     role: CopyRole
     """INCOMING only if the node has no other copy. MISSING if the marker or the files are unusable; see `error`."""
     epoch: int = 0
+    """The volume's epoch that this copy belongs to. It rises when the primary changes or the content is replaced."""
     volume_class: VolumeClass = VolumeClass.LOCAL
     has_data: bool = False
     """The copy has files that are or were mounted, and not only snapshots or a replica."""

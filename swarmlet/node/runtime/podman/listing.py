@@ -19,6 +19,7 @@ from swarmlet.node.runtime.podman.responses import ContainerSummary
 
 HEX_DIGITS = "0123456789abcdef"
 PREFIX_LENGTH_MAX = 4
+"""A refused listing is split into parts, one for each id prefix. This is the longest prefix that is tried."""
 FAILED_PARTS_MAX = 8
 """If more parts than this fail, the cause is not a few broken containers."""
 LIST_TIMEOUT_S = 5.0

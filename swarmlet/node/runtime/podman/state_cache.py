@@ -70,7 +70,8 @@ class ContainerObservation(Struct, frozen=True):
 def parse_container_state(status: str, has_process: bool = False) -> ContainerState:
     """Map a Podman status to a `ContainerState`.
 
-    A transitional status counts as the state it comes from. For an unknown status, whether the process exists decides.
+    A transitional status counts as the state it comes from. A status that is not listed here counts as running if the
+    container has a process.
     """
     if status in ("created", "configured", "initialized"):
         return ContainerState.CREATED
@@ -147,7 +148,8 @@ def _exit_belongs_to_run(run: ContainerRunState, previous: ContainerObservation 
 
     For a container that died with its host, the engine keeps an older code or 0. An exit that is new since the last
     observation belongs to this run whatever its timestamp: clocks can be set back, and for a very short run the engine
-    may record the start after the exit. Without an earlier observation, the exit must be later than the start.
+    may record the start after the exit. Without an earlier observation, the exit must be later than the start,
+    unless an earlier agent has seen and recorded it (`is_witnessed`).
     """
     if run.finished_at is None or run.started_at is None or run.exit_code not in EXIT_CODES:
         return False
@@ -156,8 +158,9 @@ def _exit_belongs_to_run(run: ContainerRunState, previous: ContainerObservation 
 
     is_new_exit = False
     # If an earlier run was active at the last observation, a new exit time could be that run's, and proves nothing.
-    if previous is not None and (not previous.running or previous.started_at == run.started_at):
-        is_new_exit = previous.finished_at != run.finished_at
+    if previous is not None:
+        was_earlier_run_active = previous.running and previous.started_at != run.started_at
+        is_new_exit = not was_earlier_run_active and previous.finished_at != run.finished_at
     ended_after_start = run.finished_at > run.started_at - FILE_TICK_S
     return is_witnessed or is_new_exit or ended_after_start
 

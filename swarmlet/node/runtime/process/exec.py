@@ -32,6 +32,7 @@ async def run_in_task_environment(
     """
     account = resolve_uid_gid(user)
     identity: dict[str, Any] = {"user": account[0], "group": account[1], "extra_groups": []} if account else {}
+    # All of the command's processes inherit this tag in their environment, so that a timeout can find and kill them.
     tag = secrets.token_hex(8)
     starting = start_child(
         argv,

@@ -63,9 +63,8 @@ def diagnose_crash(task: Task, crash: TaskSnapshot) -> str:
         return ""
     facts = DiagnosisFacts(at=crash.at)
     service = ServiceFacts(id=task.service)
-    hypothesis = diagnose_task(
-        TaskUnderDiagnosis(facts, service, TaskFacts.from_task(task, "", None), TaskSymptom.CRASHES, crash)
-    )
+    task_facts = TaskFacts.from_task(task, node="", status=None)
+    hypothesis = diagnose_task(TaskUnderDiagnosis(facts, service, task_facts, TaskSymptom.CRASHES, crash))
     if hypothesis is None or hypothesis.score <= EvidenceStrength.SYMPTOM:
         return ""
     return f"{'perhaps ' if hypothesis.confidence == 'low' else ''}{hypothesis.origin or 'it'} {hypothesis.summary}"

@@ -61,7 +61,8 @@ class OutOfMemoryRule(TaskDiagnosisRule):
         where = f"at its limit of {format_size(limit)}" if limit else "on its node"
         killed = f"the kernel's OOM killer killed {kills or 1} of its processes"
         # A failing task that survived the kill of one of its processes may fail for another reason, so it scores lower.
-        score = EvidenceStrength.MEASURED if was_oom_killed or not case.is_failing else EvidenceStrength.LOGGED
+        may_have_other_cause = case.is_failing and not was_oom_killed
+        score = EvidenceStrength.LOGGED if may_have_other_cause else EvidenceStrength.MEASURED
         return self.build_hypothesis(case, score, f"{self.summary} {where}", killed, peak)
 
 
@@ -98,10 +99,13 @@ class MemoryLeakRule(TaskDiagnosisRule):
 
         # Memory has not run out yet. Predict when it will, if it still grows and the remaining room is at most half of
         # the growth so far.
-        still_grows = history[-1].memory_bytes > history[-3].memory_bytes
-        if case.run.end or not limit or limit - sizes[-1] > growth_bytes / 2 or not still_grows:
+        still_grows = history[-1].memory_bytes > history[-3].memory_bytes  # over the last two intervals
+        if case.run.end or not limit or not still_grows:
             return None
-        time_left = format_duration((limit - sizes[-1]) / growth_bytes * span_s)
+        room_bytes = limit - sizes[-1]
+        if room_bytes > growth_bytes / 2:
+            return None
+        time_left = format_duration(room_bytes / growth_bytes * span_s)
         summary = f"seems to leak memory, and reaches {ceiling} in {time_left}"
         return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, summary, growth)
 
@@ -198,9 +202,11 @@ def _read_connections(case: TaskUnderDiagnosis) -> UsageReading:
     server, *other_candidates = callees_with_same_error or callees or [case.service]
     connection_counts = []
     for task in server.tasks:
-        if task.now and task.is_desired and task.now.gauges.connections is not None:
-            connection_counts.append(task.now.gauges.connections)
-    if other_candidates or not connection_counts:
+        live_snapshot = task.now
+        if live_snapshot and task.is_desired and live_snapshot.gauges.connections is not None:
+            connection_counts.append(live_snapshot.gauges.connections)
+    is_server_ambiguous = bool(other_candidates)
+    if is_server_ambiguous or not connection_counts:
         return UsageReading("the server's number of connections could not be read")
 
     connection_count = max(connection_counts)

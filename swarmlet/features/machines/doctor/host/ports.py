@@ -29,6 +29,7 @@ def _required_ports(config: Config) -> Iterator[RequiredPort]:
     host, port = config.address
     yield RequiredPort(host, port + 1, "tcp", "traffic from other nodes", "address")
     if configured_ip_ranges(config):
+        # Tasks reach the data plane on these ports when they use DNS and service IPs.
         for offset, protocol in ((2, "tcp"), (2, "udp"), (3, "udp")):
             yield RequiredPort("0.0.0.0", port + offset, protocol, "service discovery", "address")
     for key, number in (("http_port", config.ingress.http_port), ("https_port", config.ingress.https_port)):

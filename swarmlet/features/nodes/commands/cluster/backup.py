@@ -111,6 +111,7 @@ def recipients(
     client = connect()
     if keys or none:
         confirm("Replace the keys that can decrypt the secrets in future backups?", yes)
+        # `model_construct` leaves the validation to the server.
         client.call(SET_RECIPIENTS, body=BackupRecipientsRequest.model_construct(recipients=keys or []))
     view = client.latest.call(GET_RECIPIENTS)
     print_result(view, view.recipients or "none")

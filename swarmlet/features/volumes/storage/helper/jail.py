@@ -43,7 +43,9 @@ CAP_SYS_CHROOT = 18
 CAP_SYS_ADMIN = 21
 CAP_MKNOD = 27
 CAP_SETFCAP = 31
+# What a root program needs to restore files with their owners, modes, device nodes and file capabilities.
 FILE_CAPABILITIES = (CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID, CAP_MKNOD, CAP_SETFCAP)
+# Host paths that a confined program sees read-only. It sees `NETWORK_PATHS` only if it gets the network.
 PROGRAM_PATHS = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ld.so.cache")
 NETWORK_PATHS = (
     "/etc/resolv.conf",
@@ -54,6 +56,7 @@ NETWORK_PATHS = (
     "/etc/pki/tls/certs",
 )
 DEVICES = ("/dev/null", "/dev/urandom")
+# The sandbox (`enter_sandbox`) is the variant for programs that need neither root nor a volume.
 SANDBOX_UID = 65_123
 """In the range that systemd keeps for services without an account."""
 SANDBOX_MEMORY_BYTES = 1 << 30

@@ -57,6 +57,11 @@ class Step(NamedTuple):
     access_changes: Sequence[Sequence[int]] = ()
     """Changes to an existing entry's `access`, each as (index in `access`, previously deployed value, new value)."""
 
+    @property
+    def writes_changed_entry(self) -> bool:
+        """Whether the user has added or changed the entry, rather than deleted it or left it as it was."""
+        return self.is_changed and self.signature != ABSENT
+
 
 class Merge:
     """One run of steps. Raises `OSError` or `Refused`."""
@@ -109,7 +114,7 @@ class Merge:
         except OSError as error:
             if error.errno not in (*_PATH_BLOCKED_ERRORS, errno.ENOENT):
                 raise
-            if step.is_changed and step.signature != ABSENT:
+            if step.writes_changed_entry:
                 self._conflicts.append(step.path)
 
     @contextmanager
@@ -119,9 +124,10 @@ class Merge:
             parent = os.open(self._root, _OPEN_DIRECTORY)
             descriptors.callback(os.close, parent)
             for name in step.path.split("/")[:-1]:
-                if step.is_changed and step.signature != ABSENT and _read_signature(parent, name) == ABSENT:
+                if step.writes_changed_entry and _read_signature(parent, name) == ABSENT:
                     os.mkdir(name, 0o700, dir_fd=parent)  # a program has removed this directory
-                    _set_access(parent, name, _inherit_owner(parent, (0o755, -1, -1)))
+                    access = _inherit_owner(parent, (0o755, -1, -1))  # -1 takes the parent's owner and group
+                    _set_access(parent, name, access)
                 parent = os.open(name, _OPEN_DIRECTORY, dir_fd=parent)
                 descriptors.callback(os.close, parent)
             yield parent
@@ -275,7 +281,7 @@ def _set_access(parent: int, name: str, access: Sequence[int]) -> None:
             if not is_directory:
                 mode &= 0o777
             elif os.geteuid() != 0:
-                mode |= stat.S_IRWXU  # only root can fill or empty a directory that it may not write
+                mode |= stat.S_IRWXU  # without root, a later merge could not change a read-only directory
             os.fchmod(descriptor, mode)
         finally:
             os.close(descriptor)

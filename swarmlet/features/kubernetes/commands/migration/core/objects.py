@@ -22,7 +22,7 @@ UNPRIVILEGED = {
     "capabilities": {"drop": ["ALL"]},
     "seccompProfile": {"type": "RuntimeDefault"},
 }
-"""The security context of the containers that only pull an image. The image's `true` may be any program."""
+"""The security context of the containers that only pull an image and run its `true` command, which is untrusted."""
 
 
 def name_of(document: Object) -> str:
@@ -107,7 +107,7 @@ def list_pods(documents: Sequence[Object]) -> Iterator[tuple[Object, set[str]]]:
         templates = spec.get("volumeClaimTemplates", ())
         claim_prefixes = [f"{template['metadata']['name']}-{document['metadata']['name']}" for template in templates]
 
-        # `replicas` is too few ordinals: a service that was scaled down still has the claims of its former replicas.
+        # A service that was scaled down still has the claims of former replicas, with ordinals beyond `replicas`.
         # Each claim is one of the documents, so trying as many ordinals as there are documents is enough.
         first_ordinal = spec.get("ordinals", {}).get("start", 0)
         ordinal_count = len(documents) if templates else 1
