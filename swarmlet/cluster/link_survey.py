@@ -138,10 +138,10 @@ class ClusterProber:
             agent = group.create_task(_is_port_reachable(node.route, may_refuse=False))
             # The data plane starts only when a service needs it. Until then, a refused connection is expected.
             is_data_plane_stopped = not node.connectivity.relay_processes
-            data_plane_address = Address(host, port + 1)
+            data_plane_address = Address(host, port + 1)  # the data plane listens one port above the agent
             data_plane = group.create_task(_is_port_reachable(data_plane_address, may_refuse=is_data_plane_stopped))
-            hears = await self._receives_udp(node.id)
-        return ConnectivityResult(agent.result(), data_plane.result(), hears)
+            receives_udp = await self._receives_udp(node.id)
+        return ConnectivityResult(agent.result(), data_plane.result(), receives_udp)
 
     async def _responds_to_rpc(self, node: NodeId) -> bool:
         try:

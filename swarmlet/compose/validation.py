@@ -51,6 +51,7 @@ def check_conflicting_keys(service: ParsedService) -> None:
     _warn_about_differences_from_docker(fields, spec.template)
     if spec.mode is ServiceMode.GLOBAL:
         message = "a global service has one task on every node, remove this or write 'mode: replicated'"
+        # Each call reports the error only if its key is present.
         fields.deploy.report_error("replicas", message)
         fields.report_error("scale", message)
     if spec.autoscale:
@@ -97,7 +98,7 @@ def _warn_about_differences_from_docker(fields: ServiceFields, template: TaskTem
     """Warn about settings that Podman or swarmlet applies differently from Docker."""
     options = template.options
     has_non_root_user = template.user.partition(":")[0] not in ("", "0", "root")
-    # In a container with its own network, Docker lets every user bind low ports even without NET_BIND_SERVICE.
+    # NET_BIND_SERVICE makes no difference: Docker lets every user bind low ports in a container's own network anyway.
     if has_non_root_user and set(template.cap_add) - {"NET_BIND_SERVICE"}:
         fields.warn("cap_add", "Podman gives these to the service's 'user' too, and Docker only to root")
     if options.domainname and "." not in options.hostname:

@@ -57,7 +57,7 @@ DEAD_CONNECTION_CHECK_INTERVAL_S = 10.0
 USE_REPORT_INTERVAL_S = 1.0
 
 DataPlaneReport = tuple[dict[str, int], tuple[PortProblem, ...], list[str], tuple[str, ...]]
-"""A process's status: counters, ports that failed to listen, other problems, and the firewall's among them."""
+"""A process's status: counters, ports that failed to listen, all other problems, and those about the firewall."""
 
 
 class DataPlaneHooks(Struct, frozen=True, kw_only=True):
@@ -81,7 +81,8 @@ class DataPlane:
     def __init__(self, start: StartupState, hooks: DataPlaneHooks) -> None:
         self.hooks = hooks
         self._setup = start.setup
-        is_main_process = start.helps is None  # only a worker gets sockets to a main process
+        main_process_sockets = start.helps  # only a worker has them
+        is_main_process = main_process_sockets is None
         self._shared_udp_ports = frozenset(Address(*address) for address in start.shared)
         host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         memory_bytes_max = compute_bytes_max(host_bytes, start.setup.cores)
@@ -96,7 +97,7 @@ class DataPlane:
             # Agents make no RPCs to a data plane. Relays are authorized separately, by the relay server.
             is_authorized=lambda _peer, _rpc: False,
             # Relays take detours through `NodeConnector`, not tunnels.
-            list_gateways=list,
+            list_gateways=list,  # always an empty list
             is_alive=lambda _node: False,
             list_warm_peers=self._list_distant_nodes,
             on_join=None,
@@ -109,7 +110,8 @@ class DataPlane:
             self._budget,
             hooks=peer_hooks,
         )
-        self._network.set_peer_authorizer(PeerAuthorizer(*start.gate))  # which peers may connect
+        authorized_peers = start.gate
+        self._network.set_peer_authorizer(PeerAuthorizer(*authorized_peers))
         self._node_connector = NodeConnector(
             start.setup.node,
             self._serving_nodes,
@@ -142,6 +144,7 @@ class DataPlane:
         self._relay_policy = RelayPolicyChecker(self._table)
         self._relay_restrictions = tuple(RelayRestriction(*row) for row in start.guarded)
         proxy_hooks = ProxyHooks(
+            # Both look up the service of a task IP. `caller_at` returns its ID, and `client_at` its directory entry.
             caller_at=self._relay_policy.service_of_task_ip,
             client_at=self._find_client_service,
             offload_client=hooks.offload_client,
@@ -159,10 +162,11 @@ class DataPlane:
             shared=self._shared_udp_ports,
             memory=self._budget.memory,
         )
+        local_task_connector = self.proxy.tasks.here
         self._relay_server = RelayServer(
             self._find_local_endpoint,
             self._budget,
-            self.proxy.tasks.here,
+            local_task_connector,
             self._node_connector.forward_relay,
             admits=self._relay_policy.is_allowed,
             list_restrictions=lambda: self._relay_restrictions,
@@ -176,6 +180,7 @@ class DataPlane:
             self._create_task_network(service_ip_range, handshake_sockets) if service_ip_range else None
         )
         self.notes = self._task_network.notes if self._task_network is not None else TaskNetworkLog()
+        """The log of the tasks' DNS lookups and refused connections."""
         self._may_have_stale_rules = self._task_network is None and is_main_process
         """True if service discovery is off, so that nftables rules from an earlier configuration must be removed."""
 
@@ -336,15 +341,17 @@ class DataPlane:
         self, setup: DataPlaneConfig, listening: dict[Address, socket.socket], **others: Any
     ) -> StartupState:
         """Build the start parameters that give a successor or worker process the current configuration."""
+        has_received_table = bool(self._table.stamp)
         return StartupState(
-            setup,
-            self._tls_contexts.pem,
-            self._table.as_update().pack() if self._table.stamp else b"",
-            tuple(
+            setup=setup,
+            certificates=self._tls_contexts.pem,
+            table=self._table.as_update().pack() if has_received_table else b"",
+            peers=tuple(
                 (node, *address, self._offered_connection_counts.get(node, 0))
                 for node, address in self._relay_addresses.items()
             ),
-            tuple((*address, listener.fileno()) for address, listener in listening.items()),
+            listeners=tuple((*address, listener.fileno()) for address, listener in listening.items()),
+            # The state of service discovery and of the ingress, and the rules on which peers may connect.
             names=self._task_network.handover_state if self._task_network is not None else (),
             rules=self._ingress.handover_state if self._ingress is not None else (),
             host_certificates=(self._ingress.certificates.by_host,) if self._ingress is not None else (),
@@ -406,12 +413,14 @@ class DataPlane:
         for service in busy_services:
             self._report_service_use(service)
 
+        # Check again whether connections to local tasks can keep the client's source IP.
         self.proxy.tasks.here.tick(self._subnet, self._setup.containers)
         # Less often, reset the connections whose peer has vanished without closing them.
         now = time.monotonic()
         if now >= self._next_dead_connection_check_at:
             self._next_dead_connection_check_at = now + DEAD_CONNECTION_CHECK_INTERVAL_S
-            if self._may_have_stale_rules:  # not at startup, when the previous process may still maintain the rules
+            # Stale rules are removed at the first check, since at startup the previous process may still maintain them.
+            if self._may_have_stale_rules:
                 self._may_have_stale_rules = False
                 await asyncio.to_thread(remove_nftables_rules, self._redirect_port)
             upstreams = self._ingress.upstreams if self._ingress is not None else ()
@@ -426,7 +435,7 @@ class DataPlane:
                 self._relay_problem = ""
 
     def stop_accepting(self) -> None:
-        """Stop accepting connections. Call repeatedly while draining, since some may have waited for a relay."""
+        """Stop accepting connections. Call repeatedly while draining, to close the relays that have become idle."""
         self.proxy.stop_accepting()
         self._relay_server.close_udp_relays()
         if self._task_network is not None:
@@ -489,6 +498,7 @@ class DataPlane:
         counts = Counter[NodeId]()
         for route in self._table.routes.values():
             for endpoint in route.endpoints:
+                # An endpoint marked `is_far` is used only when no closer one is available.
                 is_last_resort = endpoint.is_far or endpoint.is_unconfirmed
                 is_distant = endpoint.distance_ms > 0  # nearby nodes have no recorded distance
                 if is_distant and not is_last_resort:

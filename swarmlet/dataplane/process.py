@@ -52,6 +52,7 @@ class DataPlaneProcess:
         self._directory = directory
         self._setup = start.setup
         self._initial_directory = directory.absolute()
+        """Where the directory was at startup. `_directory` may be relative, and then follows it if it is moved."""
         # The lambdas refer to objects that are built from these hooks.
         hooks = DataPlaneHooks(
             offload_client=lambda published, client: self._workers.dispatch_client(published, client),  # noqa: PLW0108
@@ -128,12 +129,14 @@ class DataPlaneProcess:
         else:
             self._drain()
             self._plane.stop_accepting()
+            # No agent talks to a draining process, so it reads the allowed peers from its successor's file.
             reload_authorized_peers(self._directory, self._plane)
         return stage
 
     def _owns_control_socket(self) -> bool:
         """Return whether an agent that connects to the control socket's path would still reach this process."""
         try:
+            # `_directory` may be the working directory, whose absolute path changes if somebody moves it.
             is_moved = self._directory.absolute() != self._initial_directory
             return not is_moved and (self._directory / SOCKET_NAME).stat().st_ino == self._socket_inode
         except OSError:

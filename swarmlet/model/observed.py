@@ -178,9 +178,10 @@ class TaskStatus(FrozenModel):
         """A one-line cause of the task's failure; empty if it is not failing or the cause is unknown."""
         # The last crash explains a task that is being restarted and is not ready yet, a task that was never ready, and
         # a task that has exited with an error.
-        may_be_failing = self.phase in (Phase.STARTING, Phase.RUNNING, Phase.BACKOFF) or self.never_ready
         if self.phase is Phase.EXITED:
             may_be_failing = self.exit_code != 0
+        else:
+            may_be_failing = self.phase in (Phase.STARTING, Phase.RUNNING, Phase.BACKOFF) or self.never_ready
         if self.last_crash is None or self.ready or not may_be_failing:
             return ""
         verdict = strip_terminal_escapes(self.last_crash.verdict[:VERDICT_CHARS_MAX])

@@ -24,9 +24,11 @@ def link_service_revisions(spec: StackSpec) -> StackSpec:
     links: dict[str, dict[str, RevisionHash]] = {name: {} for name in spec.services}
     init_services: set[str] = set()
     for name, service in spec.services.items():
+        # An init service, such as a migration, must run again when this service changes.
         for dependency in init_dependencies(service):
             links[dependency][name] = declared_revisions[name]
             init_services.add(dependency)
+        # In the other direction, this service must restart when a dependency with `restart: true` changes.
         for dependency in service.restarts_with:
             links[name][dependency] = declared_revisions[dependency]
     services = {

@@ -143,8 +143,8 @@ class HostPortsLoop:
 def allocated_tcp_ports(state: ClusterState, node: NodeId, http_ports: Iterable[int] = ()) -> set[int]:
     """Return the TCP ports of a node that are allocated to services.
 
-    Host-network tasks may also use the TCP port that matches each of their UDP ports. `http_ports` are the node's
-    ingress ports, which count only while some service has an ingress.
+    All port numbers of host-network tasks count, even those declared for UDP. `http_ports` are the node's ingress
+    ports, which count only while some service has an ingress.
     """
     ports: set[int] = set()
     for service in state.services.values():

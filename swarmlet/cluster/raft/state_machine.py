@@ -137,7 +137,8 @@ class StateMachine:
         """
         if index > self.applied_index and self.received is None and not self.is_diverged:
             self._replace_store(store, index)
-            self.snapshot_index = index  # don't trigger a snapshot on the failed disk
+            # Count the index as snapshotted, or the jump would trigger a snapshot, which this node's disk cannot store.
+            self.snapshot_index = index
             self.replica.advance_to(store)
             self._notify_progress()
 

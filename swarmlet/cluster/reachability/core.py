@@ -49,11 +49,10 @@ def find_public_address(
 
     # Find the voters that could not reach the configured address, but reached this node at the source address of its
     # request, such as the public address of a NAT with port forwarding.
-    failed_reports = (report for report in reports if configured not in report.reached)
-    working_sources = [report.source for report in failed_reports if report.source in report.reached]
+    missed_configured = (report for report in reports if configured not in report.reached)
+    usable = [report.source for report in missed_configured if report.source and report.source in report.reached]
     # Never replace a public address with a private one. Only nodes in the same network could use it, and they find it
     # among this node's other addresses.
-    usable = [address for address in working_sources if address]
     if usable and not _is_private(configured):
         usable = [address for address in usable if not _is_private(address)]
     if usable:
@@ -140,8 +139,10 @@ class PeerRoute(Struct):
     def select(self, node: ObservedNode, *, may_be_indirect: bool) -> Address:
         """Return the address to dial, or `NO_ADDRESS` to rely on the peer's own connections or on a gateway.
 
-        Without `may_be_indirect`, the last working address is kept even if it fails: the data plane may still respond.
+        `may_be_indirect` says whether the peer can be reached without dialling it. If not, a failing address is still
+        returned, since only the peer's agent may be down while its data plane responds.
         """
+        # A peer that says it accepts no connections is dialled only once a check has found a working address.
         is_unproven = self.verified is None and node.connectivity.is_outbound_only
         if may_be_indirect and (self.failures or is_unproven):
             return NO_ADDRESS

@@ -129,7 +129,8 @@ class PeerLink:
         if address == self._address or self._address is None:
             return address is not None
 
-        # The address has changed. A running dial restarts and keeps its client, which holds the queued requests.
+        # The address has changed. `abort` closes an established connection, and does nothing during a dial. A running
+        # dial restarts and keeps its client, which holds the queued requests.
         self._address = None
         self._redial.reset()
         if self._client is not None:

@@ -130,7 +130,8 @@ class StackAssembler:
         self.substituted.update(variables.items())
         self.documents.append(interpolated)
         interpolated = remove_repeated_items(interpolated, self._context)
-        path = source.filename if project.base else _reference_path_of(source)
+        is_in_stack_directory = not project.base
+        path = _reference_path_of(source) if is_in_stack_directory else source.filename
         return ComposeFile(path, expect_mapping(rebase_relative_paths(interpolated, project.base)))
 
     def _open_extended_file(
@@ -259,4 +260,5 @@ def _add_default_build_context(base: str, node: Node) -> Node:
 
 def _reference_path_of(source: ComposeSource) -> str:
     """Return the path by which `include` and `extends` refer to a top-level file, usually just its base name."""
-    return source.filename if source.filename.startswith("..") else basename(source.filename)
+    is_outside_stack_directory = source.filename.startswith("..")
+    return source.filename if is_outside_stack_directory else basename(source.filename)

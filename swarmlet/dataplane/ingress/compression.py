@@ -8,6 +8,7 @@ from swarmlet.dataplane.ingress.cpu_budget import CpuBudget
 from swarmlet.dataplane.ingress.heads import UNKNOWN_LENGTH, Fields, RequestHead, ResponseHead, has_body
 
 BODY_BYTES_MIN = 1_024
+# Matches text formats, including types such as `image/svg+xml`, but not server-sent events or gRPC.
 COMPRESSIBLE_TYPE = re.compile(
     rb"text/(?!event-stream)|application/(x-)?(javascript|json|ndjson|xml|wasm)\b|(?!application/grpc)[^;]*\+(json|xml)"
 )
@@ -19,9 +20,12 @@ MEMORY_LEVEL = 6
 COMPRESSOR_BYTES = 104 << 10
 """The memory that zlib needs for one response with these settings."""
 ETAG_END = b'-ingress-gzip"'
-"""Marks the strong entity tag of a compressed response. A weak tag would never satisfy `If-Match`."""
+"""The suffix of a compressed response's entity tag. Weakening the tag instead would make every `If-Match` fail."""
 PRECONDITION_HEADERS = frozenset({b"if", b"if-match", b"if-none-match"})
-"""`If-Range` is not included, because the service's ranges cannot continue a compressed download."""
+"""The request headers from whose entity tags `ETAG_END` is removed. `If` belongs to WebDAV.
+
+`If-Range` is not included, because the service's ranges cannot continue a compressed download.
+"""
 
 
 class Compressor:

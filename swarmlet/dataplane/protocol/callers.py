@@ -18,9 +18,10 @@ PSEUDO_IPV4_RANGE = IPv4Network("248.0.0.0/6")
 
 def is_caller_allowed(callers: tuple[AllowedCaller, ...] | None, host: str, client: ServiceEntry | None) -> bool:
     """Return whether `allow_from` admits a client at the IP `host`. `client` is its service, if known."""
-    if callers is None:
+    if callers is None:  # the service has no `allow_from`
         return True
     ip = parse_client_ip(host)
+    # A loopback client is the node itself, which is always allowed.
     return ip.is_loopback or any(matches_caller(caller, ip, client) for caller in callers)
 
 

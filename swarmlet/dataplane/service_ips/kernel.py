@@ -26,16 +26,18 @@ from swarmlet.dataplane.host.conntrack import (
 from swarmlet.dataplane.service_ips.firewalls import IPTABLES, find_blocking_chain
 from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX, TASK_IPV6_RANGE, task_ipv6
 
-# NFT_MSG_GETGEN of NFNL_SUBSYS_NFTABLES, and NFTA_GEN_ID
-GET_GENERATION = 10 << 8 | 16
-GENERATION_ID = 1
+GET_GENERATION = 10 << 8 | 16  # a netlink message type: NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN
+GENERATION_ID = 1  # the response's attribute NFTA_GEN_ID
 TASK_INTERFACES = ("lo", f"{TASK_BRIDGE_PREFIX}*", "podman*", "cni-podman*")
 """Traffic to the data plane's redirect ports is dropped unless it arrives on one of these interfaces."""
 # The packet marks with which `handshakes` releases a held SYN.
 ACCEPT_MARK = 0x537A
 REFUSE_MARK = 0x537B
 ACCEPTED_MS = 1_500
-"""Longer than a client takes to retransmit its SYN, so that it also connects if a firewall drops the released SYN."""
+"""How long a client that was accepted may reach the same port without another check.
+
+It is longer than a client takes to retransmit its SYN, so that it also connects if a firewall drops the released SYN.
+"""
 
 
 FORWARDING_BLOCKED = (
@@ -65,7 +67,9 @@ def render_redirect_rules(
     remote_set = f"{{ {', '.join(map(str, remote_subnets))} }}"
     # Several agents may share a host, and each handles only its own containers.
     skip_remote_sources = f"ip saddr {remote_set} return" if remote_subnets else ""
-    return f"""
+    # `arriving` picks the tasks' packets for service IPs and for other nodes' containers. `of_tasks` passes them to
+    # `redirected`, which sends them to the data plane's ports, and rejects any that it does not take.
+    redirect_tasks = f"""
   chain redirected {{
     {dns_queries}
     {tcp_redirect}
@@ -81,7 +85,9 @@ def render_redirect_rules(
     {skip_remote_sources}
     ip daddr {service_ip_range} goto of_tasks
     {f"ip saddr {subnet} ip daddr {remote_set} goto of_tasks" if remote_subnets else ""}
-  }}
+  }}"""
+    # `guarded` and `only_tasks` close those ports to all interfaces but `TASK_INTERFACES`.
+    guard_ports = f"""
   chain guarded {{
     type filter hook input priority -195;
     {f"meta l4proto {{ tcp, udp }} th dport {port} goto only_tasks" if port else ""}
@@ -90,13 +96,16 @@ def render_redirect_rules(
   chain only_tasks {{
     {"; ".join(f'iifname "{name}" accept' for name in TASK_INTERFACES)}
     drop
-  }}
+  }}"""
+    # `own` redirects the host's own connections to service IPs. A marked packet is a task's released SYN instead.
+    redirect_host = f"""
   chain own {{
     type nat hook output priority -110;
     meta mark {{ {ACCEPT_MARK:#x}, {REFUSE_MARK:#x} }} drop comment "a task's SYN must not pass for the node's"
     ip daddr {service_ip_range} jump redirected
   }}
 """
+    return redirect_tasks + guard_ports + redirect_host
 
 
 def render_handshake_rules(
@@ -110,13 +119,16 @@ def render_handshake_rules(
     connection = "ip saddr . ip daddr . tcp dport"
     clear_mark = "meta mark set 0"
     bridge_address = IPv4Network(subnet)[1]
-    return f"""
+    # `hold` copies a SYN to the data plane (`log group`) and drops it, unless its connection was recently `accepted`.
+    hold_syn = f"""
   set accepted {{
     type ipv4_addr . ipv4_addr . inet_service; flags dynamic,timeout; timeout {ACCEPTED_MS}ms; size 65535;
   }}
   chain hold {{
     tcp flags & (syn | ack) == syn {connection} != @accepted log group {port} queue-threshold 1 drop
-  }}
+  }}"""
+    # `arriving` picks what to hold: the local tasks' packets to static IPs, service IPs and other nodes' containers.
+    select_syns = f"""
   chain arriving {{
     type nat hook prerouting priority -116;
     ip saddr != {subnet} return
@@ -125,7 +137,9 @@ def render_handshake_rules(
     fib daddr type local return
     ip daddr {service_ip_range} goto hold
     ip daddr {container_range} goto hold
-  }}
+  }}"""
+    # `released` resets a refused SYN. It remembers an accepted one, and sends it to the data plane's port.
+    release_syn = f"""
   chain released {{
     type nat hook output priority -116;
     meta mark {REFUSE_MARK:#x} meta l4proto tcp reject with tcp reset
@@ -133,6 +147,7 @@ def render_handshake_rules(
     meta mark {ACCEPT_MARK:#x} meta l4proto tcp {clear_mark} dnat to {bridge_address}:{port}
   }}
 """
+    return hold_syn + select_syns + release_syn
 
 
 def detect_firewall_problem(ruleset: str, port: int, container_range: str) -> str:
@@ -146,7 +161,7 @@ def find_input_fix(ruleset: str, port: int, container_range: str) -> str:
     chains = (find_blocking_chain(ruleset, "input", container_range, number) for number in (port, port + 1))
     if (chain := next(filter(None, chains), None)) is None:
         return ""
-    if chain.table not in IPTABLES:
+    if chain.table not in IPTABLES:  # a native nftables firewall, not one of iptables, ufw or Docker
         rule = f"ip saddr {container_range} th dport {port}-{port + 1} accept"
         return f"run 'nft insert rule {chain.table} {chain.name} {rule}', {SAVE_RULES_HINT}"
     if "chain ufw-user-input " in ruleset:
@@ -191,7 +206,8 @@ def read_ruleset_generation() -> bytes:
         netlink.setblocking(False)  # the kernel responds before `send` returns
         netlink.send(MESSAGE_HEAD.pack(MESSAGE_HEAD.size + len(body), GET_GENERATION, REQUEST, 0, 0) + body)
         response = netlink.recv(RESPONSE_BYTES_MAX)
-    return parse_netlink_attributes(response[MESSAGE_HEAD.size + NETFILTER_HEAD.size :]).get(GENERATION_ID, response)
+    attributes = parse_netlink_attributes(response[MESSAGE_HEAD.size + NETFILTER_HEAD.size :])
+    return attributes.get(GENERATION_ID, response)  # without that attribute, the whole response stands in for the ID
 
 
 class SetElementGroup(Hashable, Protocol):
@@ -256,9 +272,9 @@ class NftablesTable:
 
     def _is_intact(self) -> bool:
         """Return whether the kernel's table is still as it was after the last write."""
-        # The listing is empty if another program deleted the table right after the write.
-        is_listing_plausible = bool(self._expected_listing) == bool(self._rules)
-        return self._list_table() == self._expected_listing and is_listing_plausible
+        # If another program deleted or created the table right after the write, the expected listing is itself wrong.
+        is_expected_listing_valid = bool(self._expected_listing) == bool(self._rules)
+        return self._list_table() == self._expected_listing and is_expected_listing_valid
 
     def _update_elements(self, parts: frozenset[SetElementGroup]) -> bool:
         """Add and delete the changed set elements. Returns False if the table was modified externally."""

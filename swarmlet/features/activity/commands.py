@@ -32,7 +32,7 @@ def events(
     client = connect()
     query = ActivityQuery(stack=stack, since=max(parse_timestamp(since, time.time()), 0.0))
     if follow:
-        _follow(client, query)
+        _follow(client, query)  # never returns
     show_table(
         client.call(LIST_ACTIVITY, query=query),
         "time=at kind event=text | stack",

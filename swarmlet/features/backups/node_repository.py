@@ -95,7 +95,7 @@ def apply_file_call(directory: Path, call: FileCall) -> FileValue:
     root = directory / call.path
     # restic stores each data file in a subdirectory named after the first two characters of its id.
     file = root / file_type / (name[:2] if file_type == "data" else "") / name
-    partial_file = root / "partial" / (name or file_type)
+    partial_file = root / "partial" / (name or file_type)  # `config` is the only file without a name
     match call.action:
         case "create":
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -83,13 +83,17 @@ async def rehearse_release(call: Call[DeployRequest]) -> DeployReply:
     agent, parent, name = call.agent, StackName(call.path["stack"]), StackName(call.path["name"])
     await call.catch_up()
     _require_rehearsal(call.state, parent, name)
-    deployment, reply = await load_deployment(call, call.body), DeployReply(revision=0, changed=[])
+    deployment = await load_deployment(call, call.body)
+    reply = DeployReply(revision=0, changed=[])  # filled in by `build_copy`, and after the commit
     key = None if call.is_dry_run else await ensure_state_key(agent.consensus, agent.vault)
     context = replace(agent.admission_context(), is_copy=True)
 
     def build_copy(deploy: Transaction, snapshot: ClusterSnapshot) -> Transaction:
-        state, release = snapshot.state, Release(call.principal.name)
-        request = CopyRequest(parent, name, {}, clone=_require_rehearsal(state, parent, name), release=release)
+        """Return the transaction that updates the clone to what the parent would be after `deploy`."""
+        state = snapshot.state
+        release = Release(call.principal.name)
+        clone = _require_rehearsal(state, parent, name)
+        request = CopyRequest(parent, name, backups={}, clone=clone, release=release)
         source = SourceCluster(state.after(deploy), agent.vault)
         copy = StackCopier(snapshot.reconcile_input, agent.vault, key, context).build_update(source, request)
         specs = source.decrypt_services(parent)
@@ -101,7 +105,7 @@ async def rehearse_release(call: Call[DeployRequest]) -> DeployReply:
     async def build(state: ClusterState) -> Transaction:
         deploy = await deployment.build_transaction(state, is_dry_run=call.is_dry_run)
         if deployment.bundles.missing and not call.is_dry_run:
-            return Transaction((), ())
+            return Transaction((), ())  # change nothing: the reply tells the client which files to upload first
         return await call.run_in_thread(partial(build_copy, deploy))
 
     await call.commit(build)
@@ -117,7 +121,9 @@ async def run_rehearsal(call: Call[RehearsalRequest]) -> web.StreamResponse:
     require_stack(call.state, stack)
     # An invalid file needs no clone, and gets the usual error with its lines.
     deployment = await load_deployment(call, call.body.deploy)
-    with runs.issue_token(partial(request.app[AUTHENTICATOR].authenticate, request[CALLER], request.headers)) as token:
+    # The run gets a temporary token that acts as the caller. Each use of it checks the caller's credentials again.
+    authenticate_caller = partial(request.app[AUTHENTICATOR].authenticate, request[CALLER], request.headers)
+    with runs.issue_token(authenticate_caller) as token:
         headers = {"Content-Type": JSON_LINES, "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
         events = runs.run(token, stack, call.body, deployment.parsed.services)
         async with stream_response(request, headers) as response, aclosing(events):

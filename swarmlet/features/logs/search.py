@@ -50,6 +50,7 @@ class Findings(Struct):
             if count == query.tail or size_bytes > REPLY_BYTES_MAX:
                 del self.matches[count:]
                 self.is_truncated = True
+                break
             size_bytes += len(match.text.encode())
 
         since = query.since
@@ -86,6 +87,7 @@ def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadl
     page_end_id = 0
     try:
         while True:
+            # The range for the time of a block's last line: not before `since`, and beyond the previous page.
             last_at_range = (max(since, page_end_at), inf) if query.from_start else (since, page_end_at)
             blocks = archive.select(condition, (stack, *last_at_range, until, page_end_at, page_end_id), PAGE_BYTES)
             if not blocks:
@@ -93,7 +95,7 @@ def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadl
             page_end_at = blocks[-1].last_at
             page_end_id = blocks[-1].id
 
-            count_after_trim = len(findings.matches)
+            count_after_trim = len(findings.matches)  # another trim is needed only once there are more matches
             for block in blocks:
                 source = block.source
                 if time.monotonic() > deadline:
@@ -104,7 +106,7 @@ def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadl
                 if not (is_gap_of_stack or matches_query):
                     continue
                 lines = block.decompress()
-                if lines is None:
+                if lines is None:  # the block records a gap, or is damaged
                     gap_blocks.append(block)
                     continue
 

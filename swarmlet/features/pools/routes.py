@@ -32,6 +32,7 @@ async def set_node_pool(call: Call[NodePoolRequest]) -> WriteReply:
     agent = call.agent
     request = call.body
     fields = request.model_dump(exclude={"credentials", "explain_only"})
+    # `check_pool` fills in the offers. A pool's `is_dry_run` is a stored setting, unrelated to `call.is_dry_run`.
     pool = NodePool(name=call.path["pool"], offers=(), is_dry_run=request.explain_only, **fields)
     # The pool is checked with its provider before the commit, so the check needs an up-to-date state.
     await call.catch_up()

@@ -215,7 +215,7 @@ class TaskKeyProvider:
         state = self._voter_rpc.state
         values = authorized_secret_values(state, node, TaskId(task_id))
         # A seed is a set of project files that a deploy copies into a volume. Merging a new version into the volume
-        # compares it with the earlier versions, so the node needs the keys of all versions.
+        # compares it with the earlier versions, so the node needs the keys of all that can still be decrypted.
         seeds = {mount.seed for mount in state.tasks[TaskId(task_id)].value.template.mounts if mount.seed}
         for seed in seeds:
             versions = list_bundle_versions(state, seed).values()

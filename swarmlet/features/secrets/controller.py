@@ -46,6 +46,7 @@ class SecretController:
             name="secrets",
             purpose="remove unused secrets",
             begin=lambda term: partial(self._delete_unused, term),
+            # Nothing is deleted while an object is unreadable, since that object may use any value.
             has_work=lambda state: state.tables[SECRETS].objects and not state.unreadable,
             pause_s=PAUSE_S,
             interval_s=INTERVAL_S,

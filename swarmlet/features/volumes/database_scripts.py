@@ -44,8 +44,8 @@ require_volume() {
 }
 """
 # Finds the password, port and socket in the variables, in the service's command (the script's arguments) and in any
-# configuration file that the command names. Defines `cli`, which runs the client, and `has`, which tests a status.
-_REDIS = r"""
+# configuration file that the command names. `option NAME FILE` prints a file's last value of a setting, unquoted.
+_REDIS_SETTINGS = r"""
 password=$(setting REDISCLI_AUTH REDIS_PASSWORD VALKEY_PASSWORD) port=6379 socket= previous=
 option() {
   sed -n "s/^[[:space:]]*$1[[:space:]][[:space:]]*//p" "$2" | tail -n 1 |
@@ -60,7 +60,10 @@ for word; do
   } ;; esac
   previous=$word
 done
-case $password in
+"""
+# Expands a password that the command gives as `$(cat FILE)` or `$VARIABLE`. Then defines `cli`, which runs the client,
+# and `has FIELD:VALUE`, which tests the server's persistence status.
+_REDIS_CLIENT = r"""case $password in
   '$(cat '*')') password=${password#'$(cat '} && password=$(cat "${password%')'}") ;;
   '$'*) password=$(printenv "$(printf %s "$password" | tr -d '${}')" || printf %s "$password") ;;
 esac
@@ -69,9 +72,11 @@ program=$(command -v redis-cli || echo valkey-cli)
 cli() { "$program" -p "$port" ${socket:+-s "$socket"} "$@" 2>&1; }
 has() { cli info persistence | grep -q "^$1"; }
 """
+_REDIS = _REDIS_SETTINGS + _REDIS_CLIENT
 # With an append-only file, wait for the two seconds for which Redis may hold back writes. Otherwise run BGSAVE, which
-# Redis refuses while it has another child process. After a failed save Redis refuses all writes, so no save is tried
-# unless the disk has room for its memory plus 32 MiB.
+# Redis refuses while it has another child process. A cache has no save points, so `config get save` prints only "save".
+# After a failed save Redis refuses all writes, so no save is tried unless the disk has room for its memory plus 32 MiB.
+# `set --` splits the line of `df`, whose fourth column (`$4`) is the free space in KiB.
 _REDIS_FLUSH = r"""
 is_running '(redis|valkey)-server' || exit 0
 case $(cli ping) in *PONG*) ;; *LOADING*) exit 0 ;; *) fail "cannot log in to save it: $(cli ping)" ;; esac
@@ -111,6 +116,8 @@ _REDIS_HAS_STARTED = f"""
 case $(cli ping) in *PONG*) ;; *LOADING*) exit {NOT_YET} ;; *) is_listening '[0-9A-F:]+' || exit {NOT_YET} ;; esac
 """
 # While an official image initializes its volume, the temporary server does not listen on TCP, or only on loopback.
+# `is_listening` matches a hexadecimal ADDRESS:PORT, so `[0-9A-F:]+` is any listener, and `0+:…` one on all addresses.
+# `pg_isready` exits with 1 while the server rejects connections, and with 2 if it does not respond.
 HAS_STARTED: dict[DatabaseKind | None, str] = {
     DatabaseKind.POSTGRES: POSTGRES + f"pg_isready -q -h 127.0.0.1; case $? in 1 | 2) exit {NOT_YET} ;; esac",
     DatabaseKind.MYSQL: f"is_listening '[0-9A-F:]+' || exit {NOT_YET}",

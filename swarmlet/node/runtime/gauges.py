@@ -128,8 +128,11 @@ def _read_open_file_usage(pids: Iterable[int], proc: Path) -> dict[str, int]:
     if not usages:
         return {}
 
-    # Each usage is a pair of the open file count and the limit.
-    used, allowed = max(usages, key=lambda usage: usage[0] / max(usage[1], 1))
+    def share_of_limit(usage: tuple[int, int]) -> float:
+        open_files, files_limit = usage
+        return open_files / max(files_limit, 1)
+
+    used, allowed = max(usages, key=share_of_limit)
     return {"open_files": used, "open_files_limit": allowed}
 
 

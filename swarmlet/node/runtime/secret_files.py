@@ -62,9 +62,12 @@ def is_on_tmpfs(path: Path) -> bool:
 
 
 def secret_file_path(folder: Path, file: FileMount) -> Path:
-    """Return the host path of a mounted file within `folder`, or of the link to it if it is a bundle (`file.path`)."""
-    task_directory = folder.parent  # `folder` is the task's `files` directory
-    return task_directory / file.value if file.path else _path_of_target(folder, file.target)
+    """Return the host path of a mounted file. `folder` is the task's `files` directory."""
+    is_bundle = bool(file.path)
+    if is_bundle:
+        # A bundle (files of the Compose project) is reached through a link beside `folder`, named after the value's id.
+        return folder.parent / file.value
+    return _path_of_target(folder, file.target)
 
 
 def _path_of_target(folder: Path, target: str) -> Path:
@@ -112,6 +115,7 @@ class SecretFiles(TaskDirectories):
         # Only root can overwrite a read-only file, so any other agent must make it writable first.
         if strict_paths.exists(path) and os.geteuid() != 0:
             path.chmod(mode | stat.S_IWUSR)
+        # The file is overwritten, not replaced, because a container's bind mount would keep showing the old file.
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         with os.fdopen(fd, "wb") as stream:
             stream.write(content)
@@ -133,7 +137,7 @@ class SecretFiles(TaskDirectories):
             self._ensure_directory(link.parent)
             if strict_paths.is_symlink(link):
                 continue
-            if strict_paths.exists(link):
+            if strict_paths.exists(link):  # a directory that was created for another mount below this target
                 raise ContainerFailed(f"the process runtime cannot mount anything inside {file.target}")
             link.symlink_to(source)
 

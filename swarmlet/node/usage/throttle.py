@@ -50,6 +50,7 @@ class GossipBudget:
 
     def spend(self, record: FrozenModel, node_count: int) -> None:
         """Deduct the cost of gossiping a record to a cluster of `node_count` nodes."""
+        # Each node retransmits the updates of all nodes, so the cost is counted as if every node sent such a record.
         self._allowance_bytes -= (len(encode(record)) + OVERHEAD_BYTES) * node_count * _retransmissions(node_count)
 
 

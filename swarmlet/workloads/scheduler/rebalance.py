@@ -87,6 +87,7 @@ def _find_better_node(
 
 
 def _score_values(prepared: PreparedRules, node: SchedulerNode) -> list[float]:
+    """Return a node's scores, the most important first. Lower is better, so the lists can be compared with `<`."""
     return [scorer.value(node) for _, scorer in prepared.scores]
 
 

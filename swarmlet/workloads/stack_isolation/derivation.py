@@ -81,8 +81,8 @@ def select_services(state: ClusterState, stack: StackName, tested: Collection[Se
     """
     specs = collect_specs(state, stack)
     pending = [name for name in specs if service_id(stack, name) in tested]
-    are_all_databases = all(identify_image(specs[name].template.image) for name in pending)
-    if not are_all_databases:
+    database_kinds = (identify_image(specs[name].template.image) for name in pending)  # None for any other image
+    if not all(database_kinds):
         pending = [name for name, spec in specs.items() if spec.job is None]
 
     # Add the dependencies and pod members of each selected service, transitively.
@@ -114,8 +114,8 @@ class Isolation:
         Args:
             stack: The stack that the specs belong to. It equals `name` if they are being deployed to an existing clone.
             name: The name of the copy.
-            replicas: A copy has one replica of each service, by default with the data of the original's first replica.
-                These replicas are used instead.
+            replicas: The original's replicas whose data the copy gets, since it has only one replica of each service.
+                A service that is not listed gets the data of its first replica.
             clone: The copy's record if it is a clone, which says what the clone is allowed beyond the default.
         """
         self._state = state
@@ -172,7 +172,8 @@ class Isolation:
             )
             for claim in claims_of(self._state, original, replica.slot, replica.node):
                 if claim.is_anonymous:
-                    copy_claim = anonymous_claim(self._state, copied_service, claim.mount.target, 1, NO_NODE)
+                    target = claim.mount.target
+                    copy_claim = anonymous_claim(self._state, copied_service, target, slot=1, node=NO_NODE)
                     yield claim.name, CopiedVolume(copy_claim.name, copied_service.id, copy_claim.mount.target)
                 elif claim.mount.kind is MountKind.VOLUME:
                     yield claim.name, CopiedVolume(self._rename_volume(claim.mount))
@@ -210,8 +211,9 @@ class Isolation:
         """Return the original `Service` for a spec, and the replica whose data the copy gets."""
         id_ = service_id(self._source_stack, spec.name)
         stored = self._state.services.get(id_)
-        # A copy of a stopped service is stopped too. That does not apply to specs that are deployed to a clone.
-        is_stopped = self._source_stack != self._copy_name and stored is not None and stored.value.is_stopped
+        # A copy of a stopped service is stopped too, unless the specs come from a deploy to the clone itself.
+        is_deploy_to_clone = self._source_stack == self._copy_name
+        is_stopped = not is_deploy_to_clone and stored is not None and stored.value.is_stopped
         service = Service(id=id_, stack=self._source_stack, spec=spec, revision=NO_REVISION, is_stopped=is_stopped)
         first_replica = Replica(id_, 1)
         # The replicas of a global service have slot 0, and are identified by their node.
@@ -243,8 +245,9 @@ class Isolation:
             if copied_route is not None:
                 routes.append(copied_route)
 
-        # A copy has at most one replica, so it needs no separate volume per replica, whatever mode the original has.
+        # A copy has one replica, or none if the original does not run. A job always keeps one.
         replica_count = 1 if is_running or spec.job is not None else 0
+        # With at most one replica, it needs no separate volume per replica, whatever mode the original has.
         volume_mode = None if spec.volume_mode is None else VolumeMode.SHARED
         return copy_fields(
             spec,
@@ -311,6 +314,7 @@ class Isolation:
         for mount in spec.template.mounts:
             declared = spec.volume_options.get(mount.source)
             if declared is not None and declared.size_bytes:
+                # `copy_fields` keeps only the size. Periodic snapshots would keep data that a sanitizer removes.
                 options[self._rename_volume(mount)] = copy_fields(declared, keep_snapshots_s=0.0)
         return options
 
@@ -408,7 +412,8 @@ class Isolation:
         # read-only directories that hold none of the stack's data. Such a directory cannot stay mounted: it may contain
         # the socket of a database on the host, which works even through a read-only mount.
         source = f"{self._copy_name}_host-{path_label(mount.source)}"
-        is_read_only_without_data = mount.read_only and not is_data and source not in self._state.volumes
+        holds_data = is_data or source in self._state.volumes  # the copy may have a volume for this path already
+        is_read_only_without_data = mount.read_only and not holds_data
         if mount.is_system_path or is_read_only_without_data:
             return None
         return _copy_mount(mount, MountKind.VOLUME, source)
@@ -428,7 +433,7 @@ def _copy_mount(mount: Mount, kind: MountKind, source: str, seed: str = "") -> M
         seed=seed,
         read_only=mount.read_only or is_host_path,
         propagation=mount.propagation if is_host_path else "",
-        create_source=mount.create_source or not is_host_path,
+        create_source=mount.create_source if is_host_path else True,  # other kinds get the default
     )
 
 

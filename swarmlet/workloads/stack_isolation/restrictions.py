@@ -111,14 +111,14 @@ class RouteRecorder:
     def _find_restrictions(self, spec: ServiceSpec, route: HttpRoute, policy: HttpPolicy) -> HttpPolicy:
         """Return a policy that makes the copy refuse the requests that this route of the original refuses."""
         default_middlewares = sorted(name for name, middleware in self._middlewares.items() if middleware.is_default)
-        # A default middleware applies to all routes, but only while the stack that defines it exists. So name the
-        # original's default middlewares explicitly: if the original is removed, the copy then denies all requests.
+        # A default middleware stops applying when the stack that defines it is removed, whereas a route that names a
+        # missing middleware denies all requests. So the copy names the original's defaults, in order to fail closed.
         own_default_middlewares = [
             name for name in default_middlewares if name in self._own_middlewares and name not in policy.middlewares
         ]
 
         # Redirect patterns and auth services may decide by the host name, which differs in the copy. So the copy's
-        # requests must also pass them under the original's host name.
+        # requests are also checked as if they had been sent to the original's host name.
         depends_on_host = bool(policy.regex_redirects or policy.forward_auth)
         for name in (*default_middlewares, *policy.middlewares):
             middleware = self._middlewares.get(name)
@@ -147,8 +147,8 @@ class RouteRecorder:
     def _choose_example_host(self, pattern: str) -> str:
         """Return a concrete host name that matches a route's host, which may be a wildcard or empty for any host."""
         label = format_stack_label(self._names.stack)
-        if not pattern:
-            return self._hosts.get(pattern, label)
+        if not pattern:  # any name matches, so use the copy's name for this route if it has one
+            return self._hosts.get("", label)
         return pattern.replace("*", label)
 
 

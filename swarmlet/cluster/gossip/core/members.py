@@ -175,7 +175,10 @@ class MemberTable:
         return self._dead
 
     def common_protocol_version(self, own: VersionRange) -> int:
-        """Return the highest protocol version that this node and all live peers support."""
+        """Return the highest protocol version that this node and all live peers support.
+
+        While no live peer is known, return this node's lowest version, which older peers are most likely to speak.
+        """
         if self._common_version is None:
             highest = min((entry.member.versions.highest for entry in self.live), default=own.lowest)
             self._common_version = max(own.lowest, min(own.highest, highest))

@@ -90,8 +90,8 @@ class DeadMemberReaper(GossipComponent):
     def on_time(self, now: float) -> None:
         """Ping a random dead peer and sweep expired state, when each is due."""
         if now >= self._ping_dead_peer_at and self._members.dead:
-            # The peer may be alive behind a healed partition. The datagram tells the peer that it is considered dead,
-            # which makes it announce that it is alive.
+            # The peer may be alive behind a healed partition. `send` adds to the ping that the peer is considered
+            # dead, which makes the peer announce that it is alive.
             self._ping_dead_peer_at = now + self._members.interval_scale_factor * self._settings.reclaim_interval_s
             peer = self._rng.choice(self._members.dead)
             self._broadcaster.send(peer.address, peer.node_id, [Ping(NO_PROBE, peer.node_id)])
@@ -116,4 +116,4 @@ class DeadMemberReaper(GossipComponent):
         non_members = {node_id for node_id in self._records.nodes() if self._members.get(node_id) is None}
         for node_id in sorted(non_members & self._non_members):
             self._record_publisher.forget(node_id)
-        self._non_members = non_members - self._non_members
+        self._non_members = non_members - self._non_members  # those found for the first time

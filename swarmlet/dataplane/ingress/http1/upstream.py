@@ -244,6 +244,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
 
     def on_message_complete(self) -> None:
         """Record the end of a response and its trailers."""
+        # The parser also calls this after an interim (1xx) response and after an upgrade, when more is still to come.
         self._is_response_complete = self._has_final_head and not self._is_upgraded
         self._trailers = self._fields
         self._fields = []
@@ -266,7 +267,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
         if not self._is_upgraded or self._exchange is None:
             return False
         self._exchange.end_response([])
-        return not self._has_sent_eof
+        return not self._has_sent_eof  # True keeps the connection open, for as long as the client may still send
 
     def pause_writing(self) -> None:
         """Apply backpressure to the request body."""

@@ -75,6 +75,7 @@ def restore(
 def _find_restored_volumes(client: ApiClient, volume: VolumeView, snapshot: str) -> list[VolumeView]:
     """Return the volumes that are restored with a volume's snapshot: those with a snapshot of the same set."""
     set_id = next((taken.set_id for taken in volume.snapshots if taken.name == snapshot), "")
+    # A snapshot without a set id was taken alone or is unknown, so only this volume is concerned.
     candidates = client.latest.call(LIST_VOLUMES, query=StackQuery(stack=volume.stack)) if set_id else [volume]
     members = []
     for candidate in candidates:

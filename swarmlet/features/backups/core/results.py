@@ -58,7 +58,7 @@ def find_runs(state: ClusterState) -> Mapping[str, RunParts]:
 def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: float) -> Transaction | None:
     """Return the transaction that ends a run with its node's result, or None if that node has no such run."""
     parts = find_runs(state).get(result.run)
-    # Only the run's own node may report a result, and not while the snapshot is still being taken.
+    # Only the run's own node may report a result, and not while the run still waits for its snapshot `operation`.
     if not parts or any(run.node != caller or run.operation for _, run in parts):
         return None
 
@@ -80,8 +80,8 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
 
 def build_run_failure(parts: RunParts, now: float, error: str) -> Transaction:
     """End a run without a backup."""
-    # Allow dumps again. If the fallback to files fails too, for example on a full disk, then a dump that could not be
-    # tested is better than no backup.
+    # Clearing `unusable_dumps_of` allows dumps again after one has failed its test restore. If the fallback to files
+    # fails too, for example on a full disk, then such a dump is better than no backup.
     return build_failure([stored for stored, _ in parts], now, error, unusable_dumps_of="")
 
 
@@ -99,12 +99,12 @@ def _build_success(state: ClusterState, parts: RunParts, result: RunResult, now:
     # Add the new backup to each volume's record.
     backups = {}
     sizes = {}
-    for stored, part in parts:
-        new_backup = _apply_run_fields(result.backups[stored.value.name], part)
+    for stored, volume_run in parts:
+        new_backup = _apply_run_fields(result.backups[stored.value.name], volume_run)
         backups[stored.value.name] = new_backup
         sizes[new_backup.volume_id] = new_backup.size_bytes
     empty_volumes = _find_suspiciously_empty(state, sizes)
-    records = [_add_backup(stored.value, part, backups, result, empty_volumes) for stored, part in parts]
+    records = [_add_backup(stored.value, volume_run, backups, result, empty_volumes) for stored, volume_run in parts]
 
     volumes = []
     retentions = []
@@ -128,7 +128,7 @@ def _build_success(state: ClusterState, parts: RunParts, result: RunResult, now:
         fields = {
             "backups": tuple(backup for backup in record.backups if backup not in expired)[-BACKUPS_MAX:],
             "discarded": (*record.discarded, *expired)[-BACKUPS_MAX:],
-            "missing": (),
+            "missing": (),  # `_add_backup` has removed the backups that were listed as missing
         }
         steps.append(stored.build_update(run=None, finished_at=now, error="", restore_error="", **fields))
 
@@ -181,6 +181,7 @@ def _add_backup(
     elif previous and previous.method is new_backup.method and _has_shrunk(previous.size_bytes, new_backup.size_bytes):
         sizes = f"{format_size(new_backup.size_bytes)}, and an earlier one {format_size(previous.size_bytes)}"
         warnings.append(f"it has {sizes}: if that is right, confirm it with 'swarmlet volume backup run'")
+    # `record.missing` has the backups that an earlier check of the repository has already found to be gone.
     if newly_vanished_ids := vanished_ids.difference(record.missing):
         warnings.append(f"{len(newly_vanished_ids)} earlier backups had vanished from the repository")
 
@@ -211,7 +212,8 @@ def _find_suspiciously_empty(state: ClusterState, sizes: Mapping[VolumeId, int])
         written_volumes = [volume for volume in sizes if writes_to(task, volume)]
         is_known_database = bool(identify_image(task.template.image))
         volumes_to_check = written_volumes if is_known_database else sizes.keys()
-        is_running_service = task.may_start and not task.run and task.final_exit_code is None
+        is_job_task = bool(task.run)
+        is_running_service = task.may_start and not is_job_task and task.final_exit_code is None
         if is_running_service and all(sizes[volume] == 0 for volume in volumes_to_check):
             writer_by_empty_volume |= dict.fromkeys(written_volumes, task.service)
     return writer_by_empty_volume

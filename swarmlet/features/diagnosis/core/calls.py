@@ -52,8 +52,8 @@ def list_logged_causes(service: ServiceFacts) -> list[RootCause | None]:
     """Return the root cause that each log line of a service's running tasks suggests, or None for that line."""
     texts = []
     for task in service.tasks:
-        if task.now:
-            texts += [line.text for line in task.now.lines]
+        if live_snapshot := task.now:
+            texts += [line.text for line in live_snapshot.lines]
     return classify_log_lines(texts)
 
 
@@ -107,9 +107,8 @@ def find_connection_error_clue(case: TaskUnderDiagnosis, *causes: RootCause) -> 
 def find_refused_connection(case: TaskUnderDiagnosis, *reasons: RefusalReason) -> RefusedConnection | None:
     """Return the task's latest relevant outgoing connection that its node's proxy refused for one of `reasons`.
 
-    A ready task must have been refused several times. One refusal is enough while the called service has no ready task,
-    since such calls wait and therefore repeat slowly. Refusals stay relevant for longer while the called port is still
-    closed.
+    For a failing task, any refusal in the last seconds of its run is relevant. For a ready task, it must also be a
+    repeated one, unless the called service is down: such calls wait, and therefore repeat slowly.
     """
     candidates = []
     for refused in case.run.refused:
@@ -119,7 +118,8 @@ def find_refused_connection(case: TaskUnderDiagnosis, *reasons: RefusalReason) -
             candidates.append(refused)
             continue
         # For a ready task, an older or single refusal also counts while the called service still cannot be reached.
-        if not case.is_failing and (_is_down(case, refused.to) or _is_refused_port_still_closed(case, refused)):
+        is_ready = not case.is_failing
+        if is_ready and (_is_down(case, refused.to) or _is_refused_port_still_closed(case, refused)):
             candidates.append(refused)
     return max(candidates, key=lambda refused: refused.at, default=None)
 
@@ -144,15 +144,15 @@ def find_listeners(case: TaskUnderDiagnosis, service: str) -> list[str]:
     tasks = case.facts.services[service].tasks if service in case.facts.services else ()
     addresses: set[str] = set()
     for task in tasks:
-        if task.now:
-            addresses.update(task.now.listening_ports)
+        if live_snapshot := task.now:
+            addresses.update(live_snapshot.listening_ports)
     return sorted(addresses)
 
 
 def is_serving_port(case: TaskUnderDiagnosis, service: str, port: int) -> bool:
     """Return whether the service is ready and other tasks can reach its port, as far as is known."""
     if (facts := case.facts.services.get(service)) is None:
-        return True
+        return True  # nothing is known against it
     if not any(task.is_ready for task in facts.tasks):
         return False
 
@@ -162,8 +162,8 @@ def is_serving_port(case: TaskUnderDiagnosis, service: str, port: int) -> bool:
 
     # No listening socket was reported. That proves a closed port only if the node took a complete snapshot of a task
     # that has its own IP address.
-    addressed_tasks = [task for task in facts.tasks if task.status and task.status.address]
-    is_known_closed = any(task.now and not task.now.missing for task in addressed_tasks)
+    live_snapshots = [task.now for task in facts.tasks if task.status and task.status.address]
+    is_known_closed = any(snapshot and not snapshot.missing for snapshot in live_snapshots)
     return not is_known_closed
 
 

@@ -30,6 +30,7 @@ def sum_outcomes(nodes: Sequence[RequestOutcomes]) -> RequestOutcomes:
         server_errors=sum(node.server_errors for node in nodes),
         requests_since=sum(node.requests_since for node in nodes_with_errors),
         last_error_age_s=min((node.last_error_age_s for node in nodes_with_errors), default=0),
+        # `max` picks any message that is not empty.
         certificate_problem=max((node.certificate_problem for node in nodes_with_errors), default=""),
     )
 

@@ -79,8 +79,8 @@ class BlobMaintenance:
                     swept_versions = versions
                     due_at = 0.0 if delay_s is None else time.monotonic() + delay_s
 
-                # The pause combines a burst of changes into one sweep.
                 is_sweep_scheduled = due_at > 0
+                # The pause combines a burst of changes into one sweep. It is skipped while there are no blobs.
                 if is_sweep_scheduled or blobs:
                     await asyncio.sleep(PAUSE_S)
                 if is_sweep_scheduled:
@@ -92,7 +92,7 @@ class BlobMaintenance:
         """Return the size and the latest revision of each table that a sweep reads, to detect writes and deletions."""
         state = self._calls.state
         if not state.image_blobs:
-            return []
+            return []  # without blobs, changes of the nodes do not matter
         versions = []
         for table in (state.image_blobs, state.nodes, state.identities):
             latest_revision = max((row.revision for row in table.values()), default=0)
@@ -114,7 +114,7 @@ class BlobMaintenance:
         try:
             listed_files = await store.list_blobs()
             has_leftovers = await store.delete_leftovers()
-            # Assigned only now: if either call above fails, every copy on this disk counts as lost.
+            # If either call above fails, `last_use_by_digest` stays empty, so every copy on this disk counts as lost.
             last_use_by_digest = listed_files
             uses_disk = last_use_by_digest or has_leftovers
             if uses_disk and (free_fraction := await store.free_fraction()) < PRESSURE_FREE_FRACTION:
@@ -147,6 +147,7 @@ class BlobMaintenance:
         state = self._calls.state
         now = time.monotonic()
         claims = self._distributor.server.claims
+        # Remember which files have ever had a record, and since when each file without one has lacked it.
         self._once_recorded = {
             digest for digest in last_use_by_digest if digest in self._once_recorded or digest in state.image_blobs
         }

@@ -106,4 +106,6 @@ class ImageSource:
         try:
             return await resolver.cache.fetch_unrecorded(image)
         except UpstreamError as error:
-            raise type(error)(reason if reason == str(error) else f"{reason}; from this node: {error}") from None
+            # Keep the error's type, and report both failures unless they are the same.
+            message = reason if reason == str(error) else f"{reason}; from this node: {error}"
+            raise type(error)(message) from None

@@ -73,6 +73,7 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
     pending_by_node = {node: dict(recorded_sizes) for node in {agent.node_id, *nodes}}
     with suppress(TimeoutError):
         async with asyncio.timeout(PULL_STEP_S):
+            # Bring each file to this node, record it in the cluster if it is new, and then send it to the other nodes.
             for digest in recorded_digests:
                 await agent.get(ImageServices).distributor.ensure(image.repository, digest)
                 if digest not in agent.consensus.replica.state.image_blobs:
@@ -116,17 +117,18 @@ async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
     # has a subject or a `sha256-…` tag, needs no such protection: it lives as long as its image.
     default_tags = {}
     if parts and not parts[0].subject:
-        top_digest = parts[0].digest
+        top_digest = parts[0].digest  # the image's own manifest or index comes first
         short_digest = top_digest.removeprefix("sha256:")[:12]
         default_tags[f"loaded-{short_digest}"] = top_digest
     tags = []
     for name, digest in (request.tags or default_tags).items():
+        is_attached_artifact = name.startswith("sha256-")
         tag = ImageTag(
             repository=request.repository,
             tag=changes.check_tag(name),
             digest=check_digest(digest),
             updated_at=now,
-            is_loaded=not name.startswith("sha256-"),
+            is_loaded=not is_attached_artifact,
         )
         tags.append(tag)
     return await record_images(call, parts, tags)

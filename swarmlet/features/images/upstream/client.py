@@ -95,7 +95,8 @@ class UpstreamRegistries:
                 try:
                     login = login or await asyncio.to_thread(load_host_login, settings, source.location)
                 except UpstreamDenied:
-                    if source is sources[-1]:
+                    is_mirror = source is not sources[-1]  # the registry itself comes last
+                    if not is_mirror:
                         raise
                     continue  # a mirror is optional
                 locations.append(RepositoryLocation(source, login))
@@ -116,7 +117,9 @@ class UpstreamClient:
 
     async def check_login(self) -> None:
         """Raise `UpstreamDenied` if the registry rejects the credentials."""
-        (await self._origin.open(self._connections, "GET", "", {})).release()
+        api_root = ""
+        response = await self._origin.open(self._connections, "GET", api_root, {})
+        response.release()
 
     async def peek_digest(self, tag: str) -> str:
         """Return the digest that the registry claims for a tag, or "". Docker Hub does not count this as a pull."""

@@ -57,7 +57,7 @@ def build_job_manifest(member: PodMember, policy: JobPolicy, pod: Document) -> D
         completions=completions,
         parallelism=policy.max_parallel_tasks(completions),
         backoffLimitPerIndex=policy.retries,
-        maxFailedIndexes=0,
+        maxFailedIndexes=0,  # the whole Job fails as soon as one index has used up its retries
         activeDeadlineSeconds=ceil_seconds(policy.deadline_s) or None,
         template=pod,
     )

@@ -67,6 +67,7 @@ def start_agent(config: Config) -> StartedAgent:
     argv = [str(program), "agent", "--config", str(config.file.absolute())]
     is_root = os.geteuid() == 0
     systemd_runtime_dir = Path("/run/systemd/system" if is_root else f"/run/user/{os.geteuid()}/systemd")
+    # A host has only one unit named `swarmlet`, which belongs to the agent with the default configuration file.
     if config.file.absolute() != default_config_path() or not systemd_runtime_dir.is_dir():
         return _start_detached(argv, config.data_dir / LOG_FILE)
     if is_root:

@@ -53,7 +53,7 @@ def detect_target(os_release: str, machine: str, python: str | None = None) -> T
     Args:
         os_release: The text of its /etc/os-release.
         machine: The output of its `uname -m`.
-        python: The version of its /usr/bin/python3, such as 3.13, if it may have an unsupported system.
+        python: The version of its /usr/bin/python3, such as 3.13. Passing it allows an unsupported distribution.
     """
     for architecture, kernel_name in ARCHITECTURES.items():
         if machine.strip() in (architecture, kernel_name):

@@ -14,6 +14,7 @@ LISTENERS = "swarmlet-reach"
 """The name of the transient systemd unit that listens for connectivity probes. An interrupted run may leave it."""
 INSPECT = (
     f"set +e; systemctl stop {LISTENERS} 2>/dev/null"
+    # `setting KEY` reads a value of node.toml, and `identity KEY` one of identity.json.
     + r"""
 fact() { echo "fact:$1=$2"; }
 setting() { awk -F "[\"']" "/^$1 *=/ { print \$2; exit }" /etc/swarmlet/node.toml 2>/dev/null; }
@@ -26,7 +27,10 @@ fact hostname "$(uname -n)"
 fact instance "$(cat /proc/sys/kernel/random/boot_id) $(readlink /proc/self/ns/net)"
 fact python "$(/usr/bin/python3 -V 2>/dev/null)"
 fact addresses "$(hostname -I 2>/dev/null)"
-fact routed "$(for ip in "$@" 192.0.2.1 2001:db8::1; do ip -o route get "$ip"; done 2>/dev/null |
+"""
+    # `routed` is the source address of the first route that exists: to the voter, or else to an example address that
+    # only a default route leads to. Link-local addresses are skipped. `release` is the ID in the installed path.
+    + r"""fact routed "$(for ip in "$@" 192.0.2.1 2001:db8::1; do ip -o route get "$ip"; done 2>/dev/null |
   grep -o " src [^ ]*" | cut -c6- | grep -m1 -v ^fe80:)"
 fact release "$(readlink -e /usr/local/bin/swarmlet | grep ^/opt/swarmlet/releases/ | cut -d/ -f5)"
 fact configured_name "$(setting name)"
@@ -40,7 +44,10 @@ grep -qs '"certificate"' "$data/trust.json" && fact certificate yes
 [ -e "$data/generation.json" ] && fact has_run yes
 systemctl is-active --quiet swarmlet 2>/dev/null && fact running yes
 [ -e "/etc/sudoers.d/swarmlet-$SUDO_UID" ] && fact sudo_rule yes
-translate_iptables() {
+"""
+    # If nft fails, `translate_iptables` stands in for it. It turns the iptables rules into `add rule ip filter CHAIN …`
+    # commands, and groups those by chain like nft's listing. `listing KEY` prints its input as a fact of many lines.
+    + r"""translate_iptables() {
   iptables-save -t filter | iptables-restore-translate -f /dev/stdin | awk '
     $1 == "add" && NF > 4 { name = $5; $1 = $2 = $3 = $4 = $5 = ""; rules[name] = rules[name] $0 "\n" }
     END { print "table ip filter {"; for (name in rules) printf "\tchain %s {\n%s\t}\n", name, rules[name]; print "}" }'

@@ -115,7 +115,8 @@ def _find_failure(upgrade: Upgrade, order: UpgradeOrder | None, member: Member) 
     if report.phase in (Phase.REVERTING, Phase.REVERTED):
         return report.failure or "it has reverted"
     # A node that is still waiting for its turn fails the upgrade if it could not be upgraded.
-    if order is None and report.release != upgrade.release.id:
+    is_waiting = order is None and report.release != upgrade.release.id
+    if is_waiting:
         return member.find_obstacle(upgrade.release.targets)
     return ""
 
@@ -137,8 +138,8 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
         if member.report.release != upgrade.release.id or is_settling:
             pending.append(node)
 
-    # All nodes are healthy on the new release. Order the restarted ones to keep it, which ends their trials, and
-    # succeed once they have all confirmed.
+    # All nodes are healthy on the new release. Order the restarted ones to keep it, so that they no longer revert by
+    # themselves, and succeed once they have all confirmed.
     if not pending:
         ordered_nodes = members.keys() & orders.keys()
         if all(members[node].report.phase is Phase.KEPT for node in ordered_nodes):
@@ -191,8 +192,8 @@ def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
     needs_restart = members[node].report.phase is not Phase.REVERTED
     preparation = _prepare_restart(upgrade, survey, node, pending) if needs_restart else None
     # An overdue leadership transfer is skipped, but a wait that protects the quorum never is.
-    skips_transfer = preparation is not None and preparation.successor is not None and is_overdue
-    if preparation is not None and not skips_transfer:
+    is_leadership_transfer = preparation is not None and preparation.successor is not None
+    if preparation is not None and not (is_leadership_transfer and is_overdue):
         return preparation
     return _give_order(upgrade, survey, node, UpgradeOrder.REVERT, "rolling back")
 

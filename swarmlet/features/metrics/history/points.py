@@ -40,7 +40,10 @@ class Metric(IntEnum):
 
 METRICS = len(Metric)
 _SCALES = {Metric.CPU_CORES: 1_000_000, Metric.REQUESTS_PER_S: 1_000 * SAMPLE_S, Metric.ERRORS_PER_S: 1_000 * SAMPLE_S}
-"""The factors that turn fractional metrics into integers, which are smaller on disk and add without rounding."""
+"""The factors that turn fractional metrics into integers, which are smaller on disk and add without rounding.
+
+With `1_000 * SAMPLE_S`, a rate per second is stored as thousandths of a request per sample.
+"""
 _Counts = list[Annotated[int, Meta(ge=0)]]
 _PerMetric = Annotated[_Counts, Meta(min_length=METRICS, max_length=METRICS)]
 
@@ -58,7 +61,7 @@ class Point(Struct, array_like=True, gc=False):
     """The number of requests in each bucket of the ingress's histogram."""
 
     def add(self, metric: Metric, value: float) -> None:
-        """Add a measurement to the step's first sample."""
+        """Add a measurement to a point that has only one sample. `merge` builds longer steps from such points."""
         self.sums[metric] += round(value * _SCALES.get(metric, 1))
         self.sample_bits[metric] |= 1
 

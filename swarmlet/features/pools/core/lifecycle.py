@@ -90,7 +90,8 @@ def start_deletion(
             pool.stored.unchanged_precondition
         )
         if is_member:
-            transaction = transaction.merge(build_node_removal(state, run.inputs.observed, (), node, run.inputs.now))
+            node_removal = build_node_removal(state, run.inputs.observed, quorums=(), name=node, now=run.inputs.now)
+            transaction = transaction.merge(node_removal)
             text = f"the autoscaler removed node {state.identities[node].value.name}: {reason}"
             transaction = transaction.merge(build_activity(run.inputs.now, "", text, kind=ActivityKind.NODE))
             transaction = transaction.with_preconditions(*build_data_guards(state, node))
@@ -103,7 +104,8 @@ def start_deletion(
 
 def _is_creating(pool: PoolView, machine: Machine) -> bool:
     """Return whether this leader's `create_server` call for the machine is still running."""
-    return machine.id in pool.log.creates and pool.log.creates[machine.id] is None
+    results = pool.log.creates  # a call's result is None while it runs
+    return machine.id in results and results[machine.id] is None
 
 
 def _find_node(state: ClusterState, machine: Machine) -> NodeId:
@@ -233,7 +235,7 @@ def _replace_if_dead(run: AutoscalerPass, pool: PoolView, stored: Versioned[Mach
     if node is None:
         start_deletion(run, pool, stored, "its node was removed")
     elif absence_s(inputs, machine.node) is None or inputs.observed.liveness(machine.node) is Liveness.ALIVE:
-        return  # the node is up
+        return  # the node is up, according to its committed status or to gossip
     elif node.value.cordoned and machine.state is MachineState.JOINED:
         run.explain(pool, f"is {node.value.status}, and is kept because an operator cordoned it", machine)
     elif run.has_elapsed(node.value.status_since, DEAD_AFTER_S):
@@ -272,15 +274,16 @@ def _advance_deletion(run: AutoscalerPass, pool: PoolView, stored: Versioned[Mac
     elif not recorded_server.id or is_delete_refused:
         # No server is known, or the provider refused the delete because the server is not this machine's. The record
         # stays until a late create can no longer take effect, and several listings show no server.
-        since = max(machine.since, run.inputs.clock_jumped_at) + LATE_CREATE_WINDOW_S
-        is_gone = not _is_creating(pool, machine) and log.has_been_absent(machine.id, since)
+        waiting_since = max(machine.since, run.inputs.clock_jumped_at)  # a jump of the clock restarts the wait
+        late_create_deadline = waiting_since + LATE_CREATE_WINDOW_S
+        is_gone = not _is_creating(pool, machine) and log.has_been_absent(machine.id, late_create_deadline)
     else:
         return False  # the delete call has not succeeded yet, so a listing would not help
 
     if is_gone:
         transaction = stored.build_delete(f"machine {machine.name} is gone")
         run.propose(transaction.merge(pool.build_history_update(retired=_append_retired_id(pool, machine))))
-    return not is_gone
+    return not is_gone  # until the server is gone, another listing is needed
 
 
 def _delete_leftover_servers(run: AutoscalerPass, pool: PoolView) -> bool:

@@ -75,7 +75,7 @@ def find_drain_candidates(
     underused_since = dict[str, float]()
     for pool in run.pools:
         excess = pool.describe_excess()
-        is_above_minimum = count_missing(run, pool) < 0
+        is_above_minimum = count_missing(run, pool) < 0  # a negative count is a surplus
         for stored in pool.machines:
             machine = stored.value
             scale_down_after_s = pool.spec.scale_down_after_s
@@ -212,7 +212,7 @@ def _find_drain_obstacle(inputs: ReconcileInput, node: NodeId) -> str:
         if is_job_task and _is_active(inputs, task):
             return f"it is running a job of {task.service}"
 
-    # Each volume replica on the node needs another schedulable node to move to.
+    # Each copy of a volume needs its own node, so the other schedulable nodes must be enough for all of its copies.
     other_node_count = 0
     for node_id, stored_node in state.nodes.items():
         if node_id != node and is_available(inputs, node_id) and not stored_node.value.cordoned:

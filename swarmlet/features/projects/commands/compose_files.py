@@ -134,7 +134,8 @@ def read_compose_files(
 
     `profiles` default to `COMPOSE_PROFILES`. `stack` defaults to Compose's project name. `fetch_stored` returns the
     variables that the cluster stores for a stack. It is called when the files first need a variable that the
-    environment lacks. The stored variables also stand in for a missing `.env` in `env_file`.
+    environment lacks. The stored variables also stand in for a missing `.env` in `env_file`. With `is_name_enough`,
+    only what the stack's name needs is loaded.
 
     Raises:
         UnreadableFile: If a required file cannot be read.
@@ -173,8 +174,10 @@ def read_compose_files(
     # Now that the stack's name is known, extend the lookups with the variables that the cluster stores for it.
     load_stored = cache(lambda: fetch_stored(stack))
 
-    def read_file(name: str, on_disk: Mapping[str, str] = given.files) -> str | None:
-        text = on_disk.get(name)
+    files_on_disk = given.files
+
+    def read_file(name: str) -> str | None:
+        text = files_on_disk.get(name)
         if text is None and os.path.normpath(name) == ".env":
             # Make up a `.env` that lists only names. The parser then looks up each value among the variables.
             return "".join(f"{variable}\n" for variable in sorted(load_stored())) or None
@@ -192,7 +195,7 @@ def read_compose_files(
     all_variables = CachingLookup(lambda name: environment.get(name) or load_all().get(name))
     given = replace(given, variables=all_variables, files=CachingLookup(read_file))
     if not is_name_enough:
-        check_stack(stack, given)
+        check_stack(stack, given)  # parsing makes the lookups load the variables and files that the stack needs
     return ComposeProject(stack, given)
 
 
@@ -255,7 +258,8 @@ def build_deploy_request(given: ComposeInputs) -> DeployRequest:
 
 def build_encrypted_deploy_request(client: "ApiClient", stack: str, given: ComposeInputs) -> DeployRequest:
     """Build the deploy request, with the contents of configs and secrets encrypted."""
-    encryptable = check_stack(stack, given).encryptable_contents if given.contents or given.variables else {}
+    may_have_secret_values = bool(given.contents or given.variables)  # they come from files or from variables
+    encryptable = check_stack(stack, given).encryptable_contents if may_have_secret_values else {}
     if not encryptable:
         return build_deploy_request(given)
     from swarmlet.features.secrets.client import encrypt_stack_secrets

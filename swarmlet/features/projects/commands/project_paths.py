@@ -43,7 +43,7 @@ class _CannotSend(Exception):
 
 
 class ProjectPaths:
-    """The files below and beside the directory of a project's first Compose file."""
+    """The files that a project's relative paths name. These start at the directory of its first Compose file."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = Path(os.path.realpath(folder))
@@ -75,12 +75,13 @@ class ProjectPaths:
         from swarmlet.features.images.bundles import LISTING_BYTES_MAX
 
         if request.is_seed and self.find_kind(request.path) is PathKind.MISSING:
-            return Bundle(), Listing([])
+            return Bundle(), Listing([])  # a seed is a writable volume's initial content, so the volume starts empty
         try:
             listing = Listing(self._list_entries(request), self._user)
             if len(msgspec.msgpack.encode(listing)) > LISTING_BYTES_MAX:
                 raise _CannotSend("has too many files with long names")
         except _CannotSend as error:
+            # The message may contain a file name that is not valid UTF-8.
             return Bundle(problem=str(error).encode(errors="replace").decode()), Listing([])
         except UnicodeError:
             return Bundle(problem="has a file or link whose name is not UTF-8"), Listing([])
@@ -138,6 +139,7 @@ class ProjectPaths:
         """Return a path without links, so that its files can be opened without following any. Raises `_CannotSend`."""
         path = self._locate(relative)
         real_path = Path(os.path.realpath(path))
+        # A path outside the project, such as `../shared`, is allowed only if no link leads away from it.
         if not (real_path.is_relative_to(self._folder) or real_path.is_relative_to(path)):
             raise _CannotSend("leads out of the project through a symbolic link")
         return real_path
@@ -186,6 +188,7 @@ class ProjectPaths:
                 is_database |= _is_sqlite(path, content)
 
             if request.is_seed:
+                # The path fills a writable volume. Database files are marked, since they are sent only to new volumes.
                 entries.append(replace(entry, is_database=is_database))
             else:
                 # Drop the set-group-id bit, which the agent's sandbox forbids it to set. The bit only affects new

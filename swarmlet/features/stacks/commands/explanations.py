@@ -36,7 +36,7 @@ def format_placement_explanation(view: schema.PlacementExplanation) -> Iterator[
         yield f"{view.service}: task {view.task} on {view.node} {view.state}"
         if view.eviction_reason:
             yield f"moving    {view.eviction_reason}"
-    elif view.state:
+    elif view.state:  # for a service rather than a task, this says why it has not converged
         yield f"problem   {view.state}"
     lead_in = "if scheduled now, it would go to" if view.task else "one more task would go to"
     for group in view.unplaceable:
@@ -57,7 +57,8 @@ def _format_requirements(tasks: schema.UnplaceableTasksView) -> str:
     if tasks.memory_bytes:
         requirements.append(f"{format_size(tasks.memory_bytes)} of memory")
     for kind, count in tasks.devices.items():
-        requirements.append(f"{'all' if count < 0 else count} × {kind}")
+        reserves_all_devices = count < 0
+        requirements.append(f"{'all' if reserves_all_devices else count} × {kind}")
     requirements += tasks.constraints
     if tasks.platform:
         requirements.append(tasks.platform)

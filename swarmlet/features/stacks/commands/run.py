@@ -69,6 +69,7 @@ def run(
     if arguments[:1] == ["--"]:
         arguments = arguments[1:]
     elif arguments and arguments[0].startswith("-") and entrypoint is None:
+        # Without --entrypoint to pass it to, this is probably an option of `run` that was put after the service.
         problem = f"{quote_for_message(arguments[0])} is not a program"
         raise ActionFailed("BadCommand", f"{problem}: put options before {service}, or '--' before the arguments")
     timeout_s = parse_duration_s(timeout)
@@ -130,7 +131,7 @@ def _deploy_new_project(client: ApiClient, service: str) -> None:
     from swarmlet.features.stacks.commands.deploy import deploy
     from swarmlet.features.stacks.commands.variables import read_project
 
-    if name not in parse_stack(*read_project(None, None, project)).spec.services:
+    if name not in parse_stack(*read_project(files=None, profiles=None, stack=project)).spec.services:
         remedy = "check the name, or enable its profile with 'swarmlet deploy --no-start --profile NAME'"
         raise ActionFailed("NoService", f"this directory's project has no service {quote_for_message(name)}: {remedy}")
     print_notice(f"the stack {project} does not exist yet: deploying it without starting it")

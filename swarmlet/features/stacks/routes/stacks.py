@@ -56,12 +56,14 @@ def get_stack(snapshot: ClusterSnapshot, call: Call) -> StackView:
 @routes.handle(endpoints.DEPLOY_STACK)
 async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
     """Deploy a stack from Compose files, or from a bare one that needs only stored variables and no other files."""
+    # The body is either the text of one Compose file (a media type in `consumes`), or a JSON `DeployRequest`.
     is_bare = call.request.content_type in call.endpoint.consumes
     request = DeployRequest(compose=_text(call.content)) if is_bare else call.body
     deployment = await load_deployment(call, request)
     if call.is_dry_run:
         transaction = await deployment.preview()
         warnings = [*deployment.protection_warnings, *deployment.bundles.warnings, *deployment.images.warnings]
+        # This does not return, so a dry run ends here.
         await call.end_with_plan(
             transaction, deployment.parsed, warnings, deployment.bundles.sent, reveals=request.reveals
         )
@@ -110,7 +112,7 @@ async def list_variables(call: Call) -> list[VariableView]:
     stack = StackName(call.path["stack"])
     reveals = call.endpoint is endpoints.REVEAL_VARIABLES
     values = decrypt_variables(call.state, call.agent.vault, stack) if reveals else {}
-    if values:  # every build calls this, and an empty reply reveals nothing
+    if values:  # the CLI asks even for stacks without variables, and an empty reply reveals nothing
         call.audit_read()
     names = list_variable_names(call.state, stack)
     return [VariableView(name=name, value=values.get(name)) for name in names]

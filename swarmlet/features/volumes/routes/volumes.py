@@ -55,8 +55,9 @@ OPERATORS_KINDS = (OperationKind.MOVE, OperationKind.FAILOVER)
 """The operations that choose where data lives. They need the `operate` permission, and the others `deploy`."""
 REPORT_DELAY_S = 5.0
 """How much later than the leader this node may receive another node's report."""
-CREATABLE_NAME = re.compile(r"(?:(?P<stack>[^.~]+)\.[^~]+~[^~]*-[0-9a-f]{6}|[^~]*)(~[0-9]+)?")
-"""Matches the name of an anonymous volume (`STACK.SERVICE~PATH-HASH`) or of a named one, with an optional `~SLOT`.
+_ANONYMOUS_NAME = r"(?P<stack>[^.~]+)\.[^~]+~[^~]*-[0-9a-f]{6}"  # STACK.SERVICE~PATH-HASH
+CREATABLE_NAME = re.compile(rf"(?:{_ANONYMOUS_NAME}|[^~]*)(~[0-9]+)?")
+"""Matches the name of an anonymous volume or of a named one, which has no `~`, with an optional `~SLOT`.
 
 Host paths and per-node copies come only from a deploy.
 """
@@ -96,7 +97,8 @@ async def remove_volume(call: Call[None, VolumeRemovalQuery]) -> VolumeOperation
 
     def build(inputs: ReconcileInput) -> NewOperation:
         volume = volume_from_path(call, inputs.state)
-        if conditions.id not in (None, volume.id):
+        is_expected_volume = conditions.id in (None, volume.id)  # the caller may pass the id that it has seen
+        if not is_expected_volume:
             raise web.HTTPConflict(text=f"volume {volume.name} was created again: see 'swarmlet volume ls'")
         if not all(call.principal.can_read(user.id) for user in users_of(inputs.state, volume).services):
             raise web.HTTPConflict(text=f"volume {volume.name} is used by another stack: ask an admin")
@@ -265,7 +267,7 @@ def operation_from_path(call: Call, state: ClusterState) -> VolumeOperation:
 async def locate_snapshot(call: Call, name: str) -> tuple[Volume, NodeId]:
     """Return the path's volume and the node that has its snapshot.
 
-    If an operation has just taken the snapshot, wait until the node's reports on the whole group have arrived.
+    If an operation has just taken the snapshot, wait until the node has reported it for all of the operation's volumes.
     """
     agent = call.agent
     await call.catch_up()
@@ -276,7 +278,7 @@ async def locate_snapshot(call: Call, name: str) -> tuple[Volume, NodeId]:
     with subscribe_to_signals(agent.membership.changed) as changed:
         while time.monotonic() < deadline:
             changed.clear()
-            with suppress(AdmissionError):
+            with suppress(AdmissionError):  # no node has reported the snapshot yet
                 inputs = agent.take_snapshot().reconcile_input
                 node = builders.find_snapshot_node(inputs, volume, name)
                 if len(builders.find_snapshot_set(inputs, volume, name, node)) >= set_size:

@@ -167,6 +167,7 @@ class Disk:
     async def mount_pool(self, *, may_create: bool = False) -> None:
         """Mount the btrfs pool, and grow it to the configured size, unless that has been done."""
         async with self._pool_lock:
+            # Another device number at the pool's path means that the pool is no longer mounted there.
             if self._pool_device is None or self._pool_device != await self.call(self._find_pool_device):
                 state = await self.helper.run("mount-pool", size_bytes=self._pool_size_bytes, may_create=may_create)
                 self._pool_device = await self.call(self._find_pool_device) if state == "mounted" else None
@@ -183,8 +184,9 @@ class Disk:
 
         `is_abandoned` means that the tree is an incomplete sync snapshot, which must become trash first.
         """
-        # The snapshot may have been completed since the marker was read. It then does not become trash, and stays.
         if is_abandoned:
+            # `without` turns the tree into trash. If the snapshot has been completed since the marker was read, it no
+            # longer equals `tree`, and must stay.
             marker = await self.update(volume, lambda marker: marker.without(tree) if tree in marker.trees else marker)
             trash_directories = {other.directory for other in marker.trees if other.kind is TreeKind.TRASH}
             if tree.directory not in trash_directories:
@@ -273,6 +275,7 @@ class Disk:
         # The link and a new reserve file are optional, so a failure to write them does not fail the update.
         with suppress(OSError):
             self._link_data(marker)
+            # Set space aside for the next full disk, once there is room to spare. Random bytes cannot be compressed.
             if not strict_paths.exists(reserve_file) and _free_bytes(self.directory) > 4 * RESERVE_BYTES:
                 reserve_file.write_bytes(os.urandom(RESERVE_BYTES))
 
@@ -289,6 +292,7 @@ class Disk:
 
 
 def _as_trash(marker: Marker) -> tuple[Tree, ...]:
+    """Return all of a marker's trees as trash. `Marker.without` keeps them listed, with the kind `TRASH`."""
     return marker.without(*marker.trees).trees
 
 

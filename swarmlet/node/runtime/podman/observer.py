@@ -243,10 +243,12 @@ class ContainerObserver:
     async def _poll_until_exit_reported(self, container_id: ContainerId) -> None:
         """Poll a container whose process has exited until the engine reports the exit too."""
         ended_run = self.state_cache.last_observation(container_id)
+        if ended_run is None:
+            return
         delay_s = EXIT_POLL_FIRST_S
         with contextlib.suppress(ContainerRuntimeError, TimeoutError):
             async with asyncio.timeout(EXIT_POLL_TIMEOUT_S):
-                while ended_run is not None:
+                while True:
                     observation = await self.refresh(container_id)
                     if not observation.running or observation.started_at != ended_run.started_at:
                         return

@@ -65,6 +65,7 @@ class EngineVolumes:
                 continue
             options = _to_engine_options(mount.driver_options)
             if (existing := await self._engine.find_volume(mount.source)) is None:
+                # Lasting data is in swarmlet's own directories, or on a device that `driver_opts` names.
                 is_disposable = not mount.driver_options or mount.driver_options.get("type") == "tmpfs"
                 labels = {DISPOSABLE_LABEL: self._owner} if is_disposable else {}
                 try:
@@ -74,7 +75,7 @@ class EngineVolumes:
                     if (existing := await self._engine.find_volume(mount.source)) is None:
                         raise
             if existing and _device_settings(existing.options) != _device_settings(options):
-                # The options are not quoted, because they may contain a password.
+                # The message does not show the options, because they may contain a password.
                 raise VolumeUnavailable(
                     f"Podman's volume {mount.source} on this node has other 'driver_opts': "
                     f"use a new volume name, or run 'podman volume rm {mount.source}' there"
@@ -117,6 +118,8 @@ class DirectorySetup:
         The directory's owner and mode come from the first container that mounts it writable and whose image has a
         directory at the target. Until then they are guessed from the first container of any kind. An owner or mode that
         a program has set is never replaced.
+
+        `is_new` says that the directory was just created, so that an earlier call for the same path does not count.
         """
         key = directory, template.image, mount.target
         async with self._locks.setdefault(directory, asyncio.Lock()):
@@ -134,8 +137,10 @@ class DirectorySetup:
             can_give_final_owner = image_has_directory and not mount.read_only
             may_change_owner = is_untouched or (has_guessed_owner and can_give_final_owner)
 
-            # Podman copies the files and also sets the owner and mode, so undo the latter if they must be kept.
-            if image_has_directory or (is_untouched and not mount.read_only):
+            # Mounting makes Podman copy the image's files, if any, and also set the owner and mode. The latter is
+            # undone if they must be kept.
+            needs_first_owner = is_untouched and not mount.read_only
+            if image_has_directory or needs_first_owner:
                 try:
                     await self._mount_as_volume(directory, mount.target, template, limits)
                 finally:
@@ -174,8 +179,8 @@ class DirectorySetup:
             ) as container:
                 await self._engine.init_container(container)
         except ContainerFailed:
-            # Podman has answered, so it knows whether the volume is still mounted and removal is safe. After any other
-            # failure the volume is left, because removing a mounted volume would delete its files.
+            # Removing a volume that is still mounted would delete its files. Podman has reported this failure itself,
+            # so it knows what is mounted, and removal is safe. After any other failure, the volume is left in place.
             with suppress(EngineRefused):
                 await self._engine.remove_volume(name)
             raise

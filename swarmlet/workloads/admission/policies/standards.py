@@ -220,8 +220,8 @@ def _check_proc_mount(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if spec.template.options.security.unmask:
         yield RuleViolation("security_opt", "it unmasks kernel paths; remove 'unmask' and 'systempaths'")
     for mount in spec.template.mounts:
-        # Two mounts over such a target are harmless. A new tmpfs is empty, so it holds no symbolic links planted by a
-        # task. A bind mount of the same host path, such as /dev, is judged by the rule `host-paths`.
+        # The runtime trusts reserved targets such as /etc and /proc. A new tmpfs there is harmless, since no task can
+        # have planted symbolic links in it. A bind mount of the same host path is left to the rule `host-paths`.
         is_harmless = mount.kind is MountKind.TMPFS or (mount.kind is MountKind.BIND and mount.source == mount.target)
         if is_reserved_mount_target(mount.target) and not is_harmless:
             yield RuleViolation(

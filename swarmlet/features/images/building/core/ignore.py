@@ -7,6 +7,7 @@ from typing import NamedTuple
 from swarmlet.errors import ActionFailed, quote_for_message
 
 _TOKEN = re.compile(r"\*\*/?|\\.|\[[^\]]+\]|.", re.DOTALL)
+"""Matches one token of a glob: `**` or `**/`, an escaped character, a class such as `[a-z]`, or any one character."""
 _WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
 
 

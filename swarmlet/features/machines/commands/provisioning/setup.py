@@ -269,9 +269,10 @@ class _Setup:
         """Wait until a host's node is up, record its destination, and add it to the context."""
         if plan.steps:
             progress = ProgressPrinter()
-            for nodes in poll_until_timeout(self._list_nodes, None, progress, STALL_TIMEOUT_S):
+            listings = poll_until_timeout(self._list_nodes, timeout_s=None, progress=progress, stall_s=STALL_TIMEOUT_S)
+            for nodes in listings:
                 state = next(((node.status, node.liveness) for node in nodes if node.name == plan.name), None)
-                progress.measure(state)
+                progress.measure(state)  # each new state restarts the stall timeout
                 if state == ("up", "alive"):
                     break
             else:
@@ -347,6 +348,7 @@ def _inspect(
     # A context gets its second address only when another voter has joined, so its cluster certainly exists by then.
     context_has_several_voters = len(cluster.saved_addresses) > 1
     if context_has_several_voters and not first_host.has_certificate:
+        # The host is not a member of that cluster, so continuing would create a second one under the same context.
         remedy = "use 'swarmlet machine add', or name a new cluster with --context"
         raise HostFailed(connections[0].destination, f"context {cluster.context!r} has other nodes: {remedy}")
     # An earlier run has already started the cluster, so its nodes can be listed.

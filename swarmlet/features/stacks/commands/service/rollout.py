@@ -105,7 +105,10 @@ def abort(
 def report_rollout(
     service: str, reply: WriteReply, begun: str, done: str = "", timeout_s: float | None = None, *, detach: bool
 ) -> None:
-    """Wait for the service to converge and report `done`; with `detach`, report `begun` at once."""
+    """Wait for the service to converge and report `done`; with `detach`, report `begun` at once.
+
+    A rollback passes no `done`, and then reports the revision that the service has returned to.
+    """
     if detach:
         print_result(reply, f"{service}: {begun}")
         return

@@ -22,11 +22,14 @@ ERROR_BYTES_MAX = 1500
 
 
 def serve(directory: Path, is_child: bool) -> None:
-    """Accept requests from this user, and handle each in a process of its own."""
+    """Accept requests from this user, and handle each in a process of its own.
+
+    `is_child` says that the agent has started this server, which then exits when the agent does.
+    """
     os.umask(0o077)
     os.chdir("/")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the supervisors
-    listener = socket.socket(fileno=0)
+    listener = socket.socket(fileno=0)  # the listening socket is passed as standard input
     # A child's standard output is a socket to the agent, which becomes readable when the agent closes it.
     agent_socket = 1
     watched = [listener.fileno(), agent_socket] if is_child else [listener.fileno()]

@@ -89,7 +89,7 @@ def _freeze(cgroup: Path) -> bool:
     """Ask the kernel to freeze a cgroup, and return whether none of its processes runs any more."""
     try:
         state = cgroup / "freezer.state"
-        if strict_paths.exists(state):
+        if strict_paths.exists(state):  # cgroup v1; the files further down belong to cgroup v2
             state.write_text("FROZEN")
             return state.read_text().strip() == "FROZEN"
         (cgroup / "cgroup.freeze").write_text("1")
@@ -102,8 +102,11 @@ def _freeze(cgroup: Path) -> bool:
 
 def _wait_for_release(deadline: float) -> None:
     """Read new deadlines from standard input until it ends. Raises `Refused` if a deadline passes first."""
-    while select.select([0], [], [], max(0.0, deadline - time.monotonic()))[0]:
-        if not (lines := os.read(0, 4096).split()):
+    stdin = 0
+    while True:
+        readable, _, _ = select.select([stdin], [], [], max(0.0, deadline - time.monotonic()))
+        if not readable:
+            raise Refused("the containers were thawed before the copy was finished")
+        if not (lines := os.read(stdin, 4096).split()):
             return
         deadline = float(lines[-1])
-    raise Refused("the containers were thawed before the copy was finished")
