@@ -20,7 +20,7 @@ from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 FAILURE_STATUS = 1
 USAGE_STATUS = 2
 UNSAFE_STATUS = 3
-"""A rehearsal has passed, but found that its release cannot be rolled back without its data."""
+"""The exit status of a trial deploy (`--rehearse`) that passed, but showed that a rollback would need the old data."""
 NEXT_STEPS: dict[int | str, str] = {
     "BadOption": "see the command's --help",
     "CommandFailed": "try that command by itself",

@@ -187,7 +187,7 @@ class _RouteCollector:
                 )
                 self._context.warn(caddy_labels[0].node, message)
             elif self._context.inputs.proxy is None:
-                # The CLI parses before each deploy, and cannot know whether another stack runs the proxy.
+                # None means unknown: the CLI, unlike an agent, cannot tell whether another stack runs a proxy.
                 message = f"{_CADDY_LABELS_ERROR}. A deploy is refused unless your own proxy publishes port 80 or 443"
                 self._context.warn(caddy_labels[0].node, message)
             else:

@@ -226,6 +226,7 @@ class ComposeMapping:
             return None
 
         # An empty string, often from an unset variable, counts as an absent key.
+        # An unquoted (`plain`) scalar without text is not a string but YAML's null.
         is_empty_string = isinstance(entry.value, Scalar) and not entry.value.text and not entry.value.plain
         if is_empty_string and not key.options.get("keep_empty_string"):
             return None

@@ -61,9 +61,10 @@ class TaskNetwork:
         datagrams to the next port. `shared` lists the UDP ports that the predecessor process still has open.
 
         `wake` is called for DNS queries about services that are scaled to zero. `on_firewall_installed` is called after
-        each reconciliation that leaves the rules for this node's subnet installed. Connections to ports that
-        `check_port` finds closed are refused, on the predecessor's `handshake_sockets` if there are any. If it is None,
-        all handshakes complete.
+        each reconciliation that leaves the rules for this node's subnet installed.
+
+        With `check_port`, a task's TCP handshake is held until the service's port is checked, and refused if that is
+        closed. `handshake_sockets` are the predecessor's sockets for this purpose.
         """
         self.at = Address(ALL_ADDRESSES, port)
         self._discovery = DiscoveryState(table)
@@ -130,7 +131,7 @@ class TaskNetwork:
         directory = self._received_directory.directory
         try:
             await self._apply_host_setup()
-        finally:
+        finally:  # DNS is updated even if the rules could not be applied
             if directory is not self._discovery.directory:
                 self._discovery.set_directory(directory)
 
@@ -182,7 +183,8 @@ class TaskNetwork:
 
     def _desired_rules(self) -> DesiredRules:
         """Collect the current inputs from which the nftables rules are generated."""
-        udp_port = self.at.port + 1 if self._udp_listener.is_open else 0
+        tcp_port = self.at.port
+        udp_port = tcp_port + 1 if self._udp_listener.is_open else 0
         is_listening = self._listener is not None
         tasks = self._received_directory.directory.services_by_task_ip
         egress = self._discovery.egress if self._has_egress else None
@@ -232,8 +234,11 @@ class TaskNetwork:
 
     def listening_sockets(self) -> dict[Address, socket.socket]:
         """Return the sockets for service IPs that a successor inherits, by address."""
-        sockets = self._handshakes.sockets if self._handshakes is not None else {}
-        return {**sockets, self.at: self._listener} if self._listener is not None else sockets
+        gate_sockets = self._handshakes.sockets if self._handshakes is not None else {}
+        if self._listener is None:
+            return gate_sockets
+        listen_address = self.at
+        return {**gate_sockets, listen_address: self._listener}
 
     def share_udp_ports(self) -> list[Address]:
         """Share the UDP ports with a successor process, and return their addresses."""

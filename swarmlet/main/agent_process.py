@@ -101,7 +101,7 @@ async def _run(config: Config, features: Sequence[AgentParts]) -> None:
         # and restart with an empty one. No task is stopped before this node has caught up.
         log.warning("log_superseded", error=str(superseded))
         await asyncio.to_thread(_archive_superseded_log, config, superseded)
-        interpreter.unfreeze_gc()
+        interpreter.unfreeze_gc()  # frees the old agent's objects, which were exempt from garbage collection
 
 
 async def _run_until_superseded(

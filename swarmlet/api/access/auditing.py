@@ -21,6 +21,7 @@ from swarmlet.model.redaction import redact
 READ_METHODS = ("GET", "HEAD")
 DENIAL_STATUSES = (401, 403, 429)
 ALREADY_AUDITED = web.RequestKey("its handler has made the records", bool)
+"""Set on a request that the middleware must not audit, because it is recorded elsewhere or needs no record."""
 
 
 def record_request(
@@ -58,6 +59,7 @@ def _record_failure(
     if status not in DENIAL_STATUSES and isinstance(body, bytes):
         problem = Problem.model_validate_json(body)
         reason = ", ".join([reason, *sorted({refusal.rule for refusal in problem.refusals or ()})])
+        # A 503 response is marked `safe_to_retry` only if the request had no effect.
         certainly_had_no_effect = certainly_had_no_effect or bool(problem.safe_to_retry)
 
     outcome: AuditOutcome
@@ -94,8 +96,9 @@ def _audit_request(request: web.Request, response: web.StreamResponse | None) ->
     principal = request.get(PRINCIPAL)
     requirement = get_requirement(request.match_info.handler)
     source = request[CALLER].source if CALLER in request else request.remote or ""
+    # The leading arguments of both `record_request` and `_record_failure`.
     record_fields = (request.app[AGENT].audit, principal, source, request.method, request.path)
-    permission = requirement.permission if requirement else None
+    permission = requirement.permission if requirement else None  # None if the route needs no credential
     has_permission = (
         principal is not None and permission is not None and principal.has_permission_in_any_scope(permission)
     )

@@ -89,8 +89,9 @@ class AuditTrailFiles:
     def read_forward(self, after: int) -> Iterator[AuditRecord]:
         """Yield records in order, starting with the segment that holds the first record after `after`."""
         segments = list(self._segment_sizes)
-        # A segment's key is the last sequence number of the previous segment, so the next key is this segment's end.
-        for segment, last_sequence in zip(segments, [*segments[1:], self.last], strict=False):
+        # Each segment is named after the last record before it, so its successor's name tells where it ends.
+        last_sequences = [*segments[1:], self.last]
+        for segment, last_sequence in zip(segments, last_sequences, strict=False):
             if last_sequence > after:
                 yield from self._read_segment(segment)
 

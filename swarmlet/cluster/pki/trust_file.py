@@ -16,6 +16,7 @@ from swarmlet.model.state import ClusterState
 
 TRUST_FILE = "trust.json"
 RECOVERY_PURPOSE = "key of the root"
+"""The label under which `CaRecovery.wrapped_key` is wrapped and unwrapped."""
 
 
 class BadTrustFile(SwarmletError):

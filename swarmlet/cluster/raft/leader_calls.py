@@ -101,7 +101,7 @@ def _run_with_early_completion(coroutine: Coroutine[Any, Any, ResponseT]) -> asy
         if work.cancelled():
             result.cancel()
             return
-        error = work.exception()
+        error = work.exception()  # retrieved even if unused, or asyncio would log it
         if result.done():
             return
         if error is None:

@@ -84,10 +84,11 @@ class StateTransfer:
             if entries is None:
                 raise StateTransferFailed(f"the log after {index} was compacted meanwhile")
             for entry in entries[:REPLAY_BATCH_ENTRIES]:
-                if entry.index <= consensus.applied_index:
-                    if entry.kind is EntryKind.NORMAL:
-                        store.apply(entry.index, decode_transaction(entry.data))
-                    index = entry.index
+                if entry.index > consensus.applied_index:
+                    continue  # the store must not get ahead of this node's own
+                if entry.kind is EntryKind.NORMAL:
+                    store.apply(entry.index, decode_transaction(entry.data))
+                index = entry.index
             if index < consensus.applied_index:
                 await asyncio.sleep(0)
 

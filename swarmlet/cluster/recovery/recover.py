@@ -258,7 +258,7 @@ def restore_backup(
     state = build_state_from_store(store)
     vault = load_vault_from_key_file(state, key_file) if key_file is not None else load_vault_from_header(head)
     has_secrets = state.tables[SECRETS].objects or state.tables[STACK_VARIABLES].objects
-    # State keys encrypt the specs. The backup's header has them in plaintext, unless the cluster has backup recipients.
+    # State keys encrypt the specs. If the cluster has backup recipients, the backup holds these keys only encrypted.
     has_encrypted_state_keys = state.tables[STATE_KEYS].objects and get_backup_recipients(state)
     needs_key = has_secrets or has_encrypted_state_keys
     if vault is None and needs_key and not without_secrets:
@@ -290,6 +290,7 @@ def restore_backup(
                     index += 1
                     store.apply(index, key_handover)
 
+            # Apply the caller's additional changes.
             if amend:
                 index += 1
                 state.use_text_keys(partial(load_text_keys, head, vault))

@@ -29,7 +29,7 @@ class RequestDeduplicationTable:
     def __init__(self, clients: Iterable[tuple[str, int, TransactionResult]] = (), clients_max: int = CLIENTS_MAX):
         """Load (client, last sequence, result) rows, ordered from least to most recently active."""
         self.hash = 0
-        """The sum of the digests of all remembered requests (see `objects`)."""
+        """The sum of the digests of all remembered requests. It changes whenever the table does."""
         self._last: dict[str, _LastRequest] = {}
         """Each client's last request, ordered from the least to the most recently active client."""
         self._clients_max = clients_max

@@ -87,7 +87,7 @@ class HandshakeLimiter:
                 return HandshakeAdmission(None)
             self.end(evicted)
 
-        self._pools.setdefault(admitted.pool_key, {})[admitted] = None
+        self._pools.setdefault(admitted.pool_key, {})[admitted] = None  # a pool's dictionary serves as an ordered set
         return HandshakeAdmission(admitted, evicted)
 
     def mark_data_received(self, handshake: Handshake) -> None:

@@ -60,6 +60,7 @@ def create_join_tls_context(chain_pem: bytes | None = None) -> ssl.SSLContext:
     """Create the TLS context for joins: the server's if a chain with key is given, otherwise the client's."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if chain_pem else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
+    # The joining host has neither a certificate nor a root CA yet. It verifies the server after the handshake.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols([ALPN_JOIN])

@@ -13,6 +13,7 @@ from swarmlet.errors import quote_for_message
 from swarmlet.model.service.callers import AllowedSource
 
 _ADDRESSES = re.compile(r"[0-9]+\.[0-9.]+(/[0-9]+)?|[0-9a-fA-F.]*:[0-9a-fA-F:.]*(/[0-9]+)?")
+"""Matches what looks like an IPv4 or IPv6 address or range, to tell it from a service's name. It does not validate."""
 
 
 def read_cidr(node: Node) -> str:

@@ -428,6 +428,7 @@ def _read_max_unavailable(node: Node) -> MaxUnavailable:
     if not read.scalar_as_text(node).endswith("%"):
         return MaxUnavailable(count=read.integer(0, REPLICAS_MAX)(node))
     percent = read.percentage(0, 100, "a number of tasks, or a percentage from 0% to 100%")(node)
+    # The model takes `percent=0` as unset and would use its default count of 1, so 0% becomes a count.
     return MaxUnavailable(percent=percent) if percent else MaxUnavailable(count=0)
 
 

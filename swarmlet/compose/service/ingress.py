@@ -55,10 +55,11 @@ _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 HOST = re.compile(rf"(?=.{{1,253}}$)(\*\.)?{_LABEL}(\.{_LABEL})*")
 """The pattern of a host name, in lower case as in certificates."""
 SERVER_NAME = r"(?=.{1,253}$)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*"
+"""The pattern of the name in a service's own certificate. Unlike `HOST`, it allows `_` but no wildcard."""
 _PATH = r"/[A-Za-z0-9._~!$&'()+,;=:@%/-]*"
 _URL = re.compile(rf"https?://(?P<host>{_LABEL}(\.{_LABEL})*)(:[0-9]{{1,5}})?(?P<path>{_PATH})?")
 AUTH_URL = re.compile(r'http://(?P<service>[A-Za-z0-9_.-]+)(:(?P<port>[1-9][0-9]{0,4}))?(?P<target>/[!"$-~]{0,2000})?')
-"""The pattern of a forward auth service's address."""
+"""The pattern of a forward auth service's URL. Its path and query are printable ASCII without spaces and `#`."""
 MIDDLEWARE_NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}"
 _HEADER = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,100}")
 _HEADER_VALUE = re.compile(r"[\t -~]{0,4000}")
@@ -69,6 +70,7 @@ _HOP_BY_HOP_HEADERS = frozenset(
 BCRYPT = re.compile(r"\$2[abxy]?\$(0[4-9]|1[0-4])\$[./A-Za-z0-9]{53}")
 """The pattern of a bcrypt hash with a cost of at most 14. Higher costs take seconds of CPU per password."""
 _PASSTHROUGH_KEYS = frozenset({"host", "port", "protocol", "deny", "internal", "allow_from", "middlewares"})
+"""The only keys that a route with `protocol: tls` may have, since its requests are not decrypted."""
 _CADDY_LABEL = re.compile(r"caddy(_[0-9]+)?(\.|$)")
 
 
@@ -252,8 +254,8 @@ def _read_secret_content(node: Node, context: ParseContext) -> bytes:
 def _read_content(node: Node, context: ParseContext, kind: SecretKind, alternative: str) -> bytes:
     """Return the content of the config or secret that `node` names.
 
-    Returns b"" if the content is unavailable, which its declaration reports. `alternative` ends the error message for
-    an external config or secret.
+    Returns b"" if the content cannot be read; that error is reported where the config or secret is declared.
+    `alternative` ends the error message for an external config or secret.
     """
     name = read.string(node)
     declared = context.contents.get(f"{kind}s", {})
@@ -287,7 +289,7 @@ def _read_ca_certificates(node: Node, context: ParseContext) -> str:
     for kind in (SecretKind.CONFIG, SecretKind.SECRET):
         if text in (declared := context.contents.get(f"{kind}s", {})):
             if declared[text] is None:
-                return ""  # the content is unavailable, which its declaration reports
+                return ""  # it cannot be read, and that error is reported where it is declared
             content = _read_content(node, context, kind, "or the PEM text")
             break
     try:
@@ -544,6 +546,7 @@ class RouteFields(MiddlewareFields):
             is_http2=self.protocol in ("h2c", "grpc"),
             is_https=self.protocol == "https",
             is_passthrough=self.protocol == "tls",
+            # For a prefix match, the rest of the request's path is appended to the URL.
             redirect=self.redirect if is_exact else self.redirect.rstrip("/"),
             request_headers=self.headers.request,
             response_headers=self.headers.response,

@@ -20,6 +20,7 @@ from swarmlet.model.service import placement as model
 from swarmlet.model.spec import REPLICAS_MAX
 
 _CONSTRAINT = r"\s*(\S+?)\s*(==|!=)\s*(\S(?:.*\S)?)\s*"
+"""Captures the attribute, the operator and the value of `ATTRIBUTE == VALUE`, without the spaces around them."""
 _LABEL = r"(node|engine)\.labels\.(?P<name>[A-Za-z0-9][A-Za-z0-9_./-]*)"
 platform = pattern_reader(
     r"[a-z0-9]+(/[a-z0-9_]+(/[a-z0-9]+)?)?", "is not a valid platform, write one like linux/arm64"
@@ -114,7 +115,8 @@ class AffinityFields(ConvertibleMapping[model.ServiceAffinity | model.NodePrefer
                 else self.missing_key_error(message)
             )
         if self.node_constraint is None:
-            has_valid_service = self.service != ""  # an invalid name has been reported, and is left empty
+            # The rule is required by default, except if its service name was invalid and has been reported already.
+            has_valid_service = self.service != ""
             required = has_valid_service if self.required is None else self.required
             service = self.service if "." in self.service else f"{self.parse_context.stack}.{self.service}"
             return self.build_model(model.ServiceAffinity, service=service, anti=self.anti, required=required)

@@ -183,6 +183,7 @@ def _parse_security_option(node: Node, security: SecurityOptions) -> dict[str, o
             raise compose_error_at(
                 node, f"cannot be {quote_for_message(value)}, write no-new-privileges or no-new-privileges:false"
             )
+        # Both are recorded because `false` also overrides the default that `cap_drop: [ALL]` implies.
         return {"no_new_privileges": value != "false", "allow_privilege_escalation": value == "false"}
     if not value:
         raise compose_error_at(node, f"{quote_for_message(option)} has no value, write {name}=…")
@@ -223,6 +224,7 @@ class PrivilegeFields(ComposeMapping):
     """
     group_add = key(_distinct_list_reader(_read_group), (), normalize=wrap_in_list, item_identity=assignment_name)
     """Supplementary groups for the container's user, by name or number."""
+    # `_namespace_mode_reader` takes the namespace, its name for error messages, and the modes allowed besides `host`.
     pid = key(_namespace_mode_reader(Namespace.PID, "process table", "private"), None)
     """`host` shares the node's PID namespace. Use it only for tasks that you trust with the node."""
     ipc = key(_namespace_mode_reader(Namespace.IPC, "memory", "private", "shareable"), None)

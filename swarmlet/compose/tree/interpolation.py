@@ -25,6 +25,7 @@ TEXT_LENGTH_MAX = 1024 * 1024
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _BRACE = re.compile(r"\{.?|\}|\n")
+"""Matches `{` with the character after it, `}`, or a line break: the tokens of `_find_closing_brace`."""
 _OPERATORS = (":-", ":?", ":+", "-", "?", "+", "")
 
 
@@ -46,7 +47,7 @@ Template = tuple[str | VariableReference, ...]
 def chain_variables(*layers: Mapping[str, str]) -> Mapping[str, str]:
     """Chain mappings so that the first one with a name wins.
 
-    Nothing is copied, because `CachingLookup` only iterates over names that were already looked up.
+    They are not merged into one dictionary, because a lazy layer (`CachingLookup`) cannot list its names in advance.
     """
     return ChainMap(*cast(tuple[dict[str, str], ...], layers))
 

@@ -88,7 +88,8 @@ class TaskConnector:
     def udp_relay_header(self, endpoint: RoutedEndpoint, client: str, idle_s: float) -> RelayHeader:
         """Build the relay header for a UDP flow. Flows with equal headers share a relay."""
         caller = self._caller(endpoint, client)
-        return RelayHeader(endpoint.task, endpoint.target_port, UDP, "", caller, idle_s)
+        no_client = ""  # so that the flows of different clients can share the relay
+        return RelayHeader(endpoint.task, endpoint.target_port, UDP, no_client, caller, idle_s)
 
     async def open_udp_relay(
         self, node: NodeId, request: RelayHeader, factory: Callable[[], asyncio.Protocol], timeout_s: float
@@ -98,5 +99,6 @@ class TaskConnector:
 
     def _caller(self, endpoint: RoutedEndpoint, client: str) -> str:
         """Return the calling service, or "" for published ports, where callers need no shared network."""
-        is_published_port = not endpoint.own_address  # only the routes of service IPs carry task IPs
+        # An endpoint has its task's IP (`own_address`) only in the route of a service IP.
+        is_published_port = not endpoint.own_address
         return "" if is_published_port else self.caller_at(client)

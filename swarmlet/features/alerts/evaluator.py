@@ -92,6 +92,7 @@ class AlertEvaluator:
             if self._state().tables[RECEIVERS].objects:
                 is_leaderless = self._consensus.is_voter and self._consensus.leader_id is None
                 if not is_leaderless:
+                    # If no alert got out, this voter was the one cut off, which the leader has reported already.
                     self._local_incidents.drop_undelivered()
                 conditions = [*check_quorum_lost(self._build_context())] if is_leaderless else []
                 await self._voter_dispatcher.process_conditions(conditions, self._clocks.now())

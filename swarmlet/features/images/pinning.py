@@ -8,7 +8,6 @@ Images that exist only on the nodes cause no registry request.
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
-from functools import reduce
 
 from msgspec import Struct
 
@@ -41,16 +40,20 @@ from swarmlet.workloads.admission.tenancy import may_pull_image
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 
 DEFINITE_ERRORS = (ImageNotFound, UpstreamDenied, RateLimited, ForbiddenAddress)
+"""The errors for which an image is refused, unless a node has it. After any other, nodes may still be able to pull."""
 
 
 class _Lookup(Struct, frozen=True):
+    """A request to resolve an image's name to a digest."""
+
     name: str
     keys: tuple[str, ...]
+    """The public keys of which one must have signed the image. Empty if it needs no signature."""
     pull_policy: PullPolicy
 
 
 class _Outcome(Struct, frozen=True):
-    """Neither field is set for an image that exists only on the nodes."""
+    """The result of a lookup. An image that exists only on the nodes has neither `image` nor `error`."""
 
     image: ResolvedImage | None = None
     error: UpstreamError | ImageUnverified | None = None
@@ -69,7 +72,7 @@ class ImagePinner:
         self.unverified: dict[str, str] = {}
         """By image: why its signature could not be verified."""
         self.unbuilt: frozenset[str] = frozenset()
-        """In a plan: the images that the deploy would build."""
+        """In a dry run: the images that the deploy would build."""
         self.warnings: list[str] = []
         self.moved_tags: list[str] = []
         """The services that get another image only because an upstream tag has moved, without asking for that."""
@@ -83,7 +86,7 @@ class ImagePinner:
     async def pin_stack(self, spec: StackSpec, *, is_dry_run: bool, digests: Mapping[str, str]) -> StackSpec:
         """Return the spec with pinned images. Raises `AdmissionError` for an unavailable image or a wrong architecture.
 
-        A plan does not require the images that the deploy would build. `digests` overrides those of some services.
+        A dry run does not require the images that the deploy would build. `digests` gives fixed digests by service.
         """
         requested = {name: _with_digest(service, digests.get(name)) for name, service in spec.services.items()}
         spec = spec.model_copy(update={"services": requested})
@@ -128,12 +131,17 @@ class ImagePinner:
         self, state: ClusterState, spec: StackSpec, deploy: Transaction, uploads: Iterable[ImageManifest]
     ) -> Transaction:
         """Make a deploy's transaction require its images and bundles, and invalidate garbage collections under way."""
-        names = {service.template.image for service in spec.services.values() if deploy.operations}
+        changes_anything = bool(deploy.operations)
+        names = {service.template.image for service in spec.services.values() if changes_anything}
         images = filter(None, (find_image(state, name) for name in sorted(names)))
         uses = [build_use(state, manifest) for manifest in (*images, *uploads)]
         if not uses:
             return deploy
-        return reduce(lambda merged, use: merged.with_preconditions(*use.compares), uses[1:], deploy.merge(uses[0]))
+        # All uses have the same write, which invalidates garbage collections. So only the first is merged whole.
+        protected = deploy.merge(uses[0])
+        for use in uses[1:]:
+            protected = protected.with_preconditions(*use.compares)
+        return protected
 
     def _find_recorded(self, template: TaskTemplate) -> ImageManifest | None:
         return find_image(self._state, template.image) if "@" in template.image else None
@@ -154,6 +162,7 @@ class ImagePinner:
         return outcome
 
     def _has_moved(self, written: ServiceSpec, pinned: ServiceSpec) -> bool:
+        """Return whether an unchanged upstream name now has another digest, and the service did not ask for a pull."""
         template = written.template
         stored = self._state.services.get(service_id(self._stack, written.name))
         if stored is None or template.pull_policy is not PullPolicy.MISSING or _is_pushed_name(template.image):
@@ -170,6 +179,7 @@ class ImagePinner:
             self.warnings.append(f"{id_}: the deploy will scan its new image, and the policy may then reject it")
 
     def _plan_lookup(self, template: TaskTemplate) -> _Lookup | None:
+        """Return how to resolve a template's image, or None if no registry is to be asked about it."""
         name = template.image
         policy = effective_policy(self._state, self._stack)
         image = ImageReference.parse(name)
@@ -179,12 +189,16 @@ class ImagePinner:
         if policy.registries and not any(map(image.is_within, policy.registries)) and not is_pushed(image.repository):
             self.unverified[name] = "only allowed registries are queried"
             return None
-        if parse_remote_name(name) is None or (policy.signers and not image.registry):
-            return None
-        is_local = template.pull_policy is PullPolicy.NEVER and not keys and not is_pushed(image.repository)
-        return None if is_local else _Lookup(name, keys, template.pull_policy)
+        if parse_remote_name(name) is None:
+            return None  # an image id or a `localhost/` image
+        if policy.signers and not image.registry:
+            return None  # admission rejects it, since it is unknown which signers apply to a short name
+        needs_no_registry = template.pull_policy is PullPolicy.NEVER and not keys and not is_pushed(image.repository)
+        return None if needs_no_registry else _Lookup(name, keys, template.pull_policy)
 
     async def _run_lookups(self, lookups: set[_Lookup], is_dry_run: bool) -> None:
+        """Resolve images in parallel, and store the results in `_outcomes`."""
+
         async def run(lookup: _Lookup) -> None:
             try:
                 if not lookup.keys and await self._is_only_on_nodes(lookup):
@@ -199,10 +213,12 @@ class ImagePinner:
 
         async with asyncio.TaskGroup() as group:
             for lookup in lookups:
+                # An upstream registry is asked only once. The cluster's own is read again on each attempt.
                 if lookup not in self._outcomes or _is_pushed_name(lookup.name):
                     group.create_task(run(lookup))
 
     async def _is_only_on_nodes(self, lookup: _Lookup) -> bool:
+        """Return whether the name means an image in the nodes' own engines, so that no registry needs to be asked."""
         image = ImageReference.parse(lookup.name)
         images = self._agent.get(ImageServices)
         assert image is not None
@@ -210,7 +226,7 @@ class ImagePinner:
             return False
         nodes = self._agent.membership.observed().nodes.values()
         if not any(node.facts and node.facts.runtime == "podman" for node in nodes):
-            return True
+            return True  # no node could pull it
         if image.registry or lookup.pull_policy is PullPolicy.ALWAYS:
             return False
         # Once the cluster has pulled a name, the nodes have it too. Then only a `localhost/` image takes precedence.
@@ -219,12 +235,14 @@ class ImagePinner:
         return await self._is_preloaded(lookup)
 
     async def _is_preloaded(self, lookup: _Lookup) -> bool:
+        """Return whether some node could start the image without a pull."""
         if lookup.pull_policy is PullPolicy.ALWAYS or _is_pushed_name(lookup.name):
             return False
         preloaded = self._agent.get(ImageServices).preloaded
         return preloaded.is_advertised(lookup.name) or await preloaded.is_on_any_node(lookup.name)
 
     def _apply(self, template: TaskTemplate, outcome: _Outcome) -> TaskTemplate:
+        """Return the template with the image that a lookup found, or else the deployed one. Record any warning."""
         name = template.image
         resolved = outcome.image
         warning = ""
@@ -236,12 +254,14 @@ class ImagePinner:
             template = self._keep_deployed_pin(template)  # a more privileged user may have deployed it
         elif outcome.error is not None:
             self.unverified[name] = str(outcome.error)
-            kept = self._keep_deployed_pin(template) if isinstance(outcome.error, UpstreamError) else template
+            # After a registry error, but not after a bad signature, fall back to the digest that is deployed.
+            fallback = self._keep_deployed_pin(template) if isinstance(outcome.error, UpstreamError) else template
             is_preloaded = self._agent.get(ImageServices).preloaded.is_advertised(name)
             if isinstance(outcome.error, DEFINITE_ERRORS):
-                is_preloaded = not outcome.is_missing  # the nodes were asked
-            if kept is not template and not _is_pushed_name(name):
-                template = kept
+                is_preloaded = not outcome.is_missing  # more exact: the lookup has asked the nodes
+            has_deployed_pin = fallback is not template
+            if has_deployed_pin and not _is_pushed_name(name):
+                template = fallback
                 warning = f"{name}: keeping the deployed image, because {outcome.error}"
             elif not _is_pushed_name(name) and not is_preloaded:
                 warning = f"{name} was not resolved, so each node will try to pull it: {outcome.error}"
@@ -255,10 +275,15 @@ class ImagePinner:
         for service in services_of_stack(self._state, self._stack).values():
             deployed = service.value.spec.template
             pinned = ImageReference.parse(deployed.image)
-            if declared and pinned and pinned.digest and not declared.digest and pinned.tag == declared.effective_tag:
-                is_expanded = not declared.registry and pinned.repository.endswith(f"/{declared.path}")
-                if pinned.repository == declared.repository or (is_expanded and not is_pushed(pinned.repository)):
-                    return template.model_copy(update={"image": deployed.image, "signed_by": deployed.signed_by})
+            if not (declared and pinned):
+                continue
+            pins_declared_tag = pinned.digest and not declared.digest and pinned.tag == declared.effective_tag
+            if not pins_declared_tag:
+                continue
+            # Pinning expands a short name, such as `acme/web` to `docker.io/acme/web`.
+            is_expanded = not declared.registry and pinned.repository.endswith(f"/{declared.path}")
+            if pinned.repository == declared.repository or (is_expanded and not is_pushed(pinned.repository)):
+                return template.model_copy(update={"image": deployed.image, "signed_by": deployed.signed_by})
         return template
 
     def _find_problems(self, service: ServiceSpec, outcome: _Outcome, *, is_pinned: bool) -> Iterator[tuple[str, str]]:
@@ -277,14 +302,15 @@ class ImagePinner:
         """Return why the service cannot have an image: it fits no node, or not the nodes that run the service now."""
         snapshot = self._agent.take_snapshot()
         supported = list_architectures(manifest)
-        anywhere = service.model_copy(
+        # Collect the architecture of each node that the service could use if its image ran everywhere.
+        unrestricted_service = service.model_copy(
             update={"placement": service.placement.model_copy(update={"architectures": None})}
         )
         architectures = {}
         for node in snapshot.nodes_up():
             observed = snapshot.observed.nodes.get(node.id)
             facts = observed.facts if observed else None
-            if facts and facts.architecture and snapshot.eligibility.allows_service(node, anywhere):
+            if facts and facts.architecture and snapshot.eligibility.allows_service(node, unrestricted_service):
                 architectures[node.id] = normalize_architecture(facts.architecture)
         unfit = {node for node in architectures if supported is not None and architectures[node] not in supported}
         if not unfit:
@@ -292,15 +318,16 @@ class ImagePinner:
         names = format_name_list(sorted(self._state.nodes[node].value.name for node in unfit))
         offered = format_name_list(platforms_of(manifest)) or "no platform"
         problem = f"{service.template.image} is built for {offered}, and cannot run on {names}"
-        fitting = next((architectures[node] for node in architectures if node not in unfit), "")
+        usable_architecture = next((architectures[node] for node in architectures if node not in unfit), "")
         id_ = service_id(self._stack, service.name)
         runs_on_unfit_node = any(stored.value.node in unfit for stored in self._state.all_tasks_of(id_))
-        if fitting and not runs_on_unfit_node:
+        # Unfit nodes are acceptable if the scheduler can avoid them, and no task runs on one now.
+        if usable_architecture and not runs_on_unfit_node:
             if service.mode is ServiceMode.GLOBAL:
                 self.warnings.append(f"{id_} skips some nodes: {problem}")
             return ""
         needed = ",".join(sorted({f"linux/{architectures[node]}" for node in unfit}))
-        instead = f", or write 'platform: linux/{fitting}'" if fitting else ""
+        instead = f", or write 'platform: linux/{usable_architecture}'" if usable_architecture else ""
         return f"{problem}: use an image for {needed}{instead}"
 
 

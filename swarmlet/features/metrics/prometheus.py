@@ -160,7 +160,8 @@ def _autoscaling_metrics(state: ClusterState) -> Metric:
             replicas[id_, "min"] = scaling.replicas_min
             replicas[id_, "max"] = scaling.replicas_max
     help_text = "Replicas of an autoscaled service, and their bounds"
-    return _labeled_gauge("swarmlet_autoscaled_replicas", help_text, "service kind", replicas)
+    label_names = "service kind"  # separated by spaces, in the order of each key's parts
+    return _labeled_gauge("swarmlet_autoscaled_replicas", help_text, label_names, replicas)
 
 
 def _pool_metrics(agent: AgentContext) -> Iterator[Metric]:

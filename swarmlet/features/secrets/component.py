@@ -28,14 +28,14 @@ class SecretsComponent(AgentComponent):
         self.voter_calls = VoterKeyRpc(
             cluster.consensus, cluster.membership, cluster.network, cluster.vault, agent.audit
         )
-        cache = KeyCache(cluster.data.path / "task-keys.cache", cluster.key)
-        self.keys = TaskKeyProvider(self.voter_calls, cluster.vault, cache)
-        texts = KeyCache(cluster.data.path / "texts.cache", cluster.key)
-        self.texts = TextDecryptor(self.voter_calls, cluster.vault, texts)
+        task_key_cache = KeyCache(cluster.data.path / "task-keys.cache", cluster.key)
+        self.keys = TaskKeyProvider(self.voter_calls, cluster.vault, task_key_cache)
+        text_cache = KeyCache(cluster.data.path / "texts.cache", cluster.key)
+        self.texts = TextDecryptor(self.voter_calls, cluster.vault, text_cache)
         self._controller = SecretController(cluster.consensus, cluster.vault)
 
-        for_processes = cluster.config.runtime.kind != "podman"
-        files = SecretFiles(secrets_tmpfs_dir(cluster.node_id, for_processes), for_processes)
+        runs_plain_processes = cluster.config.runtime.kind != "podman"
+        files = SecretFiles(secrets_tmpfs_dir(cluster.node_id, runs_plain_processes), runs_plain_processes)
         self.delivery = SecretDelivery(files, agent.get(BundleCache), lambda: cluster.state, self.keys.value_keys)
         self.templates = DecryptedTemplateCache(self.keys.decrypt_field, self.texts)
 

@@ -41,7 +41,10 @@ class FloatingIpBinding(Protocol):
 
 
 class KernelFloatingIpBinding:
-    """A floating IP binding that uses netlink and nftables. Create it before the process accepts connections."""
+    """A floating IP binding that uses netlink and nftables.
+
+    Create it before the process accepts connections, because libnftables needs a low file descriptor number.
+    """
 
     def __init__(self, address: str) -> None:
         self._address = ip_address(address)

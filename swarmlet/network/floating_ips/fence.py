@@ -45,10 +45,12 @@ class FloatingIpFence:
         # Rewrite the rules to drop the IP's packets unless the IP is in the spare set, which thereby becomes active.
         for table, hooks in self._tables.items():
             for hook, match in hooks.items():
+                has_floating_ip = f"{match} {self._address}"
+                lease_has_expired = f"{match} != @{self._spare}"
                 commands += [
                     f"add chain {table} {hook} {{ type filter hook {hook} priority 0; }}",
                     f"flush chain {table} {hook}",
-                    f"add rule {table} {hook} {match} {self._address} {match} != @{self._spare} drop",
+                    f"add rule {table} {hook} {has_floating_ip} {lease_has_expired} drop",
                 ]
         self._nftables.run("\n".join(commands))
         self._active, self._spare = self._spare, self._active

@@ -75,8 +75,8 @@ class HeaderDecryptor:
         is_stuck = self._last_fetch_error and None in self._plaintexts.values()
         problems = [f"this node cannot decrypt some ingress headers: {self._last_fetch_error}"] if is_stuck else []
         for original, decrypted in zip(self._encrypted_rules or (), self._decrypted_rules, strict=False):
-            # Admission could not compare the encrypted password hashes, so this conflict shows only after decryption.
-            # A rule that had no users even before decryption is reported elsewhere.
+            # A route and its middleware may give a user different passwords, which shows only after decryption. If they
+            # had no user name in common to begin with (`original.users` is empty), that is reported elsewhere.
             if decrypted.denial == NO_COMMON_USER and original.users:
                 service = ServiceId(decrypted.service or decrypted.owner)
                 problems.append(str(MiddlewareConflict(service, decrypted.host + decrypted.path, decrypted.denial)))

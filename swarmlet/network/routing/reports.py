@@ -76,6 +76,7 @@ class DataPlaneReports:
 
     def receive(self, kind: str, fields: tuple[Any, ...]) -> None:
         """Store a message from the data plane, or pass it to its subscriber."""
+        # Metrics are sent only when they change, so a heartbeat confirms that the last ones are still current.
         if kind in (ControlKind.INGRESS_METRICS, ControlKind.HEARTBEAT):
             self.ingress_metrics_at = time.monotonic()
         match kind:

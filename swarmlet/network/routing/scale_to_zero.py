@@ -58,8 +58,8 @@ class ServiceWaker:
         # All services share one report, so the service with the shortest idle timeout sets its time.
         loop = asyncio.get_running_loop()
         report_interval_s = min(REPORT_INTERVAL_S, state.services[service].value.spec.idle_s / REPORTS_PER_IDLE_TIMEOUT)
-        # Move the pending report forward if this service needs it sooner.
         publish_at = max(loop.time(), self._published_at + report_interval_s)
+        # Schedule a report, unless one is already pending that comes soon enough for this service.
         if self._publish_timer is None or publish_at < self._publish_timer.when():
             if self._publish_timer is not None:
                 self._publish_timer.cancel()

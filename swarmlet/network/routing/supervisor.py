@@ -125,7 +125,9 @@ class DataPlaneSupervisor:
         if self._outdated_writer is None:
             return
         log.info("data_plane_handover_requested", version=self._config.version)
-        if prepare_handover(self.pid):
+        # A process that cannot start this release is told to exit instead, and the agent then starts a new one.
+        can_start_successor = prepare_handover(self.pid)
+        if can_start_successor:
             write_message(
                 self._outdated_writer,
                 ControlKind.START_SUCCESSOR,
@@ -169,8 +171,9 @@ class DataPlaneSupervisor:
         self._outdated_writer = writer if process_config != self._config else None
         self.replace_if_outdated()
 
-        # The first field is the version, RELEASE/FORMAT. Only a process with the same format gets tables.
-        process_format = process_config[0].partition("/")[2]
+        # A version is RELEASE/FORMAT. Only a process with this agent's message format can be sent messages.
+        process_version = process_config[0]
+        process_format = process_version.partition("/")[2]
         own_format = self._config.version.partition("/")[2]
         if process_format == own_format:
             self.writer = writer

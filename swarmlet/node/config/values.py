@@ -162,7 +162,8 @@ def _parse_device(value: object) -> NamedDevice | None:
             device = NamedDevice(name, name)
         case _:
             return None
-    return device if re.fullmatch(r"/[^,:\s]+|" + CDI_NAME_PATTERN, name) else None
+    absolute_path_pattern = r"/[^,:\s]+"
+    return device if re.fullmatch(f"{absolute_path_pattern}|{CDI_NAME_PATTERN}", name) else None
 
 
 def parse_duration(value: object) -> object:

@@ -198,6 +198,7 @@ class RunProbe(Struct, frozen=True):
     """The address to connect to; None for a command probe."""
     timeout_s: float
     readiness: bool = False
+    """True for the readiness probe, False for the health probe."""
     sends_proxy_header: bool = False
     """Whether the program expects a PROXY protocol header."""
 

@@ -87,6 +87,7 @@ class LocalTaskState:
     """The desired and observed state of one task and its container."""
 
     def __init__(self, task_id: TaskId, settings: NodeSettings, absent: bool) -> None:
+        """`absent` means that the task is known to have no container yet."""
         self.task_id = task_id
         self.task: Task | None = None
         """The task's last known record, kept after its deletion.
@@ -196,7 +197,7 @@ class LocalTaskState:
                 self._on_inspected(event, now)
             case ContainerEvent(kind=EventKind.EXITED):
                 self._on_exit_event(event, now)
-            case ContainerEvent():
+            case ContainerEvent():  # any other event is treated as a possible start
                 self._on_start_event(event, now)
             case events.ProbeFinished():
                 self._on_probe_finished(event, now)
@@ -235,7 +236,8 @@ class LocalTaskState:
             if self.task is None:
                 # On the first assignment, open the observation window unless the workload has served before.
                 self.run.is_proven |= event.is_proven
-                self.observation = ObservationWindow(0.0 if event.is_proven else event.observation_s)
+                must_stay_ready_s = 0.0 if event.is_proven else event.observation_s
+                self.observation = ObservationWindow(must_stay_ready_s)
             self.task = event.task
             self.desired = DesiredLocalTask.RUN if event.task.desired is DesiredTaskState.RUN else DesiredLocalTask.STOP
 
@@ -248,7 +250,8 @@ class LocalTaskState:
 
     def _on_probe_finished(self, event: events.ProbeFinished, now: float) -> None:
         """Record a probe's result in the current run's health or readiness."""
-        tracker = self.run.readiness if event.readiness else self.run.health
+        is_readiness_probe = event.readiness
+        tracker = self.run.readiness if is_readiness_probe else self.run.health
         # A probe can finish after a restart, and says nothing about the new run.
         if event.run != self.run.number or tracker is None:
             return
@@ -360,6 +363,7 @@ class LocalTaskState:
         self.pending_operation = None
         self.retries.reason = ""
         if self._saw_exit_during_operation:
+            # Discard the result. `needs_inspection` stays set, so another inspection follows.
             self._saw_exit_during_operation = False
         else:
             self._apply_listing(event.container, now)
@@ -398,7 +402,7 @@ class LocalTaskState:
             # The engine is inconsistent. Stop the container again, with backoff.
             self.has_stop_call_returned = False
             self.retries.reason = "the engine reported it as stopped, but it is still running"
-            self.retries.error_type = Exception
+            self.retries.error_type = Exception  # no call has failed, so no specific error type applies
             self.retries.record_engine_call_failure(now)
         self.endpoints = container.endpoints
         self.address = container.address
@@ -436,7 +440,8 @@ class LocalTaskState:
     def _begin_run(self, now: float) -> None:
         """Record that a run has started or was adopted."""
         # A run that this state machine did not start is adopted, for example after a restart of the agent.
-        is_adopted = not self.is_start_outcome_unknown
+        has_requested_start = self.is_start_outcome_unknown
+        is_adopted = not has_requested_start
         self.container_state = ContainerState.RUNNING
         self.is_start_outcome_unknown = False
         self.has_stop_call_returned = False
@@ -467,7 +472,8 @@ class LocalTaskState:
         # The lease guard (the container's init) exits with this code when the lease expires. The program may use the
         # same code, so the exit is attributed to the lease only if the lease may really have expired.
         if exit_code == LEASE_EXPIRED_EXIT_CODE and self.lease.may_have_expired(now):
-            self.lease.is_stopping_task = self.task is not None and self.task.template.needs_lease
+            has_lease_guard = self.task is not None and self.task.template.needs_lease
+            self.lease.is_stopping_task = has_lease_guard
         if self.run.is_stopping_with_host:
             reason = STOPPED_WITH_HOST
 
@@ -500,7 +506,7 @@ class LocalTaskState:
     def _forget_container(self) -> None:
         self.container_state = None
         self.container = None
-        self.image.is_present = False
+        self.image.is_present = False  # the image may be gone too, so check for it before creating a container
         self.is_start_outcome_unknown = False
 
     def _record_run_end(

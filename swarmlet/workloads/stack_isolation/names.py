@@ -80,9 +80,10 @@ class CopyNames:
                 copy_hosts[host] = host if host.startswith(f"{stack_label}.") else f"{stack_label}.{host}"
             return copy_hosts
 
-        # The shortest host becomes `COPY.DOMAIN`. The others become like `COPY-api-shop-example.DOMAIN`.
         if not hosts:
             return {}
+        # The shortest exact host becomes `COPY.DOMAIN`, and the others become like `COPY-api-shop-example.DOMAIN`.
+        # If there are only wildcard and catch-all hosts, the alphabetically first of them becomes `COPY.DOMAIN`.
         main_host = exact_hosts[0] if exact_hosts else min(hosts)
         labels = {main_host: stack_label, **_label_hosts(stack_label, exact_hosts[1:])}
         return {host: f"{host_label}.{domain}" for host, host_label in labels.items()}

@@ -34,11 +34,11 @@ TIMEOUTS_PER_PROBE = 3
 NACK_TIMEOUT_FRACTION = 0.8
 """Fraction of the timeout after which a helper sends its nack, so that the nack arrives before the probe ends."""
 LATE_ACK_PENALTY = 2
-"""Local health penalty for a late ack. It outweighs a timely ack's credit, so that late acks stay rare."""
+"""Added to the local health score for a late ack, which lengthens timeouts. Two timely acks take it back."""
 HEALTH_CREDIT = -1
 """Change of the local health score after a successful probe. A lower score is healthier."""
 CLOSED_PORT_PROBERS = 9
-"""Average number of nodes that probe a peer whose port is closed. Each of them asks three helper peers too."""
+"""Many nodes may notice that a peer's port is closed. On average, only this many of them start a probe of it."""
 STREAM_TIMEOUT_FRACTION = 0.9
 """Fraction of a probe's remaining time given to the stream probe, so that its outcome arrives in time."""
 
@@ -262,7 +262,7 @@ class FailureDetector(GossipComponent):
         # Update this node's own health score: a success lowers (improves) it, while a late ack may raise it.
         if round_trip_s is None:
             self._local_health.apply(HEALTH_CREDIT)
-        elif probe.has_asked_helpers:
+        elif probe.has_asked_helpers:  # the ack is late: it came after the direct ping's timeout
             self._counters.late_acks += 1
             # In a small cluster one peer may simply be distant, which must not slow failure detection for the others.
             is_large_cluster = self._members.interval_scale_factor > 1
@@ -360,12 +360,13 @@ class FailureDetector(GossipComponent):
 
         # A host that accepts connections while its agent is silent has a stalled agent, which usually recovers.
         is_stalled = probe.is_connection_accepted and not probe.refused
-        # A false suspicion is costly in a large cluster, so a node that seems slow itself waits longer there.
-        slowdown_max = self._members.interval_scale_factor**2  # 1 in a small cluster, and growing with its size
+        # A false suspicion is costly in a large cluster, so a node that seems slow itself waits longer there. Squaring
+        # lifts the cap quickly: it is 1 in a small cluster, then 4, 9 and so on with each doubling of the size.
+        slowdown_max = self._members.interval_scale_factor**2
         patience_s = self._settings.stall_patience_s * min(self._local_health.multiplier, slowdown_max)
-        # Always repeat the first probe, because a repeated probe also pings the agent over TCP.
-        deserves_retry = not probe.is_repeated or now - probe.stalled_since < patience_s
-        if is_stalled and deserves_retry:
+        has_patience_left = now - probe.stalled_since < patience_s
+        # A stalled agent gets a second probe even without patience left, because that one also pings it over TCP.
+        if is_stalled and (has_patience_left or not probe.is_repeated):
             self._probe_again(probe, now)
         else:
             self._liveness.mark_suspect(probe.target, probe.refused, now)
@@ -406,6 +407,7 @@ class FailureDetector(GossipComponent):
             origin_sequence=request.sequence,
             target=request.target,
             nack_at=now + NACK_TIMEOUT_FRACTION * timeout_s,
+            # The probe outlasts its nack, so that a late ack from the target is still passed on.
             ends_at=now + max(settings.probe_interval_s, 2 * timeout_s),
         )
         self._ping(request.address, request.target, sequence)

@@ -26,6 +26,9 @@ from swarmlet.cluster.gossip.core.suspicion import IsolationDetector, Suspicion
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
 
+REFUTATION_PENALTY = 1
+"""Added to the local health score when this node has to refute a claim. A higher score lengthens its timeouts."""
+
 
 class LivenessTransition(Enum):
     """A liveness transition that other components react to."""
@@ -83,7 +86,7 @@ class LivenessTracker(GossipComponent):
             self._local.raise_incarnation_above(statement.generation, statement.incarnation)
             self._counters.refutations += 1
             # Being reported as failed suggests that this node is slow, so it gives its peers more time too.
-            self._local_health.apply(1)
+            self._local_health.apply(REFUTATION_PENALTY)
             self.announce(now)
 
     # Incoming statements
@@ -95,8 +98,11 @@ class LivenessTracker(GossipComponent):
         """
         if alive.node_id == self._local.node_id:
             local = self._local.member
-            if alive.precedence > local.precedence and self._conflicts.check_duplicate_node(local, alive, now):
-                self._refute(alive, now)
+            # A newer announcement with this node's ID comes from an earlier run of this agent, or from a duplicate.
+            if alive.precedence > local.precedence:
+                should_refute = self._conflicts.check_duplicate_node(local, alive, now)
+                if should_refute:
+                    self._refute(alive, now)
             return None
 
         if not self._decoder.is_compatible(alive):
@@ -158,7 +164,7 @@ class LivenessTracker(GossipComponent):
         if entry is None:
             self._merge_unknown_member(claim, sender, now)
             return False
-        # The claim is applied directly unless it accuses a live peer, which gets the chance to refute it (see below).
+        # A claim that accuses no live peer is applied like any other verdict.
         is_own = claimed.node_id == self._local.node_id
         if is_own or claimed.liveness is Liveness.LEFT or entry.liveness not in LIVE:
             self.on_verdict(LivenessVerdict.for_member(claimed, sender), now)

@@ -80,6 +80,7 @@ _WIRE_TYPES: dict[Any, Any] = {int: _Index, tuple[Entry, ...]: tuple[_Index, lis
 
 def _decoder(kind: type[messages.Message], number: int) -> Decoder[Any]:
     """Build the validating decoder of one message type, for the array (version, type number, fields...)."""
+    # mypy rejects types that are built at run time, so they are built through `Any` aliases.
     tuple_type: Any = tuple
     literal_type: Any = Literal
     types = (_WIRE_TYPES.get(field.type, field.type) for field in fields(kind))
@@ -128,7 +129,7 @@ class VersionedMessageCodec:
     """
 
     def __init__(self, dialects: Mapping[int, WireFormat] = WIRE_FORMATS, envelope: bytes = b"") -> None:
-        """Create the codec. `envelope` is a prefix for outgoing messages, which the shell strips before decoding."""
+        """Create the codec. `envelope` is a prefix for outgoing messages, which the caller strips before `decode`."""
         self._formats = dialects
         self._envelope = envelope
         self.oldest_version = min(dialects)

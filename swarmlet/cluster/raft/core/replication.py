@@ -49,7 +49,7 @@ class SnapshotTransfer(Struct):
     offset: int
     sent_at: float
     backoff: int = 1
-    """Multiplies the time until a chunk is resent. On a slow link, copies would delay the next chunk ever more."""
+    """Multiplies the time until a chunk is resent. It doubles with each resend, or resends could clog a slow link."""
 
 
 class _InFlight(NamedTuple):
@@ -178,10 +178,12 @@ class LogReplicator:
 
     def drop_removed_members(self) -> None:
         """Stop tracking removed members that have timed out or were sent the commit of their removal."""
-        removed_at = self._server.memberships.latest_index
+        removal_index = self._server.memberships.latest_index
         now = self._server.now
         for node, progress in list(self._followers.items()):
-            if progress.leaving_at is not None and (now >= progress.leaving_at or progress.commit_sent >= removed_at):
+            if progress.leaving_at is None:
+                continue  # a current member
+            if now >= progress.leaving_at or progress.commit_sent >= removal_index:
                 del self._followers[node]
                 self.acked.pop(node, None)
                 self._pending.discard(node)
@@ -256,7 +258,7 @@ class LogReplicator:
     def _send_updates(self, node: NodeId, progress: FollowerProgress) -> None:
         server = self._server
         while progress.next_index <= server.log.last_index and progress.can_send_append(server.settings):
-            if not self._send_append(node, progress):
+            if not self._send_append(node, progress):  # the entries are compacted
                 self._begin_snapshot(node, progress)
         if progress.sending is ReplicationMode.PROBE and not progress.waiting and progress.match_index == 0:
             # There is nothing to send yet, but the match point must still be found.
@@ -291,6 +293,7 @@ class LogReplicator:
             self._begin_snapshot(node, progress)
             return
         server.outbox.send(node, messages.AppendEntries(server.term, prev_index, prev_term, server.commit_index, ()))
+        # While probing, only one append may be in flight.
         progress.waiting = progress.sending is ReplicationMode.PROBE
 
     def _send_commit_index(self, node: NodeId, progress: FollowerProgress) -> None:

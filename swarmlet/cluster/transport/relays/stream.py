@@ -34,6 +34,7 @@ class RelayStream(asyncio.Transport):
         """Send data through the relay."""
         if self._closing or not len(data):
             return
+        # The multiplexer keeps a reference to the data, so a buffer that the caller may modify is copied.
         self._connection.mux.send(self._stream, bytes(data) if isinstance(data, bytearray) else data)
         self._connection.flush_output()
 

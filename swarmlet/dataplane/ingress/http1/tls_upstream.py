@@ -102,16 +102,15 @@ class TlsUpstream(Http1Upstream):
         if not self._has_started:
             return
 
-        # An empty read means that the task has closed the TLS session. Otherwise the loop ends by running out of input.
         chunks = []
-        has_peer_closed = True
         try:
             if not self._handshake_ended.is_set():
                 self._tls.do_handshake()
                 self._handshake_ended.set()
             while chunk := self._tls.read(RECORD_BYTES_MAX):
                 chunks.append(chunk)
-        except ssl.SSLWantReadError:
+            has_peer_closed = True  # an empty read means that the task has closed the TLS session
+        except ssl.SSLWantReadError:  # all received bytes are used up
             has_peer_closed = False
         except ssl.SSLError as error:
             if isinstance(error, ssl.SSLCertVerificationError):

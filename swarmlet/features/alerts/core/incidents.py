@@ -19,7 +19,9 @@ from swarmlet.errors import escape_unprintable
 from swarmlet.model.alerts import AlertRule, AlertSeverity, Incident
 
 QUIET_PERIOD = Backoff(initial_s=60.0, max_s=3600.0)
+"""How long a condition must be absent before its incident is resolved. It grows if the condition flaps."""
 FLAP_WINDOW_S = 1800.0
+"""A condition that returns this soon after its incident was resolved counts as flapping."""
 EVALUATION_GAP_MAX_S = 5.0
 """A longer gap between evaluations resets the timers, since the conditions in between are unknown."""
 OPEN_MAX = 500
@@ -121,8 +123,8 @@ class IncidentTracker:
         # recurrence (flap).
         quiet_s = self._quiet_timers.update_durations(open_by_key.keys() - active_keys, now)
         for key, incident in open_by_key.items():
-            # The back-off starts at step 1 and doubles with each step, so each flap quadruples the period.
-            required_quiet_s = QUIET_PERIOD.delay_s(2 * incident.flaps + 1)
+            doublings = 2 * incident.flaps  # each flap quadruples the period
+            required_quiet_s = QUIET_PERIOD.delay_s(1 + doublings)
             if quiet_s.get(key, 0.0) >= required_quiet_s:
                 changes.changed.append(incident.model_copy(update={"resolved_at": unix_now}))
         return changes

@@ -27,11 +27,15 @@ _ERROR_WORD = re.compile(
     r"(?i)(error|exception)\b(?![-_/]|\"?[=:] ?(null|nil|<nil>|false|0|\"\"))|\b(fatal|panic|crit(ical)?|emerg|severe"
     r"|err|fail(s|ed|ure)?|assert\w*|abort\w*)\b(?!\"?[=:] ?0)|\"level\": ?[56]0\b"
 )
-"""Matches words such as "error" and "fatal", except in fields that deny an error (`error=null`, `failed: 0`)."""
+"""Matches words such as "error" and "fatal", and the numeric levels 50 and 60 that mean the same in JSON logs.
+
+Fields that deny an error (`error=null`, `failed: 0`) do not match.
+"""
 _LOG_LEVEL = re.compile(r"(?i)\b(?:(?P<warning>warn|warning)|(?P<info>info|notice|debug)|error|fatal|panic)\b")
 _FAILURE_PHRASE = re.compile(
     r"(?i)\b(can'?t|cannot|(could|does) not|unable|invalid|no such|not found|denied|too (many|l))"
 )
+"""Matches wording that reports a failure. `too l` covers "too long", "too large" and the like."""
 EXIT_ANNOUNCEMENT = re.compile(
     r"(?i)\b(exit(ing|ed)|aborting|giving up|shut(ting)? down|failed to (boot|start)|haltserver)\b"
 )
@@ -49,9 +53,11 @@ _VARYING_PARTS = re.compile(
 )
 """Matches words with digits, quoted values, and the names of weekdays and months."""
 _HTTP_STATUS = re.compile(
-    r"""\b(?:GET|HEAD|POST|PUT|PATCH|DELETE) /\S*(?: HTTP/[\d.]+)?"? ([1-5]\d\d)\b"""
-    r"""|\bstatus(?:_?[cC]ode)?"?[=:] ?"?([1-5]\d\d)\b|\| ([1-5]\d\d) \||\bCompleted ([1-5]\d\d) """
-    r"""|/-?\d+/\+?\d+ ([1-5]\d\d) \+?\d+ """
+    r"""\b(?:GET|HEAD|POST|PUT|PATCH|DELETE) /\S*(?: HTTP/[\d.]+)?"? ([1-5]\d\d)\b"""  # GET /a HTTP/1.1" 200
+    r"""|\bstatus(?:_?[cC]ode)?"?[=:] ?"?([1-5]\d\d)\b"""  # status=200, or "statusCode": 200
+    r"""|\| ([1-5]\d\d) \|"""  # | 200 |
+    r"""|\bCompleted ([1-5]\d\d) """  # Completed 200 OK
+    r"""|/-?\d+/\+?\d+ ([1-5]\d\d) \+?\d+ """  # HAProxy's timings, status and size: 0/0/1/2/3 200 512
 )
 """Matches the response status in common request log formats. Each format has its own capture group."""
 _ACCESS_LINE = re.compile(r'HTTP/[\d.]+" (?P<status>\d{3}) ')
@@ -125,8 +131,8 @@ def group_lines(lines: Sequence[OutputLine], healthy_output: Collection[str] | N
         is_error = ends_trace or (not is_minor and _ERROR_WORD.search(text) is not None)
         reports_failure = bool(is_error or suggested_cause or _FAILURE_PHRASE.search(text) or _ERROR_WORD.search(text))
         # A line such as "exiting" only follows the real error, so it must not outrank that error.
-        is_major = reports_failure and (is_error or not is_minor) and not EXIT_ANNOUNCEMENT.search(text)
-        if is_major:
+        is_serious_failure = reports_failure and (is_error or not is_minor)
+        if is_serious_failure and not EXIT_ANNOUNCEMENT.search(text):
             severity = SEVERITY_ERROR
         elif reports_failure or is_warning:
             severity = SEVERITY_WARNING

@@ -139,8 +139,9 @@ class CrashArchive:
             return unwritten, True
         except (OSError, ValueError, msgspec.DecodeError) as error:
             log.warning("crash_record_unreadable", task=entry.task, error=type(error).__name__)
-            is_corrupt = not isinstance(error, OSError)  # then no record can be recovered, so none is missing
-            return unwritten, is_corrupt
+            # After an I/O error, the file may still hold records. A corrupt file holds none that could be recovered.
+            is_complete = not isinstance(error, OSError)
+            return unwritten, is_complete
 
     def _write(self, entry: CrashIndexEntry, body: bytes) -> None:
         """Replace a task's file atomically. If that fails, its records stay in `_unwritten`."""
@@ -187,5 +188,6 @@ def _merge_records(evidence: TaskEvidence, later: Sequence[TaskSnapshot]) -> Tas
     crashes = [record for record in later if record not in evidence.crashes]
     crashes += evidence.crashes
     # Keep the latest records and the very first, whose crash often caused the others. The list is newest first.
-    del crashes[CRASHES_PER_TASK_MAX - 1 : -1]
+    latest_count = CRASHES_PER_TASK_MAX - 1
+    del crashes[latest_count:-1]
     return evidence.model_copy(update={"crashes": tuple(crashes)})

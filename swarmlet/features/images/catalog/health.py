@@ -54,7 +54,7 @@ def count_file_copies(state: ClusterState, digest: str) -> ImageCopies:
         node for node in state.nodes.values() if node.value.status is not NodeStatus.DOWN and not node.value.drain
     )
     available = sum(state.nodes[node].value.status is not NodeStatus.DOWN for node in holders)
-    desired = len(list(islice(possible_holders, PUSHED_COPIES)))
+    desired = len(list(islice(possible_holders, PUSHED_COPIES)))  # `PUSHED_COPIES`, or fewer if there are too few nodes
     return ImageCopies(available, desired, holders)
 
 
@@ -69,7 +69,7 @@ def is_bundle_lost(state: ClusterState, bundle: StoredBundle) -> bool:
 def find_irreplaceable_images(state: ClusterState) -> Iterator[tuple[str, ImageManifest]]:
     """Yield the name and manifest of each pushed or loaded image that has a tag or is in use."""
     names = {}
-    if state.image_manifests:
+    if state.image_manifests:  # without any image, skip the search for those in use
         for repository, digest in images_in_use(state):
             if is_pushed(repository) or state.image_manifests[repository][digest].value.was_loaded:
                 names[repository, digest] = f"{repository}@{digest}"

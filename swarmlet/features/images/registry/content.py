@@ -147,6 +147,7 @@ async def _confirm_for_push(request: web.Request, repository: str, digest: str) 
         with suppress(SwarmletError):  # the caller may be pulling, which needs neither a quorum nor two copies
             await agent.get(ImageServices).distributor.commit(repository, digest)
             return True
+    # The upload time could not be renewed, so only check that this node can still get the content.
     try:
         await agent.get(ImageServices).distributor.ensure(repository, digest)
     except BlobUnavailable:

@@ -24,10 +24,10 @@ PAYLOAD_TYPE = "application/vnd.dev.cosign.simplesigning.v1+json"
 SIGNATURE_ANNOTATION = "dev.cosignproject.cosign/signature"
 BUNDLE_TYPE = "application/vnd.dev.sigstore.bundle.v0.3+json"
 _POSSIBLE_BUNDLE_TYPES = (BUNDLE_TYPE, "application/vnd.oci.empty.v1+json", "")
-"""The artifact types to examine. In the fallback tag's index, a bundle may have its configuration's type or none."""
+"""The artifact types that may mark a bundle. Without the referrers API, one may be listed as "empty" or untyped."""
 
 Fetch = Callable[[str, str], Awaitable[bytes]]
-"""Reads from one repository, like `UpstreamClient.fetch`."""
+"""Reads from one repository, given a kind (`manifests`, `blobs` or `referrers`) and a tag or digest."""
 
 
 class _OciDescriptor(Struct, rename="camel"):
@@ -88,7 +88,7 @@ async def _find_bundles(fetch: Fetch, digest: str) -> AsyncIterator[tuple[bytes,
     referrers = [entry for entry in reversed(index.manifests or ()) if entry.artifact_type in _POSSIBLE_BUNDLE_TYPES]
     for referrer in referrers[:SIGNATURES_MAX]:
         manifest = await _fetch_manifest(fetch, "manifests", referrer.digest)
-        for layer in _select_layers(manifest, BUNDLE_TYPE)[:1]:
+        for layer in _select_layers(manifest, BUNDLE_TYPE)[:1]:  # at most one bundle is read per referrer
             with suppress(msgspec.DecodeError, ValueError, RecursionError):
                 envelope = msgspec.json.decode(await _fetch_small(fetch, layer), type=_Bundle).dsse_envelope
                 yield encode_statement(envelope.payload), envelope.signatures[0].sig

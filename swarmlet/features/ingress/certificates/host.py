@@ -101,7 +101,8 @@ class IngressCertificates:
         `hosts` are the host names in ingress rules. `is_caught_up` means that this node's state is up to date.
         """
         self._refresh(state, hosts)
-        # Once this node has every certificate, it sends the complete set one time. Otherwise it sends only changes.
+        # Usually only changes are sent. Once this node has every certificate, it sends one full update, which makes the
+        # data plane drop the certificates that are not in it.
         has_all_certificates = is_caught_up and not self._missing
         current = {host: prepared.message for host, prepared in self._prepared.items()}
         is_full_update = has_all_certificates and not self._has_sent_all
@@ -255,7 +256,10 @@ class IngressCertificates:
         return http_answers, alpn_certificates, self._account_thumbprints(state)
 
     def _account_thumbprints(self, state: ClusterState) -> dict[str, str]:
-        """Return the ACME account's key thumbprint for each name in an order that is not backing off."""
+        """Return the ACME account's key thumbprint for each name in an order that is not backing off.
+
+        With it, the data plane can answer an HTTP-01 challenge whose token it has not received yet.
+        """
         accounts = state.tables[ACCOUNTS].objects
         now = self._clock()
         thumbprints = {}

@@ -63,7 +63,8 @@ def build_file_mounts(member: PodMember, storage: PodVolumes) -> list[Document]:
 def _describe_file(member: PodMember, file: FileMount) -> _File:
     """Return the content, mode and owner of a single mounted file: from its bundle if any, else from the spec."""
     declared = _File("", file.content, len(file.content), file.mode, file.uid, file.gid)
-    bundled_files = _list_bundle(member, file) if file.path else []
+    is_project_file = bool(file.path)  # only those have a bundle
+    bundled_files = _list_bundle(member, file) if is_project_file else []
     return bundled_files[0] if bundled_files else declared
 
 
@@ -97,7 +98,7 @@ def _add_file_volume(
     contents = {}
     for entry, file in entries.items():
         key = keys[entry.path]
-        is_stored_in_cluster = file.value or file.is_external
+        is_stored_in_cluster = file.value or file.is_external  # `value` is the ID of the stored content
         if is_stored_in_cluster:
             path = _find_path_in_bundle(entry, file)
             missing = ExportedFile(source_kind=file.kind, source=file.source, path=path, kind=kind, name=name, key=key)
@@ -135,7 +136,8 @@ def _find_path_in_bundle(entry: _File, file: FileMount) -> str:
     """Return a file's path within its bundle (an uploaded project path), or "" for a plain secret or config."""
     if file.is_directory:
         return entry.path
-    return SINGLE_FILE if file.path else ""
+    is_project_file = bool(file.path)
+    return SINGLE_FILE if is_project_file else ""
 
 
 def _note_unusable_files(member: PodMember, compose_key: str, entries: dict[_File, FileMount]) -> None:

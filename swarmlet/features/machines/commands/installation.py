@@ -87,8 +87,10 @@ def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
     """Wait until the agent knows the leader. Returns immediately if it has no Unix socket to query."""
     from swarmlet.client import ApiClient
 
+    if config.api.unix is None:
+        return
     progress = ProgressPrinter()
-    while config.api.unix is not None:
+    while True:
         try:
             if ApiClient(f"unix://{config.api.unix}").call(GET_STATUS).leader:
                 return

@@ -80,7 +80,7 @@ def upgrade(
         view = client.call(START_UPGRADE, body=request.model_copy(update={"digest": archive.digest}))
     if not detach:
         view = _follow(client, view)
-    if view.problem and not abort:
+    if view.problem and not abort:  # with --abort, a rolled back or failed upgrade is the expected result
         raise ActionFailed("UpgradeFailed", view.problem)
     print_result(view, _describe(view))
 

@@ -36,6 +36,8 @@ from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS
 from swarmlet.model.state import ClusterState
 
 KEEPALIVE_S = 15.0
+UNKNOWN_EPOCH = -1
+"""Equals no epoch of the store, so `_changes_after` rejects any revision that is ahead of the store."""
 NAMED_BY_STACK = (STACKS, SERVICES, ROLLOUTS, HISTORY, AUTOSCALING, ASLEEP, JOBS)
 """The store key prefixes that are followed by a name from which the object's stack is known."""
 routes = Routes()
@@ -79,7 +81,7 @@ async def _follow(agent: AgentContext, principal: Principal, last_revision: int,
                 last_revision = changes[-1].revision
             visible_changes = [candidate for candidate in changes if _may_see(principal, candidate)]
             for change, next_change in pairwise((*visible_changes, None)):
-                assert change is not None, "only the end has nothing"  # None is never the first of a pair
+                assert change is not None, "the final None is never the first of a pair"
                 kind = "put" if change.value is not None else "delete"
                 reason = decrypt_reason(agent.consensus.replica.state, change.reason)
                 event = EventView.from_sources(change, kind=kind, message=reason, at=agent.clocks.now())
@@ -100,9 +102,11 @@ async def _follow(agent: AgentContext, principal: Principal, last_revision: int,
             observed = latest_observed
 
             # Send keep-alives even when busy: all changes may be in stacks that this client cannot see.
-            if time.monotonic() >= keepalive_due_at or not await wait_for_event(
-                woken, keepalive_due_at - time.monotonic()
-            ):
+            is_keepalive_due = time.monotonic() >= keepalive_due_at
+            if not is_keepalive_due:
+                has_woken = await wait_for_event(woken, keepalive_due_at - time.monotonic())
+                is_keepalive_due = not has_woken
+            if is_keepalive_due:
                 await response.write(b": alive\n\n")
                 keepalive_due_at = time.monotonic() + KEEPALIVE_S
 
@@ -148,9 +152,7 @@ async def _start_revision(call: Call[None, EventsQuery], agent: AgentContext) ->
         # different history of the store.
         await agent.consensus.read_barrier()
     try:
-        # Check that the revision is available. The impossible epoch -1 makes the store count as replaced, so that a
-        # revision that is ahead of the store is rejected too.
-        _changes_after(agent, revision, epoch=-1)
+        _changes_after(agent, revision, epoch=UNKNOWN_EPOCH)  # only to check that the revision is available
     except RevisionCompacted as error:
         raise web.HTTPGone(text=f"{error}; read the current state and follow from its revision") from error
     return revision
@@ -169,7 +171,7 @@ def diff_observed_state(
     state: ClusterState,
     revision: int,
     now: float,
-    can_read_service: Callable[[str], bool] = bool,
+    can_read_service: Callable[[str], bool] = bool,  # by default, every non-empty id passes
 ) -> Iterator[EventView]:
     """Yield an event for each node and task whose observed status changed. `can_read_service` filters by service id."""
     for node_id, node in after.nodes.items():

@@ -99,7 +99,8 @@ class Autoscaler:
         drain_candidates, self._underused_since = find_drain_candidates(run, self._underused_since)
         if not run.transactions:
             self._update_plan(run, drain_candidates)
-        run.decisions += (decision for decision in self._cached_plan.decisions if decision.pool in self._provider_logs)
+        existing_pools = self._provider_logs.keys()
+        run.decisions += (decision for decision in self._cached_plan.decisions if decision.pool in existing_pools)
         # Every pool gets at least one message.
         explained_pools = {decision.pool for decision in run.decisions}
         for pool in pools:
@@ -148,6 +149,7 @@ class Autoscaler:
         own_servers = defaultdict[str, list[Server]](list)
         for server in servers_by_id.values():
             if server.cluster_id == self._cluster_id:
+                # Leave out the address, so that the server equals one that is built from a machine's record.
                 own_servers[server.machine_id].append(Server(server.id, server.cluster_id, server.machine_id))
         return dict(own_servers)
 
@@ -178,10 +180,11 @@ class Autoscaler:
         planning_pass = AutoscalerPass(reconcile_input, run.cluster_id, run.pools, run.may_remove, run.transactions)
         demand = Demand.measure(reconcile_input)
 
-        # Existing drains come first, then a new drain, then a purchase. `displaced` are the tasks that must leave a
-        # machine but fit on no other node.
+        # Existing drains come first, then a new drain, then a purchase. Once a step has queued a transaction, the state
+        # is about to change, so a new drain or purchase waits for the next pass.
         for pool, stored in draining:
             advance_drain(planning_pass, pool, stored, demand)
+        # The tasks that must leave a machine but fit on no other node.
         displaced = [] if planning_pass.transactions else start_drain(planning_pass, demand, drain_candidates)
         for pool in run.pools:
             record_unsatisfied(planning_pass, pool, demand, displaced)

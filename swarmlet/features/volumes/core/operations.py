@@ -107,6 +107,7 @@ def build_failure(
             # Services wait for this volume's data, so it stays as a volume whose data is missing. It needs a new id,
             # because nodes delete all copies with the id of a failed creation.
             id_ = hashlib.sha256(f"{volume.id} {operation.id}".encode()).hexdigest()[:16]
+            # It is marked as created and provisioned, so that no node gives it an empty copy.
             volume_change = stored.build_update(operation="", id=VolumeId(id_), epoch=1, is_provisioned=True)
         else:
             volume_change = stored.build_delete()
@@ -185,7 +186,7 @@ def class_after(operation: VolumeOperation, volume: Volume) -> VolumeClass:
 
 def _find_changes(state: ClusterState, operation: VolumeOperation, volume: Volume) -> dict[str, object]:
     """Return the fields of a volume that a successful move, failover or restore changes."""
-    # The former primary becomes a replica, because it needs only an incremental transfer.
+    # If the volume has replicas, its former primary becomes one, because that needs only an incremental transfer.
     holders = (*volume.replica_nodes, volume.node) if volume.replica_nodes else ()
     return {
         "node": operation.target,

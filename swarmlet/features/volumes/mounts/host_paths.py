@@ -73,6 +73,7 @@ class HostPathProber:
             if len(self._pending) >= THREADS_MAX:
                 return PathState.UNKNOWN
             loop = asyncio.get_running_loop()
+            # The call may never return, so it must neither occupy the loop's thread pool nor delay the agent's exit.
             threading.Thread(target=self._run, args=(path, loop), name="host-path", daemon=True).start()
             self._pending[path] = loop.create_future()
         result = self._pending[path]

@@ -72,6 +72,7 @@ class Job:
     async def stop(self) -> None:
         """Kill the job if it still runs, and wait until it can no longer write."""
         with suppress(OSError):
+            # The helper kills a job whose control socket is closed, and replies once the job has ended.
             self._control.shutdown(socket.SHUT_WR)
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await self._loop.sock_recv(self._control, MESSAGE_BYTES_MAX)
@@ -175,7 +176,7 @@ class HelperClient:
                 "--child",
             )
             # The shared `start_child` function is not used, because the helper must never be killed. It exits by itself
-            # when the lifeline socket closes.
+            # when the agent closes the lifeline, a socket that the helper gets as its standard output.
             process = subprocess.Popen(  # noqa: ASYNC220
                 (*self._launcher, *helper_command),
                 stdin=listener.fileno(),

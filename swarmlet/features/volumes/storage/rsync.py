@@ -103,8 +103,9 @@ async def _run_pass(
     def count(size_bytes: int) -> None:
         nonlocal copied_bytes
         copied_bytes += size_bytes
-        # A total of 0 means that it is unknown. A known total grows if more is copied than was measured.
-        progress(copied_bytes, offer.total_bytes and max(offer.total_bytes, copied_bytes))
+        is_total_known = offer.total_bytes != 0
+        # A known total grows if more is copied than was measured.
+        progress(copied_bytes, max(offer.total_bytes, copied_bytes) if is_total_known else 0)
 
     for is_thorough in (False, True):
         await run_rsync(link, helper, tree, count, is_sender, is_thorough=is_thorough)
@@ -112,7 +113,8 @@ async def _run_pass(
         digest = read_digest(helper, tree, is_final=offer.is_final, syncs=not is_sender)
         own_digest = Digest(value=await link.keep_alive(digest))
         await link.send(own_digest)
-        if await link.receive(Digest) == own_digest or not offer.is_final:
+        peer_digest = await link.receive(Digest)
+        if peer_digest == own_digest or not offer.is_final:  # only a final pass must match
             return
     raise TransferFailed(
         "the copy differs from its source: check that nothing writes to the volume, and that the target's file system "
@@ -129,7 +131,8 @@ async def run_rsync(
     """
     async with helper.start("rsync-send" if is_sender else "rsync-receive", tree=tree, is_thorough=is_thorough) as job:
         # A quick run may fail on single files even in a final pass. The thorough run then copies them.
-        await link.pump(job, count, (0,) if is_thorough else (0, *CHANGED_WHILE_READ))
+        accepted_exit_statuses = (0,) if is_thorough else (0, *CHANGED_WHILE_READ)
+        await link.pump(job, count, accepted_exit_statuses)
 
 
 async def read_digest(helper: HelperClient, tree: str, *, is_final: bool, syncs: bool = False) -> str:

@@ -24,7 +24,8 @@ from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Pr
 from swarmlet.features.volumes.storage.space import watch_space
 from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, VolumeRef
 
-# Within these bounds, a freeze may last `FREEZE_LIMIT_FACTOR` times as long as the last pass before it.
+# Data is first copied in passes while its writers run, and then once more while they are frozen. The freeze may last
+# `FREEZE_LIMIT_FACTOR` times as long as the last unfrozen pass, within these bounds.
 FREEZE_LIMIT_MIN_S = 30.0
 FREEZE_LIMIT_MAX_S = 600.0
 FREEZE_LIMIT_FACTOR = 3
@@ -67,9 +68,11 @@ class Snapshotter:
             for ref in refs:
                 parts.append(await self._begin_snapshot(ref, request, in_use))
             plain_directories = [part for part in parts if not part.data.is_btrfs]
-            count = await self._check_space(parts, progress)
+            count_copied_bytes = await self._check_space(parts, progress)
             space_watchers = [watch_space(self._disk.directory)] if plain_directories else []
-            pause_s = await run_with_background(self._fill_snapshots(parts, freeze, count), *space_watchers)
+            pause_s = await run_with_background(
+                self._fill_snapshots(parts, freeze, count_copied_bytes), *space_watchers
+            )
 
             # Host clock: snapshots expire by it, also on a node that is cut off.
             created_at = time.time()
@@ -95,6 +98,7 @@ class Snapshotter:
                 raise TransferFailed(f"volume {ref.name} already has a snapshot {request.name!r}")
             if earlier and not earlier.is_complete and (earlier.epoch, earlier.set_id) == (ref.epoch, request.set_id):
                 return marker  # resume the interrupted attempt
+            # Start afresh. This replaces any snapshot of this name that an earlier attempt has left.
             return marker.without(earlier).with_tree(new_snapshot, set_id=request.set_id)
 
         tree = (await self._disk.update(ref.id, record_snapshot)).find(TreeKind.SNAPSHOT, request.name)
@@ -140,12 +144,14 @@ class Snapshotter:
 
     async def _copy_while_running(self, parts: Sequence[_VolumeSnapshot], count: Callable[[int], None]) -> float:
         """Copy until little is left, and return how long the last pass took."""
+        if not parts:
+            return 0.0
         pass_s = 0.0
-        for _ in range(PASSES_MAX if parts else 0):
+        for _ in range(PASSES_MAX):
             began = time.monotonic()
             for part in parts:
-                # Caching the hashes comes before rsync, because it also syncs the disk. A write through a memory
-                # mapping updates the file's time, which rsync compares, only if the page is clean.
+                # `read_digest` caches the files' hashes and syncs the disk. The sync must precede rsync, which finds
+                # changes by file time: a write through a memory mapping updates that time only on a synced page.
                 await read_digest(self._disk.helper, self._disk.locate(part.ref.id, part.data), is_final=False)
                 await self._run_rsync(part, count, is_thorough=False)
             if (pass_s := time.monotonic() - began) < QUICK_PASS_S:

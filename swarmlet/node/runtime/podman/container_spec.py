@@ -51,7 +51,7 @@ def container_payload(
     runtime_labels = {
         **declared_annotations_label(template),
         PORTS_LABEL: ",".join(str(port) for port in target_ports(template)),
-        # Always set this label, or a service or an image could use it to claim any port of the node.
+        # This label claims ports of the node. The empty value overrides any that a service or an image has set.
         FORWARDS_LABEL: "",
         NAME_SERVER_LABEL: spec.network.name_server if is_bridged else "",
     }
@@ -71,6 +71,7 @@ def container_payload(
         "cap_add": list(template.cap_add),
         "cap_drop": list(template.cap_drop),
         "resource_limits": _translate_limits(template.limits, template.options),
+        # The node restarts and health-checks containers itself, so the engine must do neither.
         "restart_policy": "no",
         "healthconfig": {"Test": ["NONE"]},
         "stop_timeout": math.ceil(template.stop_grace_period_s),
@@ -156,7 +157,10 @@ def dns_settings(spec: ContainerSpec) -> dict[str, Any]:
 
 
 def bridge_settings(network: str, spec: ContainerSpec | None = None) -> dict[str, Any]:
-    """Return the settings that attach a container or pod to a bridge network, with a MAC derived from `spec`."""
+    """Return the settings that attach a container or pod to a bridge network.
+
+    If `spec` has a MAC prefix, by which the kernel recognizes isolated containers, the MAC address starts with it.
+    """
     network_settings: dict[str, str] = {}
     if spec is not None and spec.network.mac_prefix:
         mac_suffix = blake2b((spec.pod or spec.task).encode(), digest_size=4).digest()
@@ -255,7 +259,7 @@ def _tmpfs_options(mount: Mount) -> list[str]:
         owner_permissions = mount.mode >> 6 & 0o7
         mode |= owner_permissions
 
-    options = ["notmpcopyup"]
+    options = ["notmpcopyup"]  # do not copy the image's files at this path into the mount
     if "exec" not in flags and "noexec" not in flags:
         options.append("noexec")
     options += flags

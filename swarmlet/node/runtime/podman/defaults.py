@@ -90,7 +90,7 @@ def apply_container_defaults(template: TaskTemplate, defaults: DefaultLimits) ->
     cap_drop = template.cap_drop
     if not options.privileged and "ALL" not in named_capabilities:
         if NET_RAW not in named_capabilities:
-            cap_drop += (NET_RAW,)
+            cap_drop += (NET_RAW,)  # with raw sockets, a task could pose as other tasks
         # Add Docker's extra capabilities only for root. Podman would let any user use an added capability, whereas
         # Docker reserves them for root.
         if template.user.partition(":")[0] in ("root", "0"):

@@ -41,7 +41,8 @@ class SpecOverrides(Struct, frozen=True):
     """Both are empty to keep the engine's."""
 
     def apply(self, spec: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a libpod SpecGenerator with these settings. Its own settings win."""
+        """Return a container's creation request (`spec`) with these settings added, where it does not set them."""
+        # In systemd mode, a command named `systemd` or `init` would get the host's cgroups mounted read-write.
         defaults = {"systemd": "false"}
         if self.seccomp_profile and not spec.get("privileged"):
             defaults["seccomp_profile_path"] = self.seccomp_profile

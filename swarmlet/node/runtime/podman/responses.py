@@ -154,12 +154,11 @@ class ContainerInspection(PodmanResponse):
 
     @property
     def command(self) -> tuple[str, ...]:
-        """The container's command line without the engine's init.
-
-        For a command without arguments, Podman repeats the program as an argument.
-        """
-        if self.path.endswith("init") and list(self.args[:1]) == ["--"]:
+        """The container's command line without the engine's init."""
+        is_run_by_init = self.path.endswith("init") and list(self.args[:1]) == ["--"]  # `INIT -- COMMAND...`
+        if is_run_by_init:
             return tuple(self.args[1:])
+        # For a command without arguments, Podman repeats the program as the only argument.
         if not self.path or list(self.args) == [self.path]:
             return tuple(self.args)
         return (self.path, *self.args)

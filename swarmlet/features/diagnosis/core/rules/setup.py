@@ -40,6 +40,7 @@ PULL_ADVICE = {
 NEEDS_RAW_SOCKETS = re.compile(
     r"(?i)\b(ar|f)?ping6?(:| eperm)|\b(traceroute|tcpdump|nmap|icmp|net_raw|sock_raw|af_packet|raw socket)"
 )
+"""Matches an error of ping (also arping, fping and ping6), or the name of another tool or feature with raw sockets."""
 
 
 class BadImageRule(TaskDiagnosisRule):
@@ -91,10 +92,12 @@ class MessageRule(TaskDiagnosisRule):
         for check in self._checks:
             if fact := check(case, clue):
                 fact_by_check[check] = fact
-        if not fact_by_check and clue.source != NODE_SOURCE:
+        needs_confirmation = clue.source != NODE_SOURCE  # unlike a program's output, the node's own report is reliable
+        if needs_confirmation and not fact_by_check:
             return None
         # An exit right after the error is weak confirmation, so by itself it does not raise the score.
-        score = clue.weight if fact_by_check.keys() == {_check_exit} else score_measurement(clue)
+        is_confirmed_only_by_exit = fact_by_check.keys() == {_check_exit}
+        score = clue.weight if is_confirmed_only_by_exit else score_measurement(clue)
         hypothesis = self.build_hypothesis(case, score, self.summary, *fact_by_check.values(), clue=clue)
         # A ready task's error is latent (reported only if a caller fails), unless the task is unable to write its data.
         return replace(hypothesis, is_latent=not case.is_failing and self.cause is not RootCause.READ_ONLY_PATH)

@@ -222,7 +222,7 @@ def remove(
     from swarmlet.features.machines.commands.provisioning.removal import remove_machine
 
     with Logins(password_file) as logins:
-        removed_node = remove_machine(node, logins, yes)
+        removed_node = remove_machine(node, logins, yes)  # in a dry run, this only checks the host
 
     volume_moves = "".join(f", move volume {name} (or stop if no other node can take it)" for name in removed_node.data)
     host_action = "uninstall swarmlet" if removed_node.ssh else "delete its server"
@@ -263,6 +263,7 @@ def _declare_hosts(
     """Validate the arguments, and with a provider create the servers."""
     from swarmlet.features.machines.ssh.declaration import Declaration, validate_document
 
+    # The arguments are validated before any server is bought, and again below with the new servers' addresses.
     declaration = validate_document(Declaration, {"hosts": hosts, "network": network})
     if provider is not None:
         from swarmlet.features.machines.commands.provisioning.servers import create_servers

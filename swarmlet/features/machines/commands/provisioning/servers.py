@@ -26,6 +26,7 @@ from swarmlet.features.machines.release.cache import find_cache
 from swarmlet.model.machines import MachineOffer
 
 STATIC_TAG = "static"
+"""These servers are tagged with this in place of a cluster's ID, so that no autoscaler lists or deletes them."""
 HOST_PATTERN = re.compile(r"(?:(?P<user>[a-z_][a-z0-9_.-]*)@)?(?P<name>[a-z]([a-z0-9-]{0,38}[a-z0-9])?)")
 BOOT_TIMEOUT_S = 300.0
 LISTING_INTERVAL_S = 3.0
@@ -107,7 +108,7 @@ def _create_server(provider: Provider, name: str, offers: Sequence[MachineOffer]
 
 
 def _wait_for_boot(provider: Provider, names: Sequence[str], progress: ProgressPrinter) -> dict[str, str]:
-    """Wait until the servers have addresses and respond to SSH, and return the addresses by name.
+    """Wait until the servers have addresses and respond to SSH. Return the addresses by name, IPv6 in brackets.
 
     A server behind a jump host never responds directly, so a timeout while waiting for SSH is not an error.
     """

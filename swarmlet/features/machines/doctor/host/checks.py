@@ -23,7 +23,7 @@ FULL_BYTES = 64 * MIB
 LOW_BYTES = GIB
 AMPLE_BYTES = 20 * GIB
 LOW_SHARE = 0.05
-"""Free space is low below this share of the disk, but always below `LOW_BYTES` and never above `AMPLE_BYTES`."""
+"""The threshold for low free space as a share of the disk, clamped between `LOW_BYTES` and `AMPLE_BYTES`."""
 LOW_INODES = 10_000
 VOLATILE_FILE_SYSTEMS = ("tmpfs", "ramfs")
 NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "fuse.sshfs")

@@ -181,7 +181,7 @@ def history(
         revision=lambda item: f"{item.number}{' *' if item.current else ''}",
         started=lambda item: format_age(item.started_at),
         changed=lambda item: (
-            ", ".join(item.changed[:KEYS_SHOWN_MAX]) + (", …" if item.changed[KEYS_SHOWN_MAX:] else "")
+            ", ".join(item.changed[:KEYS_SHOWN_MAX]) + (", …" if len(item.changed) > KEYS_SHOWN_MAX else "")
         ),
     )
 

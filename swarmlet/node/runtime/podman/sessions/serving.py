@@ -66,7 +66,7 @@ class PodmanSessions:
                 return await self._interactive_sessions.attach(container, request.attach, channel, events)
         if request.debug:
             return await self._interactive_sessions.debug(container, request.debug, channel)
-        assert request.upload, "a port is forwarded without the engine"
+        assert request.upload, "the only other kind, port forwarding, is not served by this method"
         await upload_to_container(self._engine, container, request.upload, channel)
         return 0
 
