@@ -84,7 +84,6 @@ def _connect_to_podman(config: Config, runtime: Runtime, images: ImageServices) 
     from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 
     assert isinstance(runtime, PodmanRuntime)
-    # The source cannot be a constructor argument: the runtime is opened first, because the image services need it to
-    # look up local images.
+    # Set later: the runtime is opened before the image services, which need it to look up local images.
     runtime.puller.source = ImageSource(images)
     return ImageBuilder(config, images.distributor, runtime.build_inputs)

@@ -304,8 +304,8 @@ def _find_due_services(cache: _PassCache, inputs: ReconcileInput, changes: State
     # changed services.
     services_with_fired_timer = set()
     for id_, wake_at in view.wake_times.items():
-        is_service_timer = id_ is not None  # the key None holds the timer of the whole cluster
-        if is_service_timer and wake_at <= inputs.now:
+        # The key None holds the timer of the whole cluster.
+        if id_ is not None and wake_at <= inputs.now:
             services_with_fired_timer.add(id_)
     revisited_services = cache.services_to_revisit | services_with_fired_timer
     due_services = services_to_refresh | revisited_services

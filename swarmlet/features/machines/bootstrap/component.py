@@ -15,7 +15,7 @@ class ReleasesComponent(AgentComponent):
     def __init__(self, agent: AgentContext) -> None:
 
         self._downloads = ReleaseDownloads(agent.get(ImageServices).distributor, agent.audit)
-        # The join server exists before this component, and refuses downloads until it gets this handler.
+        # Set later: the join server exists before this component, and refuses downloads until it gets this handler.
         agent.get(IdentityComponent).joins.on_download = self._downloads.serve
 
     @override

@@ -195,9 +195,10 @@ class Replicator:
                 # Check again, because btrfs counts the used space only after a sync. If a snapshot that eats into the
                 # disk's reserve were kept, all later transfers would be refused, even one that would free the space.
                 await self._disk.call(check_space, pool)
-                # Host clock: snapshots expire by it, also on a node that is cut off.
                 await self._disk.update(
-                    ref.id, lambda marker: marker.with_replica(ref, tree, time.time(), group_snapshot_name)
+                    ref.id,
+                    # Host clock: snapshots expire by it, also on a node that is cut off.
+                    lambda marker: marker.with_replica(ref, tree, time.time(), group_snapshot_name),
                 )
         except StorageError as error:
             # These errors of `btrfs receive` mean that it cannot find data to which the incremental stream refers.
