@@ -91,7 +91,7 @@ def quarantine_unreadable(inputs: ReconcileInput) -> ReconcileInput:
             reasons[unreadable.service] = f"a newer version wrote it: {unreadable.problem}"
         if key.startswith(NODES):
             unreadable_nodes.add(NodeId(key.removeprefix(NODES)))
-    unreadable_nodes -= state.nodes.keys()  # a node that is partly decodable is still visible to the pass
+    unreadable_nodes -= state.nodes.keys()  # the pass still sees a partly decoded node, or its old value
 
     if unreadable_nodes:
         for stored in state.tasks.values():
