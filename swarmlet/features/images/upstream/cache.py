@@ -58,8 +58,8 @@ class UpstreamCache:
             raise ImageNotFound("that is not an upstream repository")
         # Registries serve manifests under another path than blobs. The lookup finds the file itself if it is a recorded
         # manifest, or a manifest that names it. If that one has children, it is an index and names only manifests.
-        found = find_linking_manifest(self._calls.state, repository, digest)
-        is_manifest = found is not None and (found.digest == digest or bool(found.children))
+        manifest = find_linking_manifest(self._calls.state, repository, digest)
+        is_manifest = manifest is not None and (manifest.digest == digest or bool(manifest.children))
         async with self.open(image, is_shared=True) as client:
             if is_manifest:
                 yield (await client.fetch("manifests", digest))[offset:]

@@ -32,7 +32,7 @@ INTERFACE_SETTINGS = {"addr_gen_mode": 1, "accept_ra": 0, "accept_redirects": 0,
 """The sysctls of a container's interface. IPv6 is enabled last, so that no link-local address is ever generated."""
 # `add` and `delete` remove any earlier table, without failing if there is none.
 # `sent` drops packets from any address but the container's own.
-# `received` drops packets for any other address, except the multicast queries for the container's MAC address.
+# `received` drops packets for any other address, except neighbor solicitations (IPv6's ARP requests).
 RULES = """\
 add table ip6 swarmlet_address
 delete table ip6 swarmlet_address
