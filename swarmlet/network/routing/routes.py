@@ -342,7 +342,7 @@ def _mark_far_endpoints(
     """Record each endpoint's distance, and whether it is outside the preferred locality."""
     distances_ms = {endpoint.node: observed.distance_ms(local, endpoint.node) for endpoint in route.endpoints}
     are_all_distances_zero = not any(distances_ms.values())
-    # No endpoint is far then, and the route needs no change.
+    # If these localities find no distance at all, no endpoint is far, and the route needs no change.
     if locality in (Locality.NEAR, Locality.ANY) and are_all_distances_zero:
         return route
     healthy_endpoints = (

@@ -78,7 +78,6 @@ class UpgradeDriver:
             if not upgrade.is_active:
                 state = consensus.replica.state
                 has_succeeded = upgrade.state is UpgradeState.SUCCEEDED
-                # After a success the new release becomes the current one. In any case there is no target any more.
                 releases = (
                     {"current": upgrade.release, "previous": get_releases(state).current} if has_succeeded else {}
                 )
