@@ -108,7 +108,8 @@ def find_refused_connection(case: TaskUnderDiagnosis, *reasons: RefusalReason) -
     """Return the task's latest relevant outgoing connection that its node's proxy refused for one of `reasons`.
 
     For a failing task, any refusal in the last seconds of its run is relevant. For a ready task, it must also be a
-    repeated one, unless the called service is down: such calls wait, and therefore repeat slowly.
+    repeated one, and stays relevant for longer while the called port is still closed. While the called service is
+    down, one refusal of any age is enough for a ready task: such calls wait, and therefore repeat slowly.
     """
     candidates = []
     for refused in case.run.refused:

@@ -80,7 +80,7 @@ class BlobMaintenance:
                     due_at = 0.0 if delay_s is None else time.monotonic() + delay_s
 
                 is_sweep_scheduled = due_at > 0
-                # The pause combines a burst of changes into one sweep. It is skipped while there are no blobs.
+                # The pause combines a burst of changes into one sweep. Without blobs or a scheduled sweep, skip it.
                 if is_sweep_scheduled or blobs:
                     await asyncio.sleep(PAUSE_S)
                 if is_sweep_scheduled:
