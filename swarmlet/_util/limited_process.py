@@ -101,7 +101,8 @@ class LimitedProcess:
 
     def _complete(self, result: Future[Any]) -> None:
         """Run a call and set its future's result, unless the caller has cancelled it."""
-        if (function := self._functions.get(result)) and result.set_running_or_notify_cancel():
+        function = self._functions.get(result)  # None if the caller has stopped waiting
+        if function and result.set_running_or_notify_cancel():
             try:
                 result.set_result(self._run(function))
             except Exception as error:  # noqa: BLE001 - the caller gets it

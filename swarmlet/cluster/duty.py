@@ -48,7 +48,7 @@ INTERRUPTED_S_MAX = 60.0
 A leader that had merely lost its quorum would have stepped down within this time.
 """
 REFUSAL_SHOWN_S = 10.0
-"""How long a refused transaction stays in the status output. A duty may not repeat the write in every round."""
+"""How long a refused transaction stays in the status output, since some duties do not retry it in every round."""
 REFUSALS_SHOWN_MAX = 20
 REASON_CHARACTERS_MAX = 200
 

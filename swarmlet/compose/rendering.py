@@ -26,6 +26,7 @@ HIDDEN = "${HIDDEN?use --reveal}"
 _CREDENTIAL_MARK = "\0"
 """Stands for a credential until dollar signs are escaped. The parser accepts no value that contains it."""
 _NEEDS_NO_QUOTES = re.compile(r"(?i)(?!(true|false|null|y|yes|n|no|on|off)$)(\.*/|[a-z])[\w./:@=-]*")
+"""Matches a simple word or path, except the words that YAML reads as a boolean or as null."""
 _STRING_TAG = "tag:yaml.org,2002:str"
 _UNLIMITED_WIDTH = 2**30
 
@@ -39,7 +40,8 @@ def render_stack(parsed: ParsedStack, *, reveal: bool) -> str:
     services = {name: _resolve_service(parsed, name) for name in parsed.services}
     compose_sections = {key: sections[key] for key in sections if key in KEYS}  # leaves out `x-…` extensions
     document = {"name": parsed.name} | compose_sections | {"services": services}
-    hide: Callable[[str, str], str] = (lambda text, _: text) if reveal else _build_credential_hider(parsed)
+    # `hide` gets each value with the pattern of its key path, such as `services.*.image`. The root's pattern is empty.
+    hide: Callable[[str, str], str] = (lambda text, _pattern: text) if reveal else _build_credential_hider(parsed)
     root = _to_yaml(document, pattern="", hide=hide)
     return str(yaml.serialize(root, Dumper=_Dumper, allow_unicode=True, width=_UNLIMITED_WIDTH))
 
@@ -80,7 +82,7 @@ def _resolve_service(parsed: ParsedStack, name: str) -> dict[str, Value]:
 
 
 def _build_credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
-    """Return a function that marks the probable credentials in a value, given the value and its path pattern."""
+    """Return a function that marks the probable credentials in a value at a key path such as `services.*.image`."""
     variables = list(parsed.substituted)
     for service, spec in parsed.services.items():
         variables.extend(spec.template.environment.items())

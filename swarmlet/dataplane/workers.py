@@ -133,6 +133,7 @@ class WorkerPool:
         """Pass a client's socket to the next worker in turn. Return False if the main process must serve it."""
         # The index after the last worker stands for the main process.
         self._next_index = (self._next_index + 1) % (len(self._ready) + 1)
+        # It also keeps all clients of a service with a connection limit, since one process must count them.
         if self._next_index == len(self._ready) or self._plane.proxy.has_connection_limit(published):
             return False
         try:
@@ -181,9 +182,11 @@ class WorkerPool:
         """Start a worker process that inherits the two sockets and the relay listener."""
         listening = self._plane.relay_listener()
         worker_descriptors = control.fileno(), clients.fileno()
+        # `helps` marks the process as a worker, and gives it the descriptors of its two sockets.
         start = self._plane.build_start_parameters(self._setup, listening, helps=worker_descriptors)
         inherited = (*worker_descriptors, *(listener.fileno() for listener in listening.values()))
-        argv = build_command_line(Path(sys.argv[-1]))  # the data directory identifies the process in `ps`
+        data_dir = Path(sys.argv[-1])
+        argv = build_command_line(data_dir)  # the directory identifies the process in `ps`
         return launch_process(argv, build_environment(), start, self._directory / OUTPUT_FILE_NAME, inherited)
 
     def _on_message(self, worker: _Worker, kind: str, fields: tuple[object, ...]) -> None:
@@ -246,7 +249,7 @@ async def run_worker(directory: Path, start: StartupState) -> None:
             break
         if stage is LifecycleStage.DRAINING:
             plane.stop_accepting()
-            reload_authorized_peers(directory, plane)
+            reload_authorized_peers(directory, plane)  # no control message reports removed nodes any more
         elif (report := plane.report()) != reported:
             write_message(main_process, ControlKind.REPORT, *report)
             reported = report

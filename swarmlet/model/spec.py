@@ -107,7 +107,10 @@ NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "gluste
 
 
 SYSTEM_PATH_PATTERN = re.compile(
-    r"/(dev|proc|sys)(/|$)|/(var/)?run(/(?!media/)|$)|/usr(/(?!local/)|$)|.*\.sock$"
+    r"/(dev|proc|sys)(/|$)"
+    r"|/(var/)?run(/(?!media/)|$)"  # except below /run/media, which has removable disks
+    r"|/usr(/(?!local/)|$)"  # except below /usr/local
+    r"|.*\.sock$"
     r"|/etc/(group|hostname|hosts|localtime|machine-id|os-release|passwd|resolv\.conf|ssl|timezone)(/|$)"
 )
 """Host paths that hold system information, devices or sockets rather than application data."""
@@ -333,7 +336,7 @@ class RestartPolicy(FrozenModel):
     condition: RestartCondition = RestartCondition.ON_FAILURE
     """As in Compose, a task that exits with status 0 is not restarted by default.
 
-    Unlike in Compose, a failed task is, so that servers survive a reboot.
+    Unlike in Compose, a failed task is restarted by default, so that servers survive a reboot.
     """
     attempts_max: int = Field(default=0, ge=0)
     """0 means unlimited. The count resets when the task has been healthy for long enough."""
@@ -540,7 +543,7 @@ class ServiceSpec(FrozenModel):
     unlisted_networks: tuple[PublicName, ...] = ()
     """In a clone: the networks shared with other stacks.
 
-    The service is not in DNS there, as its parent has the name.
+    DNS does not list the service on them, because the original stack's service has the same name there.
     """
     links: dict[PublicName, PublicName] = Field(default_factory=dict)
     """Aliases that its tasks use for other services of the stack."""

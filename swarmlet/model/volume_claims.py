@@ -301,7 +301,8 @@ def find_initializing_volumes(state: ClusterState) -> set[VolumeId]:
         task = stored.value
         if not task.volumes:
             continue
-        is_active_service_task = task.may_start and not task.run and task.final_exit_code is None
+        belongs_to_job = bool(task.run)
+        is_active_service_task = task.may_start and not belongs_to_job and task.final_exit_code is None
         if not is_active_service_task:
             continue
         for ref in task.volumes.values():
@@ -412,9 +413,10 @@ def _build_global_claim(state: ClusterState, service: Service, mount: Mount, nod
     first_copy = state.volumes.get(name)
     per_node_name = f"{name}~node-{node}"
     is_first_copy_here = first_copy is not None and first_copy.value.node == node
-    # If this node has both copies, a writer keeps the node's own copy, and a reader gets the one with the plain name.
+    # The node that has the first copy uses it. Only a writer that already has a `~node-ID` copy there keeps that one.
     if is_first_copy_here and (mount.read_only or per_node_name not in state.volumes):
         return VolumeClaim(name, mount)
+    # While no first copy exists, a writer's new volume may still get the plain name (`VolumeClaim.as_first_copy`).
     may_become_first_copy = first_copy is None and per_node_name not in state.volumes and not mount.read_only
     return VolumeClaim(per_node_name, mount, first_copy=name if may_become_first_copy else "")
 

@@ -27,6 +27,7 @@ PROBLEM_TYPE = "application/problem+json"
 SESSION = "session"
 """Stands for the media type of an endpoint that upgrades the connection instead of responding."""
 REQUEST_VALUES_MAX = 50_000
+"""The most JSON values in one request body, at any depth."""
 T = TypeVar("T")
 
 
@@ -40,7 +41,8 @@ class ApiModel(CheckedModel):
         """Build the model from keyword arguments, taking each other field from the first source that has it.
 
         Raises:
-            TypeError: If a keyword is no field, or no source has a field. Defaults apply only if a source is None.
+            TypeError: If a keyword is no field, or a field gets no value. If one of the sources is None, a field
+                without a value keeps its default instead.
         """
         fields = cls.model_fields.keys()
         if not given.keys() <= fields:

@@ -119,13 +119,13 @@ class Vault:
         """Return a transaction to commit with new ciphertexts, and a function that encrypts them.
 
         The transaction creates a new data key if a former voter or backup recipient knows the current key. Otherwise it
-        rewrites the current key, so that it conflicts with a concurrent deletion of that key. Raises `NoDataKey`.
+        stores the current key again, so that the commit fails if that key is deleted meanwhile. Raises `NoDataKey`.
         """
         if not self.is_ready(state):
             raise NoDataKey
         usable_keys = self._usable_keys(state)
         holders = _current_holders(state)
-        # Reuse the best key if it was only ever wrapped for current holders.
+        # The first usable key is the current one. Reuse it if it was only ever wrapped for current holders.
         if usable_keys and usable_keys[0].holders.issubset(holders.public_keys):
             stored = usable_keys[0]
             key = self._plaintext_keys[stored.id]

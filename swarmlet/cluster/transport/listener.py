@@ -138,6 +138,7 @@ class InboundConnection(ServedConnection):
         is_rpc = self.proof.protocol == ALPN_RPC
         rejection = self._listener.rejection_reason(self.proof)
         if rejection is not None:
+            # The removal is explained in responses to calls, so only on a connection on which the peer is the caller.
             explains_removal = rejection is PeerRejection.REMOVED and is_rpc and not self.proof.is_offered
             self._reject(transport, explains_removal=explains_removal)
         elif self.proof.is_offered:

@@ -188,7 +188,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self.write(b"".join(list_of_data))
 
     def close(self) -> None:
-        """Send `close_notify`, and discard input until the peer closes too: a reset would lose its unread data."""
+        """Send `close_notify`, and discard input until the peer closes too.
+
+        Closing the socket earlier could cause a TCP reset, and the peer would lose the data that it has not read yet.
+        """
         if self.is_closing():
             return
         self._is_closing = True

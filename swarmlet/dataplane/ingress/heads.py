@@ -27,7 +27,7 @@ PROXY_ASSERTED_HEADERS = frozenset(
         b"x-forwarded-uri",
     }
 )
-"""Headers that services trust because Traefik sets them. Only a trusted proxy's values are passed on."""
+"""Headers that a service written for the Traefik proxy may trust. Only a trusted proxy's values are passed on."""
 FORWARDING_HEADERS = PROXY_ASSERTED_HEADERS | frozenset(
     {
         b"forwarded",
@@ -52,6 +52,7 @@ def _list_spellings(names: frozenset[bytes]) -> frozenset[bytes]:
 
 
 _PUNCTUATION_TO_DASH = bytes(byte if bytes([byte]).isalnum() else ord("-") for byte in range(256)).lower()
+"""A table for `bytes.translate` that lowercases letters, keeps digits, and turns every other byte into `-`."""
 
 
 def normalize_header_name(name: bytes) -> bytes:
@@ -162,5 +163,6 @@ def strip_connection_headers(fields: Fields, connection: bytes) -> Fields:
     """Remove the headers that the `Connection` header lists as hop-by-hop."""
     if connection in (b"keep-alive", b"close"):
         return fields
-    named = {option.strip() for option in connection.lower().split(b",")} - {b"keep-alive", b"close", b"upgrade", b""}
+    options = {option.strip() for option in connection.lower().split(b",")}
+    named = options - {b"keep-alive", b"close", b"upgrade", b""}  # the standard options leave nothing to remove here
     return [field for field in fields if field[0].lower() not in named] if named else fields

@@ -58,7 +58,7 @@ class _HostRules(Generic[T]):
         # Find the longest prefix of whole segments, by removing segments from the end.
         full_path = path
         if len(path) > self.longest_prefix_bytes:
-            # Truncate at the last slash before which a prefix could end.
+            # As a shortcut, first drop all segments that end beyond the longest prefix.
             path = path[: path.rfind(b"/", 0, self.longest_prefix_bytes + 1)]
         while (entry := self.prefixes.get(path)) is None and path:
             path = path[: path.rfind(b"/")]

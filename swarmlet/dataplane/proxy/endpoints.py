@@ -18,7 +18,7 @@ from swarmlet.dataplane.proxy.task_connector import TaskConnector
 CONNECT_TIMEOUT_S = 10.0
 """Matches typical client timeouts. On a briefly overloaded host, a late connection is better than none."""
 ATTEMPT_TIMEOUT_S = 3.0
-"""A stopped task refuses immediately, and early retries would only slow a busy task further."""
+"""The timeout for one endpoint. It can be long: a stopped task refuses at once, so only a busy task is waited for."""
 UNCONFIRMED_TIMEOUT_S = 1.0
 """Shorter timeout for endpoints whose agent is unreachable, since a better one may appear meanwhile."""
 RETRY_INTERVAL_S = 0.2
@@ -28,7 +28,7 @@ WAKE_TIMEOUT_S = 60.0
 READY_WAIT_S = 2.0
 """How long a client waits for a ready task before it is sent to an unready one.
 
-Most restarts finish within this time. Cluster members that need each other to become ready wait longer than this.
+Most restarts finish within this time. The wait must end, because some tasks become ready only by calling each other.
 """
 RELAY_ROUND_TRIPS = 5
 """Opening a relay takes three round trips (TCP, TLS and the request), and a lost packet about two more."""
@@ -99,7 +99,8 @@ class EndpointConnector:
                     recorded_reason = "unreachable" if tried else "no_tasks"
                     self.record_refusal(client, recorded_reason)
                 # Give up early on a closed port, unless a task whose node has not reported yet might listen there.
-                if not self.route.unheard and self.balancer.is_port_closed(now, time.time()):
+                has_unreported_tasks = bool(self.route.unheard)
+                if not has_unreported_tasks and self.balancer.is_port_closed(now, wall_time=time.time()):
                     return False
                 await self._wait_for_change()
                 tried.clear()

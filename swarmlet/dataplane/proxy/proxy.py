@@ -50,6 +50,7 @@ RETRY_INTERVAL_S = 1.0
 LISTENERS_MAX = 4096
 """The limit on published ports, and separately on service IP ports in use. Each stack gets a share of both."""
 NO_OWNERS: Mapping[str, PublishedAddress] = {}
+"""The default for `Proxy.update`: no task IP belongs to a service IP."""
 
 INGRESS_ROUTE = Route(ServiceId("ingress"), ())
 """Placeholder route for ports that the node's ingress serves."""
@@ -68,9 +69,9 @@ class ProxyHooks(Struct, frozen=True, kw_only=True):
     """The functions through which the proxy consults and informs the rest of the data plane."""
 
     caller_at: Callable[[str], str]
-    """Returns the ID of the service whose local task has an IP address, or "". Workers know it too."""
+    """Given a local task's IP address, returns the ID of its service, or "". It also works in worker processes."""
     client_at: Callable[[str], ServiceEntry | None]
-    """Returns that service's directory entry, which only a process with service discovery has."""
+    """Like `caller_at`, but returns the service's directory entry. Only a process with service discovery has it."""
     offload_client: Callable[[PublishedAddress, socket.socket], bool]
     """Offers a client to a worker process, and returns whether that process took it."""
     on_use: Callable[[ServiceId], None]
@@ -144,8 +145,10 @@ class Proxy:
     ) -> None:
         """Reconcile the listeners with a routing table.
 
-        Only changed routes are processed, unless ports are added or removed or `is_whole` is set. `owners` maps each
-        task IP to the service IP of its service.
+        Args:
+            routes: All routes, including the unchanged ones.
+            owners: Maps each task IP to the service IP of its service.
+            is_whole: Recheck every port. Otherwise unchanged routes are skipped, unless ports are added or removed.
         """
         if self._closed:
             return
@@ -155,7 +158,7 @@ class Proxy:
             published.host_address: route for published, route in routes.items() if not published.port
         }
         self._published_routes = {published: route for published, route in routes.items() if published.port}
-        self._reconcile(is_whole)
+        self._reconcile(rechecks_unchanged=is_whole)
         self.port_checker.on_routes_changed()
         # The predecessor's sockets that no route has claimed are no longer needed.
         for unused in self._inherited.values():
@@ -170,7 +173,7 @@ class Proxy:
         """
         if not self._closed:
             self._ingress_ports = factories
-            self._reconcile(is_whole=False)
+            self._reconcile(rechecks_unchanged=False)
 
     def serve_client(self, published: PublishedAddress, client: socket.socket) -> None:
         """Serve a client that was accepted elsewhere. If its port is not yet known, the client waits for a route."""
@@ -332,7 +335,7 @@ class Proxy:
             listener.abort()
         self._listeners.clear()
         self._draining.clear()
-        # Aborted transports call `connection_lost` in the following loop iterations.
+        # Aborted transports call `connection_lost` only in a later loop iteration, so let a few iterations run.
         for _ in range(3):
             await asyncio.sleep(0)
 
@@ -340,8 +343,8 @@ class Proxy:
         """Return whether this proxy itself listens on an address."""
         return any(_covers(host, address.host) for host in self._bind_hosts.get((protocol, address.port), ()))
 
-    def _reconcile(self, is_whole: bool) -> None:
-        """Open, update and drain listeners to match the routes. `is_whole` also rechecks the unchanged routes."""
+    def _reconcile(self, rechecks_unchanged: bool) -> None:
+        """Open, update and drain listeners to match the routes."""
         previous_routes = self._routes
         # A service that publishes a port takes it from the ingress.
         self._routes = {**dict.fromkeys(self._ingress_ports, INGRESS_ROUTE), **self._published_routes}
@@ -351,8 +354,9 @@ class Proxy:
                 self._routes[published] = route
         desired = self._routes
 
-        if desired.keys() == previous_routes.keys() and not is_whole:
+        if desired.keys() == previous_routes.keys() and not rechecks_unchanged:
             # The set of ports is unchanged, so only changed routes and ports with problems need to be checked.
+            # A route is immutable, so one that is still the same object has not changed.
             changed_ports = (
                 published for published, route in desired.items() if route is not previous_routes[published]
             )
@@ -531,7 +535,8 @@ def _charged_stack(route: Route) -> str:
 def _covers(listening: str, host: str) -> bool:
     """Return whether a socket bound to `listening` receives traffic sent to `host`.
 
-    Endpoints use loopback or their own IP, so the node's other addresses need not be known.
+    A wildcard also covers the node's other addresses. They are ignored, because `host` is a task's address, which is
+    loopback or the task's own IP.
     """
     bound = ipaddress.ip_address(listening)
     destination = ipaddress.ip_address(host)

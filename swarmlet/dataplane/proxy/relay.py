@@ -299,6 +299,7 @@ class RelayServer:
         except BaseException:
             self._release_pipe(onward_pipe)
             raise
+        # This is the sender's end, which joins the onward end. Only the onward end has a reservation to release.
         return Pipe(lambda _: None, self._memory, waits_for=onward_pipe)
 
     def _release_pipe(self, pipe: Pipe) -> None:

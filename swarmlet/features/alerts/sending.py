@@ -161,7 +161,10 @@ async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, title:
 
 
 def _choose_protocol(address: ReceiverAddress) -> str:
-    """Return the protocol that apprise will speak, which selects the host's proxy. HTTP proxies refuse mail ports."""
+    """Return the protocol that apprise will speak.
+
+    It decides whether the connection goes through the host's HTTP_PROXY, its HTTPS_PROXY or, for mail, no proxy.
+    """
     scheme = address.url.partition("://")[0]
     if scheme in ("mailto", "mailtos"):
         return "smtp"

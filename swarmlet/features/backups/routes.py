@@ -118,6 +118,7 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
     if newest:
         for member in find_left_out(snapshot.state, newest, group_volumes):
             uncovered.append(member.name)
+    # `latest` is the backup that users get by that name. Unlike `newest`, it may be that of a removed volume.
     latest = record.latest_for(volume.id if volume else None)
     test = None
     if volume:
@@ -292,7 +293,8 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         if stored is None and len(repositories_of(state)) >= REPOSITORIES_MAX:
             raise refuse(name, f"there are {REPOSITORIES_MAX} repositories already: remove one")
 
-        # A repository that holds backups must keep its password, and may move only to S3 or SFTP.
+        # A repository that holds backups must keep its password. Its URL may change only to S3 or SFTP, and the backups
+        # are then assumed to have been moved there.
         holds_backups = bool(stored and has_backups(state, name))
         if holds_backups:
             if former_password and requested.password not in ("", former_password):
@@ -311,8 +313,8 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
             outbound, access, is_single_node=is_single_node
         )
 
-        # Saved cluster states in a new location belong to another cluster, so the repository becomes read-only. That
-        # does not apply if this repository already holds backups, which were then moved to the new location.
+        # The location is the repository's own if its URL is unchanged, or if its backups were moved there. Any other
+        # location that has saved cluster states belongs to another cluster, so the repository becomes read-only.
         is_own_location = stored is not None and (holds_backups or stored.value.url == access.url)
         is_read_only = stored.value.is_read_only if stored and is_own_location else holds_saved_states
         return build_repository(

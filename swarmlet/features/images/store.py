@@ -197,7 +197,7 @@ class BlobStore:
         """Mark a blob as used and return its size. The blob is verified if its recorded size differs."""
         try:
             with self.lock, suppress(OSError):  # a read-only disk can still serve
-                os.utime(self.path_of(digest), (time.time(),) * 2)
+                os.utime(self.path_of(digest), (time.time(),) * 2)  # the access and modification times
             size_bytes = self.path_of(digest).stat().st_size
             if _read_range(self.path_of(digest, "checksums"), 0, _SIZE_FIELD.size) != _SIZE_FIELD.pack(size_bytes):
                 self._verify(digest)
@@ -210,7 +210,7 @@ class BlobStore:
         path = self.path_of(digest)
         checksums_path = self.path_of(digest, "checksums")
         chunk = _read_range(path, index * CHUNK_BYTES, CHUNK_BYTES)
-        # An empty read is valid if it starts beyond the blob's size, which `_touch` returns. None is a failed read.
+        # A chunk that starts beyond the blob's end has no CRC to check. `_touch` returns the blob's size.
         if chunk == b"" and index * CHUNK_BYTES > self._touch(digest):
             return b""
 
@@ -317,7 +317,9 @@ class Upload:
         self._buffer.append(chunk)
         self.size_bytes += len(chunk)
         self.active_at = time.monotonic()
-        if self.size_bytes - self._flushed_bytes >= CHUNK_BYTES or self._store.writer_count > WRITERS_MAX:
+        has_whole_chunk = self.size_bytes - self._flushed_bytes >= CHUNK_BYTES
+        must_save_memory = self._store.writer_count > WRITERS_MAX
+        if has_whole_chunk or must_save_memory:
             await self._flush()
 
     async def finish(self, digest: str = "") -> str:
@@ -359,7 +361,7 @@ class Upload:
 
     def _check_available(self) -> None:
         if self.is_busy or not self.is_open:
-            raise UploadUnavailable(is_busy=self.is_open)
+            raise UploadUnavailable(is_busy=self.is_open)  # if it is still open, the cause is that it is busy
 
     async def _flush(self) -> None:
         """Wait for the previous background write, and start writing the buffer."""
@@ -423,7 +425,9 @@ class Upload:
             sync_directory(self._store.directory)
         _write_checksums(self._store.path_of(self._hasher.digest, "checksums"), self._hasher.checksums)
         with self._store.lock:
-            os.utime(self._path, (time.time(),) * 2)
+            # The modification time is the blob's last use. It is set to now, so that `delete` spares the new blob.
+            now = time.time()
+            os.utime(self._path, (now, now))
             self._path.replace(path)
         sync_directory(path.parent)
 

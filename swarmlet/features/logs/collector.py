@@ -133,11 +133,12 @@ class LogCollector:
         """Record a gap for each container that was removed while the agent was down."""
         # A container has vanished if it has a saved cursor, but neither exists nor has a reader. A reader that is ended
         # at once fails to read its log, and records the gap.
-        while saved_cursors := dict(self._archive.cursors):
+        while saved_cursors := dict(self._archive.cursors):  # repeats only if the listing fails
             with suppress(SwarmletError, TimeoutError):
                 async with asyncio.timeout(LAST_LINES_S):
                     existing = {container.id for container in await self._runtime.list()}
                 vanished = self._archive.cursors.keys() - existing - self._readers.keys()
+                # A cursor that was added during the listing may belong to a container that is newer than the list.
                 for container in saved_cursors.keys() & vanished:
                     self._add_reader(ContainerId(container), saved_cursors[container]).end()
                 return

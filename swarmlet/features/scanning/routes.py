@@ -221,10 +221,11 @@ def _summarize(snapshot: ClusterSnapshot, image: str, service: str) -> schema.Sc
         subject = ServiceId(service or owning_stack(scan.repository) or CLUSTER_SCOPE)
         violations = vulnerabilities.find_violations(state, subject, scan, snapshot.now)
         for group in scan.groups:
-            counts[group.severity] += len(group.vulnerabilities.split())
+            counts[group.severity] += len(group.vulnerabilities.split())  # one string, separated by spaces
 
         # Clients wait while a scan is pending. A scan that no node is going to run is therefore reported as unknown.
-        action = vulnerabilities.get_vulnerability_policy(state, subject.partition(".")[0]).action
+        policy_scope, _, _ = subject.partition(".")  # a service's ID is STACK.SERVICE
+        action = vulnerabilities.get_vulnerability_policy(state, policy_scope).action
         is_scan_expected = scan.requested_by or (service and action is not VulnerabilityAction.IGNORE)
         if status is ScanStatus.PENDING and not list_scanners(state, snapshot.observed):
             status = ScanStatus.UNKNOWN

@@ -163,7 +163,8 @@ class ActionRunner:
 
     async def _stage_replica(self, volume: Volume, operation: VolumeOperation, group: Sequence[VolumeId]) -> None:
         """Make a writable copy of the replica, which becomes the primary when the operation commits."""
-        # The operator chose existing data instead of a replica. Staging is planned only if that data has vanished.
+        # An adopted volume uses the data that this node already has, so it needs no staging. If staging was planned
+        # nevertheless, that data has vanished.
         if volume.name in operation.adopted:
             raise StorageError(f"the copy of volume {volume.name} that was to be promoted is gone")
         await self._begin_incoming(volume, operation)
@@ -175,7 +176,7 @@ class ActionRunner:
         """Copy a volume to the target of its move once: as a btrfs snapshot, or else with rsync."""
         if volume.volume_class is VolumeClass.BTRFS:
             await self._fetch_replica(volume, _ids_of(group), progress, is_final=is_final)
-            # No task writes any more, so the last snapshots of the volumes are consistent without sharing a name.
+            # No task writes any more, so each volume's newest snapshot will do: no snapshot of the group is needed.
             if is_final:
                 await self._stage_replica(volume, operation, group=())
             return

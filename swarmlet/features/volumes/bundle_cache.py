@@ -44,7 +44,9 @@ class BundleCache:
         self._pinned: Counter[str] = Counter()
 
     async def unpack_all(self, template: TaskTemplate, indexes: Mapping[str, bytes]) -> list[tuple[FileMount, Path]]:
-        """Return the file or directory to mount for each of a template's relative paths, given the indexes by value.
+        """Return the file or directory to mount for each of a template's relative paths.
+
+        `indexes` has each bundle's encoded `BundleIndex`, by `FileMount.value`.
 
         Raises:
             ContainerFailed: If a bundle is invalid.
@@ -64,6 +66,8 @@ class BundleCache:
     async def _unpack(self, file: FileMount, encoded_index: bytes) -> Path:
         """Return the path to mount for a bundle, and download and unpack the bundle first if it is not cached."""
         index = BundleIndex.model_validate_json(encoded_index)
+        # The name has the boot id, because files are not synced and may be damaged after a reboot. It has the size, so
+        # that the cache's total can be computed from the names alone.
         directory = self._folder / f"{file.value}-{self._boot_id}-{index.disk_bytes}"
         # The lock waits for any removal that began before this task arrived.
         async with self._lock:
@@ -90,7 +94,7 @@ class BundleCache:
             self._pinned -= Counter(values)
 
     async def remove_all_except(self, values: Collection[str]) -> None:
-        """Remove the bundles that are neither named nor pinned."""
+        """Remove the bundles that are neither named nor pinned, and the possibly damaged ones of earlier boots."""
         async with self._lock:
             needed_bundles = {(value, self._boot_id) for value in (*values, *self._pinned)}
             for path in await asyncio.to_thread(self._list_directories):

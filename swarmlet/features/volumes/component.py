@@ -54,7 +54,7 @@ class VolumesComponent(AgentComponent):
         self.changed = self.copies.context.changed
         """Set after a copy has changed on disk, such as when it has become the primary and can be mounted."""
         self._keeper = SnapshotKeeper(cluster.consensus, self.copies)
-        VolumeServer(cluster.consensus, cluster.network, self.copies)
+        VolumeServer(cluster.consensus, cluster.network, self.copies)  # registers its RPC handlers with the network
 
     def build_mounter(self, value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]]) -> VolumeMounter:
         """Build the task runner's source of volumes. `value_keys` returns the keys to a task's encrypted files."""

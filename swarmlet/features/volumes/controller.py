@@ -82,6 +82,7 @@ class _Passes:
             self._last_maintenance = routine
             self._maintained_at = time.monotonic()
         else:
+            # The maintenance is skipped in this pass, so ask for a later pass, even if nothing else changes.
             urgent.wake_at.append(inputs.now + MAINTENANCE_INTERVAL_S)
 
         return StepResult(

@@ -48,7 +48,7 @@ class LocalCopies:
         self.context = WorkerContext(
             store,
             runner,
-            lambda id_, new: membership.publish(VOLUME_KEY_PREFIX + id_, new),
+            lambda id_, report: membership.publish(VOLUME_KEY_PREFIX + id_, report),
             self.refresh,
             tasks.may_have_mounted,
         )
@@ -113,7 +113,7 @@ class LocalCopies:
                 unprovisioned.append(id_)
         tracked_ids = (*self._on_disk, *self.workers, *unprovisioned)
         self._assignments = self._cached.assignments.find(self._membership.observed(), tracked_ids)
-        self._on_disk = []
+        self._on_disk = []  # these volumes now have assignments, and are tracked through their workers
         # A volume stays without a worker only while its assignment is unchanged.
         self._idle = {id_: idle for id_, idle in self._idle.items() if self._assignments.get(id_) == idle}
 

@@ -28,7 +28,7 @@ CHECK_TIMEOUT_S = 10.0
 SETTLE_TIMEOUT_S = 10.0
 SETTLE_POLL_S = 0.1
 FIRST_START_MAX_S = 900.0
-"""A database that has been ready for this long has started, even if it listens where the check does not look."""
+"""After running this long, a database counts as started, even if the check for its listening port still fails."""
 PROCESSES_READ_MAX = 64
 WARNING_CHARACTERS_MAX = 300
 
@@ -43,12 +43,15 @@ class VolumeWriters:
         self._locks: WeakValueDictionary[TaskId, asyncio.Lock] = WeakValueDictionary()
 
     async def flush(self, volumes: Collection[VolumeId]) -> str:
-        """Have known databases write their memory to disk. Return a warning if the volumes may still lack data."""
+        """Have known databases write their memory to disk. Return a warning if a snapshot may still lack data."""
         warnings = []
         for runner in await self._wait_until_settled(volumes):
             task = runner.task_state.task
             container = _running_container(runner)
-            if task is None or not container or task.run:  # `task.run` marks the run of a job
+            if task is None or not container:
+                continue
+            belongs_to_job = bool(task.run)
+            if belongs_to_job:  # only the databases that run as services are flushed
                 continue
             if cause := await self._flush(runner, task, container):
                 cause = " ".join(runner.hooks.redact(cause, task).split())[-WARNING_CHARACTERS_MAX:]
@@ -101,7 +104,7 @@ class VolumeWriters:
             task = runner.task_state.task
             container = _running_container(runner)
             status = statuses.get(runner.task_state.task_id)
-            # Job runs, and tasks that are stopping or have exited, do not count.
+            # The tasks of jobs (which have `task.run`) do not count, nor do tasks that are stopping or have exited.
             if task is None or task.run or not task.may_start or (status and status.phase is Phase.EXITED):
                 continue
             if not (container and status and status.ready):
@@ -193,7 +196,7 @@ def _list_programs(cgroup: Path) -> list[str]:
         pids = list[int]()
         for file in files:
             pids += map(int, file.read_text().split())
-        for pid in sorted(pids)[:PROCESSES_READ_MAX]:
+        for pid in sorted(pids)[:PROCESSES_READ_MAX]:  # lower pids are usually older
             with suppress(OSError):
                 programs.append(Path(f"/proc/{pid}/comm").read_text(errors="replace").strip())
     return programs

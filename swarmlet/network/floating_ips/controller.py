@@ -97,7 +97,7 @@ class FloatingIpController:
         was_holder = self._lease.holds_lease(boot_clock_s())
         await self._release("the agent is stopping")
         if was_holder:
-            await asyncio.sleep(TAKEOVER_S)
+            await asyncio.sleep(TAKEOVER_S)  # this node may be the leader that must grant the IP to another
         self._thread.shutdown(wait=False)
         self._stopped.set()
 
@@ -126,7 +126,7 @@ class FloatingIpController:
         if request.wants_grant:
             self._needs_unbind = True
             await self._in_thread(lambda: self._binding.start_timer(LEASE_S))
-        wait_s = await self._lease_rpc.request_lease(request)
+        wait_s = await self._lease_rpc.request_lease(request)  # 0 if granted, and None if no leader responds
         is_granted = wait_s is not None and self._lease.handle_response(request, wait_s, boot_clock_s())
         if is_granted:
             await self._in_thread(self._bind)

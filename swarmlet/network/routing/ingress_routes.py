@@ -88,7 +88,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
         is_exact=policy.is_exact,
         strips_path=policy.strips_path,
         redirect=policy.redirect,
-        plain="redirect" if policy.is_passthrough else policy.plain,
+        plain="redirect" if policy.is_passthrough else policy.plain,  # how to handle requests without TLS
         response_timeout_s=policy.response_timeout_s,
         is_sticky=policy.is_sticky,
         is_http2=policy.is_http2,
@@ -96,7 +96,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
         tls=TaskTls(tls.ca_pem, tls.server_name, tls.skips_verification) if policy.is_https else None,
         is_passthrough=policy.is_passthrough,
         middlewares=policy.middlewares,
-        owner="" if policy.is_proxied else service,
+        owner="" if policy.is_proxied else service,  # a proxied rule names its service in its backends
         original_hosts=policy.original_hosts,
     )
     # With a network policy, only the client addresses that it allows on the route's port are served.
@@ -106,7 +106,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
             covers_port = not caller.ports or route.port in caller.ports
             if caller.addresses and covers_port:
                 address_ranges.append(caller.addresses)
-        allowed = intersect_ranges(address_ranges, ())  # an empty second list restricts nothing
+        allowed = intersect_ranges(address_ranges, ())  # with an empty second list, this only normalizes the ranges
         # If no address is allowed, the rule stays and denies. Without it, a rule with a shorter prefix would get its
         # paths.
         rule = rule._replace(allow_from=allowed, denial="" if allowed else NO_CLIENT_ALLOWED)

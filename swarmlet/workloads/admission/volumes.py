@@ -66,10 +66,10 @@ def _complete_mount(
     if stored and (mount.is_external or stored.value.stack != stack):
         # The volume's settings come from the stack that owns it, not from this one.
         options = stored.value.options
-    # A writer needs a lease if another node could take over: with a replicated volume, or with a network share that has
-    # only one writer at a time.
     is_replicated = options is not None and options.replicas > 1
+    # Such a service has only one task, because `check_volume_mode` refuses several writers without a `volume_mode`.
     is_single_writer = spec.volume_mode is None and spec.mode is ServiceMode.REPLICATED and spec.pin_to_data
+    # A writer needs a lease if a task on another node could take its data over.
     needs_lease = not mount.read_only and (is_replicated or (mount.is_shared and is_single_writer))
     return mount.model_copy(update={"needs_lease": needs_lease}), options
 
@@ -85,8 +85,8 @@ def count_concurrent_tasks(spec: ServiceSpec) -> int:
 def find_volumes_named(state: ClusterState, source: str) -> list[Volume]:
     """Return the existing volumes behind a volume name in a Compose file, including those of further replicas."""
     first_part, *later_parts = map(re.escape, SLOT_PLACEHOLDER.split(source))
-    # Every `{{.Task.Slot}}` in the name stands for the same replica number, so later ones are back-references. Matching
-    # each one separately would take exponential time.
+    # `a{{.Task.Slot}}b{{.Task.Slot}}` becomes `a(?P<slot>[0-9]+)b(?P=slot)`: each placeholder is the same number.
+    # Matching each one separately would take exponential time.
     slots_pattern = "(?P<slot>[0-9]+)" + "(?P=slot)".join(later_parts) if later_parts else ""
     # The copies for further replicas and nodes end in `~2` or `~node-ID`.
     pattern = re.compile(first_part + slots_pattern + "(~([0-9]+|node-.+))?")
@@ -98,6 +98,7 @@ def check_mount_targets(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     for id_, spec in review.change.services.items():
         keys_by_target = {mount.target: f"volumes.{mount.target}" for mount in spec.template.mounts}
         for file in spec.template.files:
+            # A file of the project is declared under `volumes`, and any other under `secrets` or `configs`.
             keys_by_target[file.target] = f"volumes.{file.target}" if file.path else f"{file.kind}s"
 
         for target, key in keys_by_target.items():

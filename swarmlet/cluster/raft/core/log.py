@@ -90,7 +90,7 @@ class RaftLog:
         return self.base_index + count
 
     def is_no_newer_than(self, last_index: int, last_term: int) -> bool:
-        """Return whether a log with this last index and term is at least as up to date as this log (§5.4.1)."""
+        """Return whether this log is no more up to date than another with the given last index and term (§5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def append(self, entries: Sequence[Entry]) -> None:
@@ -135,5 +135,5 @@ class RaftLog:
         self.base_index = snapshot.last_index
         self.base_term = snapshot.last_term
         self._entries.clear()
-        # Nothing may be applied until the snapshot is on disk. Its completed write raises this again.
+        # Nothing may be applied until the snapshot is on disk. The server advances this index when that write ends.
         self.persisted_index = 0

@@ -91,7 +91,7 @@ class Http1Downstream(Http1Connection):
         self._non_body_bytes = 0
         """The bytes of the current read that were not body data."""
         self._carried_bytes = 0
-        """`_non_body_bytes` of the last read that made progress. The parser may hold them as an unfinished header."""
+        """An upper bound on the bytes of an unfinished header that the parser may hold from an earlier read."""
         self._current: _PendingRequest | None = None
         """The request being answered."""
         self._queued_requests: deque[_PendingRequest] = deque()
@@ -100,11 +100,13 @@ class Http1Downstream(Http1Connection):
         self._needs_synthetic_head = False
         """True if an upgrade request has a body, which the parser reads only after it is fed a made-up head."""
         self._is_unused = True
+        """True until the client's first bytes arrive."""
         self._is_upgrade_pending = False
         """True after a request with `Upgrade`, unless the service has declined the upgrade."""
         self._bytes_after_upgrade = b""
         """The bytes after an upgrade request, kept until the service's response shows how to interpret them."""
         self._discards_input = False
+        """True once no further request will be read, such as after an invalid one."""
         self._is_paused_for_pipeline = False
         """True while reading is paused because pipelined requests are queued."""
         self._is_write_buffer_full = False
@@ -114,6 +116,7 @@ class Http1Downstream(Http1Connection):
         self._has_progressed = False
         """True if the client has sent data since the last check for a stall."""
         self._stalled_since = self._idle_deadline
+        """When the client last made progress or was not being waited for. `_check_stall` sets the first real value."""
         self._previous_unsent_bytes = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -125,7 +128,8 @@ class Http1Downstream(Http1Connection):
         local_address = self.transport.get_extra_info("sockname")
         if peer and local_address:
             is_secure = self.transport.get_extra_info("ssl_object") is not None
-            self._peer = ClientInfo(unmap_ipv4(peer[0].partition("%")[0]), is_secure, local_address[1])
+            host_without_zone = peer[0].partition("%")[0]  # as in `fe80::1%eth0`
+            self._peer = ClientInfo(unmap_ipv4(host_without_zone), is_secure, local_address[1])
         else:
             self.reset()  # the client has already disconnected
 
@@ -181,6 +185,7 @@ class Http1Downstream(Http1Connection):
 
         has_parser_progressed = self._bytes_since_progress == 0  # its callbacks reset the count
         if has_parser_progressed:
+            # The count is 0, but this read may have ended with the start of another header, which uses memory.
             self._carried_bytes = self._non_body_bytes
         if rest is not None:
             self._handle_bytes_after_upgrade(rest)
@@ -241,7 +246,8 @@ class Http1Downstream(Http1Connection):
         self._fields = []
         self._control_headers = {}
         if self._needs_synthetic_head:
-            self._needs_synthetic_head = False  # this is the synthetic head that llhttp needs before a body
+            # This head is not the client's. `_handle_bytes_after_upgrade` made it up, to have the parser read a body.
+            self._needs_synthetic_head = False
             return
         if self._discards_input:
             raise IngressGeneratedResponse(400, "the connection closes after the previous response")
@@ -416,8 +422,10 @@ class Http1Downstream(Http1Connection):
             else:
                 pending.is_last = True  # HTTP/1.0 can end a body of unknown length only by closing
 
-        # After a response that precedes the end of its request, the next bytes could be body or request.
-        if pending is self._incoming or self._port.is_draining:
+        # A client that gets an early response may stop sending its body. The rest of that body could then not be told
+        # from a new request, so the connection must close.
+        is_request_incomplete = pending is self._incoming
+        if is_request_incomplete or self._port.is_draining:
             pending.is_last = True
         if pending.is_last:
             lines.append(b"Connection: close\r\n")
@@ -465,7 +473,8 @@ class Http1Downstream(Http1Connection):
 
     def _start_next_request(self) -> None:
         """Start the next queued request, unless the write buffer is full."""
-        # `pause_writing` is not called again for a full buffer, so the next response would get no backpressure.
+        # The transport calls `pause_writing` only when the buffer becomes full. A response that started after that
+        # call would never be paused.
         if self._queued_requests and not self._is_write_buffer_full:
             pending = self._queued_requests.popleft()
             self._current = pending
@@ -526,7 +535,7 @@ class Http1Downstream(Http1Connection):
             has_partial_head = self._bytes_since_progress > 0 and not self._discards_input
             if has_partial_head:
                 self._refuse(IngressGeneratedResponse(408, "timed out reading the request headers"))
-                self._start_next_request()
+                self._start_next_request()  # sends the refusal, which was only queued
             elif self.transport.is_closing():
                 self.reset()  # the client is not reading the rest of its response
             else:
@@ -536,12 +545,13 @@ class Http1Downstream(Http1Connection):
         """Time out a client that has stalled while sending the request or reading the response."""
         assert self.transport is not None
         unsent_bytes = self.transport.get_write_buffer_size()
-        is_waiting_for_client = unsent_bytes > 0 or (pending is self._incoming and not self._is_paused)
+        is_request_incomplete = pending is self._incoming
+        is_waiting_for_client = unsent_bytes > 0 or (is_request_incomplete and not self._is_paused)
         has_client_read = unsent_bytes < self._previous_unsent_bytes
         if self._has_progressed or has_client_read or not is_waiting_for_client:
             self._stalled_since = now
         elif now > self._stalled_since + limits.STALL_TIMEOUT_S:
-            if pending is self._incoming:
+            if is_request_incomplete:
                 self._refuse(IngressGeneratedResponse(408, f"no data received for {limits.STALL_TIMEOUT_S:g} s"))
             else:
                 self.reset()

@@ -181,7 +181,7 @@ def check_disk_filling(context: AlertContext) -> Iterator[AlertCondition]:
             context.node_alert_key(AlertRule.DISK_FILLING, node),
             summary,
             f"swarmlet diagnose {name}",
-            is_critical=problems.disk_failed or disk is None or disk.full_in_s < DISK_CRITICAL_S,
+            is_critical=problems.disk_failed or (disk is not None and disk.full_in_s < DISK_CRITICAL_S),
         )
 
 

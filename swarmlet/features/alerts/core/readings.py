@@ -14,7 +14,7 @@ from swarmlet.model.ids import TaskId
 
 SAMPLE_EVERY_S = 2.0
 WINDOWS = ((1.5, 60.0), (60.0, 3600.0), (600.0, inf))
-"""Pairs of a period's length and how far ahead a forecast from three such periods may look, in seconds."""
+"""(period, lookahead) in seconds. A disk that has filled in each of three periods is extrapolated up to `lookahead`."""
 SAMPLES_MAX = 1000
 FORECAST_BELOW_FREE_FRACTION = 0.4
 FULL_BELOW_FREE_FRACTION = 0.03

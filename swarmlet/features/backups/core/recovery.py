@@ -71,8 +71,9 @@ def plan_cluster_restore(
             backup_by_volume[record.name] = newest
 
         pending = {"pending_restore": newest.id if newest else "", "pending_epoch": volume.value.epoch if volume else 0}
-        fields = {"backups": backups, "missing": (), "discarded": (), "check_error": ""}
-        transaction = transaction.merge(stored.build_update(**IDLE, **fields, **pending))
+        usable_backups = {"backups": backups, "missing": (), "discarded": (), "check_error": ""}
+        # `IDLE` ends the backup, restore or pruning that was in progress when the state was saved.
+        transaction = transaction.merge(stored.build_update(**IDLE, **usable_backups, **pending))
     return ClusterRestore(transaction, backup_by_volume)
 
 
@@ -191,6 +192,7 @@ def build_volume_import(state: ClusterState, volume: Volume, backups: list[Backu
     """
     transaction = build_backups_import(state, volume, backups, now)
     if volume.name not in state.volumes:
+        # The saved volume's replicas and its work in progress are not carried over.
         fields: dict[str, object] = {"replica_nodes": (), "operation": "", "is_awaiting_restore": False}
         if _is_in_any_operation(state, volume):
             # Give the volume a new id, since an operation may still be deleting the data that has the old id.

@@ -111,7 +111,8 @@ class ImageBuilder:
             while line := await output.readline():
                 message = json.loads(line)
                 if error := message.get("error"):
-                    await show(error)  # it may quote an argument, which only the client can mask
+                    # The error may quote a secret build argument. It goes into the output, which the client masks.
+                    await show(error)
                     raise self._failure("see its output above")
                 text = message.get("stream", "")
                 if id_match := re.search(rf"(?m)^({_SHA256_HEX})\n\Z", text):
@@ -136,12 +137,13 @@ class ImageBuilder:
             # A build through Podman's API would use the host's network by default, so it is given another.
             "networkmode": 2,  # Buildah's NetworkEnabled
             "nsoptions": json.dumps([{"Name": "network", "Host": False, "Path": network}]),
-            "platform": not is_native and request.platform,
+            "platform": "" if is_native else request.platform,
+            # This argument marks the build's processes for `_kill_steps`.
             "buildargs": json.dumps({NODE_ARG: self._distributor.calls.node_id}),
             "target": request.target,
             "labels": request.labels and json.dumps([f"{name}={value}" for name, value in request.labels.items()]),
             "secrets": secrets and json.dumps(secrets),
-            "nocache": request.no_cache and "true",
+            "nocache": "true" if request.no_cache else "",
             "pullpolicy": "never",
             "additionalbuildcontexts": json.dumps({name: {"IsImage": True, "Value": bases[name]} for name in bases}),
         }

@@ -58,7 +58,7 @@ CONCURRENT_LOOKUPS_MAX = 16
 RECORDED_SIGNATURES_MAX = 8
 _FINAL_ERRORS = (ImageNotFound, UpstreamDenied, ForbiddenAddress, UnexpectedStatus, UpstreamError, ImageUnverified)
 _REMOTE_ERRORS = {kind.__name__: kind for kind in _FINAL_ERRORS} | {RateLimited.__name__: UpstreamUnavailable}
-"""The errors of a voter after which no other voter is asked, as the local exception type by error code."""
+"""Maps the code of a voter's error to the exception to raise here. After these errors, no other voter is asked."""
 
 log = structlog.get_logger()
 
@@ -172,7 +172,8 @@ class ImageResolver:
 
             await find_signatures(fetch, manifest.digest)
             for name in manifest_names:
-                artifact = replace(image, digest=name) if ":" in name else replace(image, tag=name, digest="")
+                is_digest = ":" in name  # `sha256:…`, as opposed to a tag
+                artifact = replace(image, digest=name) if is_digest else replace(image, tag=name, digest="")
                 await self.cache.record(artifact, await self.cache.fetch(client, artifact, ()))
 
     async def expand(self, short_name: ImageReference) -> list[ImageReference]:

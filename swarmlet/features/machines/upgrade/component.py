@@ -69,6 +69,7 @@ class UpgradesComponent(AgentComponent):
         return problems
 
     async def _relay_orders(self) -> None:
+        """During an upgrade, pass the leader's order for this node to the local service that installs releases."""
         while True:
             await wait_until(lambda: self._cluster.state.upgrade, self._cluster.consensus.replica.changed)
             await sleep_until_next_interval(INTERVAL_S)

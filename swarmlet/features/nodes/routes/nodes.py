@@ -94,6 +94,7 @@ async def drain_node(call: Call[DrainRequest]) -> WriteReply:
 
 @routes.handle(
     endpoints.LIST_TRAFFIC,
+    # Only a voter may ask another node for its statistics, so a worker forwards such a request.
     by_voter=lambda request: NodeQuery.parse(request.query).node not in (None, request.app[AGENT].name),
 )
 async def show_traffic(call: Call[None, NodeQuery]) -> list[ProxyTrafficView]:

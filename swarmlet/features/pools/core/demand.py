@@ -173,15 +173,16 @@ def _build_request(service: Service) -> PlacementRequest:
 def _build_pending_request(
     view: ClusterView, plan: Plan, vacancy: MissingTask
 ) -> Iterator[tuple[object, PlacementRequest]]:
-    """Yield the request of an unplaced task, or nothing if a new node could not run the task.
+    """Yield one (key, request) pair for an unplaced task, or nothing if a new node could not run the task.
 
-    The request comes with a key that is equal for all tasks that must share a node, so that they count once.
+    The key is equal for all tasks that must share a node, so that they count once.
     """
     state = view.state
     service = vacancy.service
     pod = vacancy.pod
-    # The task is tied to an existing node: by its slot, or because its pod runs there and is not being evicted.
-    is_pod_staying_on_node = pod in view.pods.anchors and pod not in view.pods.leaving
+    # A new node is of no use to a task that must run on a given node, or whose pod already runs on one and stays there.
+    is_pod_placed = pod in view.pods.anchors
+    is_pod_staying_on_node = is_pod_placed and pod not in view.pods.leaving
     if vacancy.node or is_pod_staying_on_node:
         return
 

@@ -35,7 +35,7 @@ class CallRecord(Struct):
     is_running: bool = False
     ended_at: float = -inf
     repeats: int = 0
-    """The attempts that determine the back-off: a listing's consecutive failures, or all deletes of a server."""
+    """The number of ended calls, which determines the back-off. The caller resets it after a successful listing."""
     error: Exception | None = None
 
     @property

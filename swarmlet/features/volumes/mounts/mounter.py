@@ -123,7 +123,7 @@ class VolumeMounter:
         return directories
 
     def stage_host_paths(self, task: Task) -> AbstractAsyncContextManager[Mapping[str, StagedPath]]:
-        """Bind-mount a task's host paths at names that no task can replace with links, and yield them by target.
+        """Bind-mount a task's host paths where no task can swap them for symbolic links, and yield them by target.
 
         The mounts exist only while the task's container is created or started.
         """
@@ -143,7 +143,7 @@ class VolumeMounter:
                     # Call the engine at the start, after a failure, and whenever a volume has gone out of use.
                     newly_unused_names = self._used_volume_names - names_in_use
                     if newly_unused_names or not is_cleaned_up:
-                        self._used_volume_names &= names_in_use
+                        self._used_volume_names -= newly_unused_names
                         is_cleaned_up = await self._remove_volumes_except(names_in_use)
                         if not is_cleaned_up:
                             await asyncio.sleep(CLEANUP_RETRY_S)
@@ -196,6 +196,7 @@ class VolumeMounter:
                 return
 
             # Merge only once per version and epoch, unless the last merge left conflicts or postponed deletions.
+            # The entry is taken out until the merge has succeeded, so that a failed merge is repeated.
             never_merged = (0, Delivery(value=""))
             epoch, result = self._last_merges.pop(volume.id, never_merged)
             try:
@@ -258,8 +259,8 @@ class VolumeMounter:
                 if seeded := next((mount for mount in mounts if mount.seed), None):
                     await self._fill_new_volume(task, template, volume, seeded)
             elif volume.path and not await self._host_path_exists(volume):
-                # Create the path as for a writable mount. A host path is tracked as a volume only if some service
-                # writes to it, even if this task mounts it read-only.
+                # A host path is a volume only if some service writes to it. So it is created as for a writable mount,
+                # even if this task only reads it.
                 source = mounts[0].model_copy(update={"source": volume.path, "read_only": False})
                 if not source.may_create_source_directory:
                     raise VolumeUnavailable(f"{volume.path} does not exist on {self._node_name}: create it")
@@ -272,7 +273,10 @@ class VolumeMounter:
         log.info("volume_created", volume=volume.name, id=volume.id, task=task.id)
 
     async def _fill_new_volume(self, task: Task, template: TaskTemplate, volume: Volume, mount: Mount) -> None:
-        """Fill a new volume with the deployed files. If they have no owner, the task's user gets the directory."""
+        """Fill a new volume with the deployed files.
+
+        The task's user gets the directory if there are no files, or if they came from a system without file owners.
+        """
 
         async def give_to_user(directory: Path) -> None:
             await self._runtime.chown_to_user(str(directory), template)

@@ -98,6 +98,7 @@ IMAGE_ID_DIGITS = 12
 POD_LOST = "its pod's shared network was lost"
 NO_SUBORDINATE_IDS_MESSAGES = ("enough available IDs", "enough unused IDs")
 SUBORDINATE_IDS = "containers:2000000000:100000000"
+"""The line that an error message suggests for /etc/subuid and /etc/subgid: user, first ID and number of IDs."""
 KILL_TIMEOUT_S = 30.0
 """A container that survives SIGKILL this long is stuck in the kernel, and the call fails."""
 BLOCKED_S = 20.0
@@ -334,9 +335,8 @@ class PodmanRuntime:
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
         if not observation.running and await self._read_staged_targets(container_id) != set(staged_targets):
-            # Policies decide which host paths are staged, that is, mounted through a place that no task can replace
-            # with a link. That set has changed since the container was created. A container's mounts cannot be changed,
-            # so it must be created again.
+            # A "staged" host path is mounted indirectly, so that no task can swap it for a symbolic link. Other paths
+            # must be staged now than when the container was created. Its mounts are fixed, so it is created again.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
 
@@ -371,8 +371,8 @@ class PodmanRuntime:
 
     async def _prepare_ipv6(self, container_id: ContainerId) -> None:
         """Set up IPv6 before the program runs, since its first connection may need it."""
-        await wait_for_cleanup(await self._engine.inspect_container(container_id))
-        await self._engine.init_container(container_id)
+        await wait_for_cleanup(await self._engine.inspect_container(container_id))  # of the previous run
+        await self._engine.init_container(container_id)  # creates its network, but does not run the program yet
         await self._networks.pin_bridge_macs()
         await self._ipv6.prepare(observation_from_inspection(await self._engine.inspect_container(container_id)))
 
@@ -400,6 +400,7 @@ class PodmanRuntime:
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill and remove a container, and its pod if that becomes empty."""
+        # The observation names the container's pod. It is saved now, because the cache forgets a removed container.
         observation = self._observer.state_cache.last_observation(container_id)
         with suppress(NoSuchContainer):
             try:
@@ -412,7 +413,7 @@ class PodmanRuntime:
                     raise
             observation = self._observer.state_cache.last_observation(container_id) or observation
             await self._delete(container_id)
-            await self._observer.refresh(container_id)
+            await self._observer.refresh(container_id)  # finds the container gone, and records its removal
         if observation is not None and observation.pod:
             await self._pods.on_container_removed(observation.pod)
 

@@ -30,7 +30,7 @@ def find_restrictions_to_inherit(state: ClusterState, stack: str) -> SecurityPol
     own_restrictions = _drop_grants(stored.value)
     if inherited is None:
         return own_restrictions
-    # The cluster's defaults are not merged in here, so the stack's own policy is also the one to make stricter.
+    # `policy` is normally `own` merged with the cluster's defaults. Those are left out here, so both are the same.
     return add_inherited_restrictions(policy=own_restrictions, own=own_restrictions, inherited=inherited)
 
 
@@ -66,7 +66,8 @@ def add_inherited_restrictions(
         own: The policy stored under the copy's name. Its limits override inherited ones, so an admin can raise them.
         inherited: The original's restrictions.
     """
-    # The inherited level applies, if there is one, unless the copy already has the strictest level.
+    # The inherited level applies, if there is one, unless the copy already has the strictest level. The weakest level,
+    # `privileged`, is never inherited.
     level = policy.level
     if level is not SecurityLevel.RESTRICTED:
         level = inherited.level or level
@@ -74,6 +75,7 @@ def add_inherited_restrictions(
         scope=policy.scope,
         level=level,
         registries=inherited.registries or policy.registries,
+        # Without any requirement, the policy's own value is kept: None (the cluster's default) differs from ().
         required=_unite(policy.required or (), inherited.required or ()) or policy.required,
         vulnerabilities=_choose_stricter(policy.vulnerabilities, inherited.vulnerabilities),
         signers=_unite(policy.signers, inherited.signers),

@@ -87,7 +87,7 @@ class UnresolvedNameRule(TaskDiagnosisRule):
         text = clue.text if clue else " ".join(line.text for line in last_lines)
         words = set(calls.extract_hosts(text))
         mentioned_lookups = (lookup for lookup in failed_lookups if words.issuperset(calls.extract_hosts(lookup.name)))
-        # A DNS error that names no host is attributed to the first failed lookup.
+        # A DNS error that mentions none of the failed lookups is attributed to the first of them.
         fallback_lookup = failed_lookups[0] if clue and failed_lookups else None
         lookup = next(mentioned_lookups, fallback_lookup)
         fails_for_another_reason = clue is not None and case.is_failing and not clue.is_dominant
@@ -128,8 +128,9 @@ class DependencyAbsentRule(TaskDiagnosisRule):
         elif clue:
             port = calls.extract_port(clue.text)
 
-        # Determine the service that the task cannot reach. Take it from a connection that the node's proxy refused, or
-        # else from the task's main error, provided that the service named there does not serve the port.
+        # Determine the service that the task cannot reach. The best evidence is a connection that the node's proxy
+        # refused, if the task logged an error too or the port is still not served. The next best is the service that
+        # the task's main error names, unless that service does serve the port.
         if refused is not None and (clue is not None or not calls.is_serving_port(case, refused.to, refused.port)):
             target = refused.to
         elif clue is None or not clue.is_dominant or port is None or case.symptom is TaskSymptom.NOT_STARTED:
@@ -179,6 +180,8 @@ class ConnectionLimitRule(TaskDiagnosisRule):
             return None
         summary = "is at capacity and rejects clients"
         hypothesis = self.build_hypothesis(case, EvidenceStrength.CONFIRMED, summary, describe_refusal(refused))
+        # The summary is about the called service (`origin`). While this task still works, the limit is no failure by
+        # itself (`is_latent`).
         return replace(hypothesis, callees=(refused.to,), origin=refused.to, is_latent=not case.is_failing)
 
 
@@ -199,7 +202,8 @@ class UpstreamTimeoutRule(TaskDiagnosisRule):
             return None
 
         for task in case.facts.services[suspects[0]].tasks:
-            if task.now and (throttling := describe_cpu_throttling(task.now.gauges)):
+            snapshot = task.now
+            if snapshot and (throttling := describe_cpu_throttling(snapshot.gauges)):
                 summary = f"times out waiting for {suspects[0]}"
                 hypothesis = self.build_hypothesis(
                     case, clue.weight + EXPLANATION_BONUS, summary, f"{suspects[0]}: {throttling}", clue=clue

@@ -23,6 +23,7 @@ from swarmlet.network.certificate_hosts import WILDCARD, select_certificates
 
 RETRIES = Backoff(300.0, 43_200.0)
 UNREACHABLE_NAME_RETRIES = Backoff(RETRIES.initial_s, 30 * 86_400.0)
+"""For a name that fails validation and has no valid certificate, as when its DNS records point elsewhere."""
 JITTER = 0.2
 """Applied in both directions, so that names that failed together are not retried together."""
 ORDER_TIMEOUT_S = 3600.0
@@ -30,6 +31,7 @@ ORDER_TIMEOUT_S = 3600.0
 RENEWAL_LIFETIME_FRACTION = 2 / 3
 """The fraction of a certificate's lifetime after which it is renewed, unless the CA suggests otherwise."""
 RENEWAL_SPREAD = 0.02
+"""The most by which that fraction is randomly changed, so that certificates are not all renewed at once."""
 
 
 class AcmeChallengeOffer(Struct, frozen=True):

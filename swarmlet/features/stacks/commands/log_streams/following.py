@@ -32,7 +32,7 @@ from swarmlet.features.stacks.endpoints import STREAM_LOGS, LogsQuery
 RECONNECT_S = 0.5
 NEW_TASK_POLL_S = 0.5
 FAILURES_MAX = 120
-"""Consecutive failed reads after which a task that should stop is abandoned."""
+"""After this many failed reads in a row, a log is no longer followed, unless its task should still be running."""
 BUFFERED_LINES_MAX = 10_000
 """Lines buffered ahead of the terminal, over all tasks. Readers block beyond this limit."""
 LATE_LINE_GRACE_S = 2.0
@@ -126,6 +126,7 @@ def _poll_new_tasks(
     list_tasks: Callable[[], Sequence[TaskView]], initial_tasks: Sequence[TaskView], stop_event: threading.Event
 ) -> Iterator[list[TaskView]]:
     """Yield the tasks that have appeared since the last poll, until `stop_event` is set."""
+    # Task ids are derived by hashing, so a later task can get the id of a deleted one.
     seen = {(task.id, task.created_at) for task in initial_tasks}
     while not stop_event.wait(NEW_TASK_POLL_S):
         try:
@@ -218,13 +219,14 @@ class _FollowedLog:
 
         A node that has just restarted knows no tasks, so a 404 counts only if a linearizable read confirms it.
         """
-        for client in (self._client, self._client.latest):
+        linearizable_client = self._client.latest
+        for client in (self._client, linearizable_client):
             try:
                 self._task = client.call(GET_TASK, self._task.id)
             except SwarmletError as error:
                 if _http_status(error) == HTTPStatus.NOT_FOUND:
                     continue
-            return True
+            return True  # the task was found, or another error leaves open whether it exists
         return False
 
 

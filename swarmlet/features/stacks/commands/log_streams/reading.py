@@ -55,6 +55,7 @@ def print_task_logs(
         try:
             yield from _fetch_lines(client, task.id, options)
         except SwarmletError as error:
+            # An unreadable log fails the command only if the task should be running. Otherwise a notice is enough.
             if task.desired == "run" and not has_no_log_yet(error):
                 failures.append(f"{task.id}: {error}")
             else:
@@ -73,7 +74,7 @@ def select_previous_runs(crashes: Sequence[TaskSnapshotView]) -> list[tuple[Task
     runs: dict[tuple[str, int | str], tuple[TaskSnapshotView, float]] = {}
     for number, crash in enumerate(crashes):
         if crash.record.started_at is None:
-            continue
+            continue  # the container never started, so there was no run
         earlier_ends = (earlier.record.at for earlier in crashes[number + 1 :] if earlier.task == crash.task)
         preceding_end = next(earlier_ends, 0.0)
         # A task of a global service has no slot, so its node identifies the replica.
@@ -95,12 +96,12 @@ def print_run_logs(
         run_options = replace(options, since=after, until=min(options.until, crash.record.at))
         try:
             for line in _fetch_lines(client, crash.task, run_options):
-                if line.at > crash.record.at:
+                if line.at > crash.record.at:  # only a notice of missing lines passes the `until` filter this late
                     break
                 after = line.at
                 yield line
             else:
-                return
+                return  # the log had the whole run, so the crash record is not needed
         except SwarmletError as error:
             incomplete_reason = str(error)
 

@@ -56,9 +56,10 @@ def search_logs(client: ApiClient, stack: str, query: LogSearchQuery, allow_unre
             lines = [line for line in lines if line.at < since]
             # Fix the end of the search, or it would never finish if a task writes faster than this reads.
             until = max(query.until or time.time(), since)
-            query = query.model_copy(update={"since": since - TIMESTAMP_RESOLUTION_S / 2, "until": until})
-        elif reply.is_truncated and len(lines) < query.tail + (query.tail == LINES_MAX):
-            # The reply is short of `tail`, or `tail` is at the limit, so the user may have asked for more lines.
+            just_before_since = since - TIMESTAMP_RESOLUTION_S / 2  # includes the lines at exactly `since`
+            query = query.model_copy(update={"since": just_before_since, "until": until})
+        elif reply.is_truncated and (len(lines) < query.tail or len(lines) == query.tail == LINES_MAX):
+            # The reply is short of `tail`, or `tail` was capped at the limit, so the user may want more lines.
             gaps["earlier lines do not fit in one reply: omit --tail"] = None
 
         yield from lines

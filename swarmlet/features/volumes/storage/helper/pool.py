@@ -35,7 +35,8 @@ def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
     # Let one job at a time set up the pool. The lock ends with this process.
     fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_EX)
     pool.mkdir(exist_ok=True)
-    # If the directory is on btrfs already, no loop file is needed. Device nodes in volumes must still not work.
+    # If the directory is on btrfs already, no loop file is needed. It is bind-mounted on itself with `nodev` if it
+    # lacks that flag, so that a device file in a volume cannot be opened.
     if not strict_paths.exists(image) and is_btrfs(pool):
         if not os.statvfs(pool).f_flag & os.ST_NODEV:
             bind(pool, pool, MS_NODEV | MS_NOSUID)
