@@ -41,7 +41,8 @@ class Substitution:
         result = b""
         end = -1  # the end of the previous match, or -1 before the first
         for number, match in enumerate(islice(self._regex.finditer(text), MATCHES_MAX + 1)):
-            if match.end() > end:  # Go skips an empty match that directly follows another match
+            # Skip an empty match that directly follows another match, as Go's regexp and therefore Traefik do.
+            if match.end() > end:
                 text_before = text[max(end, 0) : match.start()]
                 result += text_before + self._expand((match[0], *match.groups(b"")))
             end = match.end()
@@ -71,7 +72,8 @@ class LineFinder:
         self._regex = _compile(f"(?m){pattern}", 8 * MEMORY_BYTES_MAX, is_by_line=True)
 
     def find(self, text: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield the index and content of each matching line. Searching them all at once is many times faster."""
+        """Yield the index and content of each matching line."""
+        # Searching the whole text is many times faster than searching each line.
         number = 0  # the index of the line that begins at `start`
         start = 0
         while start <= len(text) and (match := self._regex.search(text, start)):
@@ -93,7 +95,7 @@ def _compile(pattern: str, memory_bytes_max: int, *, is_by_line: bool) -> Any:
     options.max_mem = memory_bytes_max
     options.log_errors = False
     options.never_nl = is_by_line
-    options.never_capture = is_by_line
+    options.never_capture = is_by_line  # selecting lines needs no groups
     try:
         regex = re2.compile(pattern.encode(), options)
     except re2.error as error:

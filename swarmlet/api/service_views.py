@@ -47,7 +47,9 @@ CRASH_WARNING_S_MAX = 600.0
 """The longest time for which a service shows a warning after such a crash."""
 
 
-async def service_views(snapshot: ClusterSnapshot, includes_stack: Callable[[str], bool] = bool) -> list[ServiceView]:
+async def service_views(
+    snapshot: ClusterSnapshot, includes_stack: Callable[[str], bool] = lambda _stack: True
+) -> list[ServiceView]:
     """Build the API representations of the services of the included stacks (by default all), sorted by id."""
     services = (stored.value for _, stored in sorted(snapshot.state.services.items()))
     return await snapshot.build_views(service_view, (service for service in services if includes_stack(service.stack)))
@@ -57,23 +59,23 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
     # Group the tasks. Stopping or restarting a service raises its `incarnation`, which supersedes its unfinished tasks.
     tasks = [task.value for task in snapshot.state.tasks_of(service.id)]
-    # `running` are the tasks that should run, whatever their phase. `current` are the up-to-date ones among them.
-    running = [task for task in tasks if task.desired is DesiredTaskState.RUN and _has_slot(snapshot, task)]
+    # `wanted` are the tasks that should run, whatever their phase. `current` are the up-to-date ones among them.
+    wanted = [task for task in tasks if task.desired is DesiredTaskState.RUN and _has_slot(snapshot, task)]
     superseded_ids = set()
-    for task in running:
+    for task in wanted:
         if task.incarnation != service.incarnation and not _has_completed(snapshot, task):
             superseded_ids.add(task.id)
-    current = [task for task in running if task.revision == service.revision and task.id not in superseded_ids]
+    current = [task for task in wanted if task.revision == service.revision and task.id not in superseded_ids]
 
     # Count the desired, ready, updated and outdated replicas.
     job = job_progress(snapshot.state, service) if service.spec.job else None
-    desired_count = job.desired if job else _desired_task_count(snapshot, service, running)
-    ready_or_completed = [task for task in running if snapshot.is_ready(task) or _has_completed(snapshot, task)]
+    desired_count = job.desired if job else _desired_task_count(snapshot, service, wanted)
+    ready_or_completed = [task for task in wanted if snapshot.is_ready(task) or _has_completed(snapshot, task)]
     # A task and its replacement may both be ready; together they fill one slot.
     filled_slots = {slot_key(task, service.spec.mode) for task in ready_or_completed}
     ready = job.ready if job else min(desired_count, len(filled_slots))
     updated = sum(task.revision == service.revision and task.id not in superseded_ids for task in ready_or_completed)
-    outdated = len(running) - len(current)
+    outdated = len(wanted) - len(current)
 
     # A problem that the scheduler reports takes precedence over the tasks' own failure messages.
     placement_problem = snapshot.service_problem(service.id)
@@ -86,8 +88,9 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
 
     # Derive the state. The first rule that applies decides.
     if service.is_stopped:
-        problem = _describe_unconfirmed_stops(snapshot, tasks)
-        may_still_run = superseded_ids or stopping or problem
+        unconfirmed_stops = _describe_unconfirmed_stops(snapshot, tasks)
+        may_still_run = superseded_ids or stopping or unconfirmed_stops
+        problem = unconfirmed_stops
         state = ServiceState.PROGRESSING if may_still_run else ServiceState.STOPPED
     elif service.hold:  # the reason why no new task may start yet, such as a restore of its data
         state = ServiceState.PROGRESSING
@@ -106,7 +109,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         # The service has converged: all desired tasks are up to date, past their observation window and well placed.
         state = ServiceState.HEALTHY
         # The only problem left to show is the scheduler's reason why a task cannot leave a draining node.
-        problem = placement_problem.message if _on_draining_node(snapshot, running) else ""
+        problem = placement_problem.message if _on_draining_node(snapshot, wanted) else ""
     elif problem and _is_failing(snapshot, current, placement_problem):
         state = ServiceState.FAILING
     else:
@@ -132,7 +135,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
 
     view = ServiceView.from_sources(
         service,
-        ServiceProgress() if state is ServiceState.HEALTHY else describe_progress(snapshot, service, running),
+        ServiceProgress() if state is ServiceState.HEALTHY else describe_progress(snapshot, service, wanted),
         name=service.spec.name,
         image=template.image,
         mode=format_service_mode(service.spec),
@@ -148,7 +151,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         status="",  # chosen below, from the other fields
         state=state,
         problem=problem if service.is_stopped else "; ".join(filter(None, (problem, *warnings))),
-        verdict=_most_common_verdict(snapshot, running),
+        verdict=_most_common_verdict(snapshot, wanted),
         per_node=placement_problem.per_node if problem else {},
         unplaceable=unplaceable_views(placement_problem),
         rollout=rollout,
@@ -181,6 +184,7 @@ def _choose_status_word(view: ServiceView, *, has_finished: bool) -> str:
     if view.state is ServiceState.PROGRESSING:
         if is_job:
             return "running"
+        # No rollout is running here. Without a rollout record, the leader has not seen the new revision yet.
         return "degraded" if rollout is not None and view.ready < view.desired else "updating"
     if view.problem:
         return "warning"
@@ -233,7 +237,7 @@ def describe_nodes_pinned_by_volumes(snapshot: ClusterSnapshot, service: Service
     eligibility = snapshot.eligibility
     spec = service.spec
     excluded_nodes = [node for node in running_nodes if eligibility.ineligibility_reason(spec, node)]
-    # A task on an excluded node counts as correctly placed only if a volume ties it to that node.
+    # A task must normally leave such a node. If it has no reason to leave, a volume pins it there.
     pinned_node_names = [
         snapshot.node_name(node)
         for node in excluded_nodes
@@ -254,13 +258,13 @@ def _has_slot(snapshot: ClusterSnapshot, task: Task) -> bool:
     return task.slot > 0 or not is_away or _has_completed(snapshot, task)
 
 
-def _desired_task_count(snapshot: ClusterSnapshot, service: Service, running: list[Task]) -> int:
+def _desired_task_count(snapshot: ClusterSnapshot, service: Service, wanted: list[Task]) -> int:
     """Return the service's replica count, or for a global service the number of nodes that should have a task."""
     if service.spec.mode is ServiceMode.REPLICATED or service.is_stopped or service.is_skipped:
         return snapshot.state.desired_replicas_of(service)
     # A node with a completed task still counts after it has become ineligible, for example by a drain.
-    finished = {task.node for task in running if _has_completed(snapshot, task)}
-    return len(finished.union(snapshot.eligible_nodes(service, {task.node for task in running})))
+    finished = {task.node for task in wanted if _has_completed(snapshot, task)}
+    return len(finished.union(snapshot.eligible_nodes(service, {task.node for task in wanted})))
 
 
 def _has_misplaced_tasks(snapshot: ClusterSnapshot, service: Service, tasks: list[Task]) -> bool:
@@ -292,6 +296,7 @@ def _describe_unconfirmed_stops(snapshot: ClusterSnapshot, tasks: list[Task]) ->
 def _describe_rolled_back_files(state: ClusterState, service: Service) -> str:
     """Warn if a mounted directory from the Compose project no longer has the files that this revision came with."""
     for mount in service.spec.template.mounts:
+        # A seed is the stored content of such a directory. `seed_value` is the version that this revision came with.
         if not mount.seed_value:
             continue
         seed = find_desired_seed(state, mount.seed)
@@ -315,7 +320,7 @@ def _has_completed(snapshot: ClusterSnapshot, task: Task) -> bool:
 
 
 def _failure_reason(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
-    """Return the most frequent status message of the tasks that are not ready or still observed."""
+    """Return the most frequent status message of the tasks that are unready or in their observation window."""
     messages: Counter[str] = Counter()
     for task in tasks:
         status = snapshot.task_status(task)
@@ -355,7 +360,8 @@ def _is_failing(snapshot: ClusterSnapshot, tasks: list[Task], placement: Service
         return True
     statuses = [snapshot.task_status(task) for task in tasks]
     has_failed_task = any(status and status.phase is Phase.EXITED and status.exit_code != 0 for status in statuses)
-    # Restarts are expected while a dependency starts. If the dependency is stuck, its own status reports that.
+    # While a dependency starts, crashes are expected, so only tasks that are stuck without having restarted count. If
+    # the dependency itself is stuck, its own status reports that.
     is_dependency_starting = bool(tasks) and _has_starting_dependency(snapshot.state, tasks[0].service)
     stuck_statuses = [status for status in statuses if status and is_stuck(status)]
     if is_dependency_starting:
@@ -385,7 +391,8 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
     if is_running and not rollout.rollback and canary is not None and rollout.step < len(canary.steps):
         canary_percent = canary.steps[rollout.step]
         # A step without a hold time ends only when an operator resumes the rollout.
-        awaits_resume = canary.hold_s is None and rollout.step_reached_at > 0
+        are_step_tasks_ready = rollout.step_reached_at > 0
+        awaits_resume = canary.hold_s is None and are_step_tasks_ready
 
     auto_rollback = (
         is_running
@@ -470,7 +477,7 @@ def describe_node_inconsistencies(
 ) -> str:
     """Describe inconsistencies between nodes for a service: closed ports, or different images under one name.
 
-    `tasks` are the running tasks of the current revision.
+    `tasks` are the tasks of the current revision that should run.
     """
     return "; ".join(
         [*describe_closed_ports(observed, service, http_ports), *_describe_image_mismatches(observed, service, tasks)]

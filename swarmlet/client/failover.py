@@ -33,6 +33,7 @@ from swarmlet.model.ids import API_PORT, PEER_PORT
 
 PORT_MAX = 65_535
 ADDRESS = re.compile(r"(?:https?://)?(\[[^\x00-\x20\x7f\[\]]+\]|[^\x00-\x20\x7f/:\[\]?#@]+)(?::([0-9]{1,5}))?/?")
+"""Matches `[http[s]://]HOST[:PORT][/]`. Group 1 is a name or an IP address (IPv6 in brackets), group 2 the port."""
 TOKEN_VARIABLE = "SWARMLET_TOKEN"
 ERROR_EXCERPT_CHARS_MAX = 200
 """Characters shown of an error body that is not a problem document; it may be a whole web page."""
@@ -238,6 +239,7 @@ def _port_advice(address: ApiAddress) -> str:
 
 def _describe_missing_socket() -> str:
     """Return why the system agent's Unix socket cannot be used."""
+    # If an agent was set up on this host, a user other than root probably just lacks access to its socket.
     is_hidden = os.geteuid() != 0 and _has_had_agent()
     return f"unix://{SYSTEM_SOCKET}: {'not accessible to this user' if is_hidden else 'no such socket'}"
 

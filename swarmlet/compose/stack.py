@@ -77,7 +77,10 @@ class ParsedStack:
     """The config and secret contents that the client may send encrypted, in base64 by secret id."""
     relative_mounts: Sequence[RelativeMount] = ()
     relative_paths: Mapping[str, RelativePath] = field(default_factory=dict)
-    """The mounted relative paths, by the name of the config with their content (`Mount.seed`, `FileMount.source`)."""
+    """The relative paths that services mount. Each one's content is stored as a config, whose name is the key.
+
+    Mounts refer to that name in `Mount.seed` and `FileMount.source`.
+    """
     builds: Mapping[str, BuildSpec] = field(default_factory=dict)
     """The images to build, by service."""
     tree: Node | None = field(default=None, repr=False)
@@ -245,10 +248,12 @@ def _parse_stack_services(
     published = {name: service.ports for name, service in active.items() if service.spec.template.published_ports}
     check_port_conflicts(published, context)
     check_fixed_addresses(active, context)
-    active = resolve_allowed_callers(active, [*service_names, *parsed], context)
+    all_service_names = [*service_names, *parsed]  # also those of inactive profiles
+    active = resolve_allowed_callers(active, all_service_names, context)
     active = add_ingress_routes(active, parsed, assembler.documents, context)
     depends_on = resolve_dependencies(active, service_names, inactive, context)
 
+    # Find the services that another service waits for to run to completion.
     awaited_services = set()
     for conditions in depends_on.values():
         for name, condition in conditions.items():

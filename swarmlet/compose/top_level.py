@@ -167,6 +167,7 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
 
     def check(self) -> None:
         """Warn about settings that have no effect or prevent automatic failover."""
+        # `self.warn` does nothing if the key that it names is absent.
         is_on_btrfs = self.btrfs or self.replicas > 1 or self.size_bytes
         if not is_on_btrfs:
             for name in ("snapshot_interval", "keep_snapshots"):
@@ -320,7 +321,7 @@ def _read_variable_content(node: Node, context: ParseContext) -> str | None:
     """Return the base64 value of the variable that `environment` names, or None if it is unset in a validation."""
     name = string(node)
     if context.placeholder_content is not None:
-        return context.placeholder_content
+        return context.placeholder_content  # the real value is encrypted, or no service uses it
     value = context.inputs.variables.get(name)
     if value is None:
         _report_missing_content(
@@ -374,6 +375,8 @@ class ConfigOrSecretFields(ExternalResourceFields):
         if (node := self.node_for_key("name")) is not None:
             self.parse_context.warn(node, f"has no effect without 'external', the {self.kind} belongs to its stack")
         content = self.read_content()
+        # The client sends the content of a file or variable separately, and may encrypt it. Inline content is part of
+        # the Compose file.
         if content is not None and (self.has_key("file") or self.has_key("environment")):
             self.parse_context.encryptable_contents[secret_id(self.kind, stack_scoped_name)] = content
         if content is None:
@@ -432,8 +435,8 @@ def config_or_secret_reader(
                 message = "is not a valid name, write letters, digits and _ . - (a letter or digit first)"
                 raise compose_error_at(entry, message)
             stack_scoped_name = context.stack + OWNER_SEPARATOR + entry.key
-            # The parser cannot see content that the client sends encrypted, so it checks as many zero bytes instead. An
-            # unused declaration gets empty content, so that its file or variable need not exist.
+            # The parser cannot read content that the client sends encrypted, so zero bytes of the same size stand in
+            # for it. An unused declaration gets empty content, so that its file or variable need not exist.
             encrypted_size = context.inputs.encrypted_sizes.get(secret_id(fields_class.kind, stack_scoped_name))
             placeholder = None if encrypted_size is None else _encode_base64("\0" * encrypted_size)
             is_used = (f"{fields_class.kind}s", entry.key) in context.used_contents

@@ -142,11 +142,11 @@ class Task(StoredModel, key=TASKS + "{id}"):
     def needs_prepull(self, successor: TaskTemplate) -> bool:
         """Return whether the task's node should pull its successor's image before the task stops.
 
-        A name without a digest usually exists only on the nodes, so there is nothing to pull.
+        An image that is not pinned to a digest is usually local to the nodes and in no registry, so it is not pulled.
         """
-        is_service_task = self.may_start and not self.run
+        is_live_service_task = self.may_start and not self.run  # `run` is set for jobs and one-off commands
         has_digest = "@" in successor.image
-        return is_service_task and has_digest and successor.image != self.template.image
+        return is_live_service_task and has_digest and successor.image != self.template.image
 
     @property
     def may_start(self) -> bool:

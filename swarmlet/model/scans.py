@@ -141,7 +141,9 @@ class ScannerState(StoredModel, key=SCANNER + "state"):
     checked_at: float = 0.0
     """When the last check for a newer database succeeded."""
     database_failure: ScanFailure | None = None
+    """The last failure to download or accept a database."""
     tool_failure: ScanFailure | None = None
+    """The last failure that prevents all scans, such as a scanning tool that cannot be started."""
     node: NodeId | None = None
     """The voter that scans, and holds the unpacked database."""
     shortages: dict[NodeId, EncryptedText] = Field(default_factory=dict)

@@ -18,7 +18,10 @@ class NodeSettings(Struct, frozen=True):
     crash_loop_after: int = 4
     """Consecutive exits that count as a crash loop."""
     crash_loop_over_s: float = 30.0
-    """A crash loop ends when the task is healthy this long after a restart, or twice its last healthy time if more."""
+    """A crash loop ends if the task is healthy this long after a restart.
+
+    If the previous run was healthy for more than half this time, the wait is twice as long as that run was healthy.
+    """
     brief_run_s: float = 10.0
     """A run that was healthy for less than this counts towards a crash loop, even if its exit code is 0."""
     paged_delay_s_max: float = 30.0

@@ -109,7 +109,9 @@ class ReachabilityComponent(AgentComponent):
             addresses = self._local, *interface_addresses
         elif is_private_address(self._local.host):
             addresses = self._public, self._local, *interface_addresses
-        else:  # a configured public address that is no longer this host's must not be offered for DNS
+        else:
+            # `_local` is a public address, but the voters reach this node at another. It may no longer be this host's,
+            # so it is left out, and cannot end up in DNS records.
             addresses = self._public, *interface_addresses
         distinct_addresses = list(dict.fromkeys(addresses))
         return distinct_addresses[: 1 + OTHER_ADDRESSES_MAX]  # the advertised address, and a limited number of others
@@ -170,8 +172,8 @@ class ReachabilityComponent(AgentComponent):
             now = time.monotonic()
             cluster_size_factor = timeout_scale_factor(len(self._membership.members()))
             leaderless_s = 0.0 if self._cluster.consensus.has_recent_leader_contact else now - self._leader_heard_at
-            # Without a leader, the delay between tests grows with the outage. Its minimum outlasts an ordinary
-            # election.
+            # Without a leader, test more often. The delay is half the outage so far, and at least longer than an
+            # ordinary election. It must have passed both since the leader was lost and since the last test.
             backoff_s = min(max(leaderless_s / 2, LEADERLESS_BACKOFF.initial_s), LEADERLESS_BACKOFF.max_s)
             leaderless_delay_s = backoff_s * cluster_size_factor
             since_last_test_s = now - tested_at

@@ -45,6 +45,7 @@ NONCE_BYTES = 12
 RECORDS_MAX = 512
 SAVE_TIMEOUT_S = 5.0
 REFRESH_AFTER_FRACTION = 0.75
+"""The fraction of an ID token's lifetime after which it is renewed."""
 REFRESH_RETRY_S = 10.0
 log = structlog.get_logger()
 
@@ -67,7 +68,7 @@ class BrowserLogin(Struct, frozen=True):
     certificate: bytes | None = None
     user: int | None = None
     origin: str = ""
-    """The page that logged in. The `Host` header cannot stand in for it, since proxies rewrite that."""
+    """The `Origin` header of the login, which later requests must match. `Host` is not used: proxies rewrite it."""
     renewal: TokenRenewal | None = None
 
 

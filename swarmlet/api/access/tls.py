@@ -135,6 +135,7 @@ class ApiTls:
             self._install_chain(await asyncio.to_thread(_read_files, settings.cert_file, settings.key_file))
             self._checked_at = time.monotonic()
         elif self._issuer is not None and root:
+            # This check reads no file, so it runs for every connection and leaves `_checked_at` alone.
             # Host clock: only this process reads the time of the last renewal.
             is_fresh = root == self._signing_root and 0 <= time.time() - self._signed_at < RENEW_AFTER_S
             if not is_fresh:
@@ -152,7 +153,7 @@ class ApiTls:
             return
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.num_tickets = 0
+        context.num_tickets = 0  # no TLS session resumption
         load_chain_from_memory(context, chain)
         if roots:
             context.verify_mode = ssl.CERT_OPTIONAL

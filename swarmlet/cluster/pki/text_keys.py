@@ -37,8 +37,9 @@ class StateKeyring:
     def load(cls, vault: Vault, state: ClusterState) -> "StateKeyring":
         """Build a keyring from the stored state keys that a vault can decrypt."""
         keys = [stored.value for stored in state.tables[STATE_KEYS].objects.values()]
-        # The first key encrypts new texts, so sort last any key that a former voter may know. Such a key is recognized
-        # by its re-encryption: when a voter leaves, all state keys are re-encrypted with a new data key.
+        # The first key encrypts new texts, so a key that a former voter may know must sort last. When a voter leaves,
+        # all state keys are re-encrypted with a new data key. A key is therefore older than that departure if its
+        # current data key (`secret.by`) differs from its first one.
         keys.sort(key=lambda key: (key.secret.by != key.first_encrypted_by, key.id))
         readable_keys = [key for key in keys if not vault.is_data_key_missing(state, key.secret)]
         return cls({key.id: vault.decrypt(state, key.secret) for key in readable_keys})

@@ -161,7 +161,7 @@ class Store:
     def get(self, key: str) -> StoredObject | None:
         """Return the object stored under a key, or None."""
         row = self._rows.get(key)
-        return StoredObject(key, *row[:_DIGEST]) if row else None
+        return StoredObject(key, *row[:_DIGEST]) if row else None  # all fields of the row except its digest
 
     def size_bytes_of(self, key: str) -> int:
         """Return how many bytes a key's object counts towards the store's size, or 0 if it is absent."""

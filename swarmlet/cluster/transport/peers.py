@@ -67,7 +67,7 @@ LINK_IDLE_S = 60.0
 HOUSEKEEPING_INTERVAL_S = 5.0
 DEFAULT_DESCRIPTOR_LIMIT = 1_024
 IDLE_RELAYS_DIVISOR = 4
-"""Divisor of the relay budget that gives the maximum number of idle outgoing relay connections."""
+"""Idle outgoing relay connections are limited to the budget for relay connections divided by this."""
 UNTRUSTED_PEER_REPORT_S = 30.0
 """How long an untrusted peer is reported; longer than the interval between join attempts."""
 UNRESPONSIVE_PEER_ACK_TIMEOUT_S = 1.0
@@ -482,7 +482,9 @@ class PeerNetwork:
         """Return whether this node reaches a peer without a tunnel through a third node."""
         if peer == self.node_id or (peer in self._links and self._links[peer].is_detour):
             return False
-        return self._resolve(peer) not in (None, NO_ADDRESS) or self.has_offered_link(peer)
+        can_be_dialled = self._resolve(peer) not in (None, NO_ADDRESS)
+        # A peer that cannot be dialled may have opened ("offered") a connection for this node to use.
+        return can_be_dialled or self.has_offered_link(peer)
 
     def _is_connected(self, peer: NodeId) -> bool:
         return peer in self._links and self._links[peer].connection is not None

@@ -117,16 +117,13 @@ class ExtendsResolver(Struct, frozen=True):
                 extends_node, f"a cycle of services that extend each other ({cycle}), remove one 'extends'"
             )
 
-        # Stop recursing once the chain is too long; the check below then raises the error.
-        if len(chain) <= CHAIN_MAX:
-            base, depth = self._resolve_service(source, name, chain)
-        else:
-            base = service_node
-            depth = CHAIN_MAX
+        # The length is checked twice: `chain` bounds the recursion, and `depth` also counts bases from the cache.
+        too_long = f"more than {CHAIN_MAX} services extend one another in a row, write fewer"
+        if len(chain) > CHAIN_MAX:
+            raise compose_error_at(extends_node, too_long)
+        base, depth = self._resolve_service(source, name, chain)
         if depth >= CHAIN_MAX:
-            raise compose_error_at(
-                extends_node, f"more than {CHAIN_MAX} services extend one another in a row, write fewer"
-            )
+            raise compose_error_at(extends_node, too_long)
         base_node_count = sum(1 for _ in walk_tree(base))
         self.alias_expander.charge_node_budget(base_node_count, extends_node)
 

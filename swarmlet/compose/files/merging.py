@@ -57,8 +57,8 @@ def holds_assignments(pattern: str) -> bool:
 def remove_tagged_keys(base: Node, later: Node, pattern: str, context: ParseContext, is_extended: bool = False) -> Node:
     """Remove the keys from `base` that `later` tags with `!reset` or `!override`.
 
-    `is_extended` means that `base` is the base service of an `extends`. Docker Compose still holds that service's lists
-    of names (such as `networks`) as lists.
+    `is_extended` means that `base` is the base service of an `extends`. That only affects a warning: Docker Compose has
+    not converted such a service's lists of names (such as `networks`) to mappings, so it ignores `!reset` in them.
     """
     if not isinstance(later, Mapping) or not any(node.tag for node in walk_tree(later)):
         return base
@@ -109,7 +109,8 @@ def remove_repeated_items(node: Node, context: ParseContext, pattern: str = "") 
 
 def apply_merge_tags(node: Node) -> Node:
     """Remove `!reset` keys and all merge tags from a tree."""
-    node = node if node.tag is MergeTag.MERGE else replace(node, tag=MergeTag.MERGE)
+    if node.tag is not MergeTag.MERGE:  # `MERGE` stands for no tag
+        node = replace(node, tag=MergeTag.MERGE)
     if isinstance(node, Mapping):
         node = replace(node, entries=tuple(entry for entry in node.entries if entry.value.tag is not MergeTag.RESET))
     return map_children(node, lambda value, _: apply_merge_tags(value))
@@ -158,6 +159,7 @@ def _merge_mappings(base: Mapping, override: Mapping, pattern: str) -> Mapping:
         else:
             value = merge(base_entry.value, entry.value, child_key_pattern(pattern, entry.key))
             merged[entry.key] = MappingEntry(entry.key, entry.place, value)
+    # Docker Compose turns merged variables and labels into a list, which matters for a later `!reset`.
     return replace(base, entries=tuple(merged.values()), is_list_in_compose=is_assignments)
 
 

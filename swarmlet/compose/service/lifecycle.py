@@ -41,12 +41,13 @@ _CONDITIONS = {
 _RESTART_TO_CONDITION = {"always": "any", "unless-stopped": "any", "no": "none"}
 """The `restart_policy.condition` that is equivalent to each value of `restart`. Users often confuse the two."""
 _HOOK_KEYS = "[].command [].user [].privileged [].working_dir [].environment"
+"""The keys within the items of a lifecycle hook such as `post_start`, all of which are unsupported."""
 
 
 class DependsOnFields(ComposeMapping):
     """The keys of one `depends_on` entry."""
 
-    condition = required_key(read.one_of(*DependencyCondition), "service_started")
+    condition = required_key(read.one_of(*DependencyCondition), example="service_started")
     """`service_started`, `service_healthy` ([no earlier than in
     Docker](../guides/pods.md#wait-for-a-healthy-dependency)), or `service_completed_successfully`, which runs the
     dependency to completion before each new revision of its dependents. Required.
@@ -81,7 +82,7 @@ def _default_dependency_node(item: Node) -> Node:
 class ExtendsFields(ComposeMapping):
     """The keys of a service's `extends`."""
 
-    service = required_key(read.string, "base")
+    service = required_key(read.string, example="base")
     """The service to inherit from. Required."""
     file = key(read.string, "", rebase_path=resolve_relative_path)
     """The file that defines that service, if it is not this one."""

@@ -13,10 +13,12 @@ from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX
 CATCH_ALL_BITS = 8
 ROUTES = Path("/proc/net/route")
 BRIDGES_FILTERED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
-# See netdevice(7).
 SIOCGIFHWADDR = 0x8927
+"""The ioctl that reads an interface's MAC address; see netdevice(7)."""
 IFREQ = struct.Struct("16s24x")
+"""A `struct ifreq`: the interface's name, and space for the result."""
 LINK_ADDRESS = slice(18, 24)
+"""The position of the MAC address in the returned `struct ifreq`."""
 
 
 def find_overlapping_network(service_ip_range: str, routes: str) -> str:
@@ -25,7 +27,7 @@ def find_overlapping_network(service_ip_range: str, routes: str) -> str:
     Routes of /8 or wider are ignored, since they do not show that an address is in use.
     """
     for interface, network in _networks(routes):
-        is_own_bridge = interface[:3] == TASK_BRIDGE_PREFIX
+        is_own_bridge = interface.startswith(TASK_BRIDGE_PREFIX)
         is_in_use = network.prefixlen > CATCH_ALL_BITS and not is_own_bridge
         if is_in_use and network.overlaps(IPv4Network(service_ip_range)):
             return str(network)

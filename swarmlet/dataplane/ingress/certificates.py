@@ -85,7 +85,9 @@ class Certificates:
         challenges = AcmeChallenges(key_authorizations, certificates, thumbprints)
         self.challenges = challenges
         self._acme_connections.clear()
-        context: Any = self.context  # private CPython attribute, meant for debugging
+        # The SNI callback cannot see which ALPN protocols a client offers. While a TLS-ALPN challenge is pending, a
+        # message callback therefore inspects each ClientHello.
+        context: Any = self.context  # `_msg_callback` is private to CPython, and meant for debugging
         context._msg_callback = self._inspect_client_hello if challenges.certificates else None
 
     def context_for_host(self, name: str) -> ssl.SSLContext | None:

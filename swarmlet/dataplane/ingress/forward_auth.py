@@ -36,7 +36,10 @@ class ForwardAuthClient:
     """The client of one auth service."""
 
     def __init__(self, auth: AuthService, dispatcher: Dispatcher, original_hosts: Iterable[str] = ()) -> None:
-        """Create a client. `dispatcher` leads to the auth service."""
+        """Create a client. `dispatcher` leads to the auth service.
+
+        In a copy of a stack, `original_hosts` are the original's host names, for which requests need approval too.
+        """
         self._original_hosts = [host.encode() for host in original_hosts]
         self._service = auth.service
         self._dispatcher = dispatcher

@@ -61,15 +61,16 @@ def render_isolation_rules(
     subnets = [subnet] if subnet else []
     local_networks = nft_anonymous_set([*subnets, *map(str, sorted(other_networks))])
     restricted_task_ips = sorted(address for address, service in tasks.items() if service.id in callers)
-    sources = [*subnets, "@tasks"]
+    # The source addresses that belong to tasks: the task subnet, and the nftables set of known task IPs.
+    task_sources = [*subnets, "@tasks"]
 
     lines = [nft_named_set("tasks", "ipv4_addr", sorted(tasks))]
     for number, addresses in enumerate(shared_networks):
         lines.append(nft_named_set(f"network{number}", "ipv4_addr", addresses))
     if is_bridged:
-        lines += _bridge_preamble(local_networks, sources, restricted_task_ips)
+        lines += _bridge_preamble(local_networks, task_sources, restricted_task_ips)
     else:
-        lines += _host_preamble(local_networks, sources, tasks, ranges)
+        lines += _host_preamble(local_networks, task_sources, tasks, ranges)
 
     # The first matching rule decides, so `allow_from` precedes the rules that admit all members of a network.
     for service_id, allowed in sorted(callers.items()):
@@ -87,7 +88,7 @@ def render_isolation_rules(
 
 
 def _bridge_preamble(
-    local_networks: str, sources: Collection[str], restricted_task_ips: Collection[str]
+    local_networks: str, task_sources: Collection[str], restricted_task_ips: Collection[str]
 ) -> Iterator[str]:
     """Yield the start of the bridge rules.
 
@@ -100,22 +101,26 @@ def _bridge_preamble(
         reply_tuple = "ip daddr . udp dport . ip saddr . udp sport"
         yield f"ip protocol udp ip saddr {nft_anonymous_set(restricted_task_ips)} update @asked {{ {reply_tuple} }}"
     yield "accept\n}"
+
     yield "chain passing {\ntype filter hook forward priority -200;"
-    yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in sources)
+    # Drop the broadcast and multicast of tasks, and IPv6 between tasks, which would bypass the IPv4 rules.
+    yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in task_sources)
     yield f"ip6 daddr {TASK_IPV6_RANGE} drop"
+    # The bridge filters only packets whose source and destination are both in this host's container networks.
     yield f"ip saddr != {local_networks} accept"
     yield f"ip daddr != {local_networks} accept"
+    # Accept the replies that `let_in` has recorded as expected.
     yield "ip saddr . udp sport . ip daddr . udp dport @asked accept"
 
 
 def _host_preamble(
-    local_networks: str, sources: Collection[str], tasks: Mapping[str, ServiceEntry], ranges: Collection[str]
+    local_networks: str, task_sources: Collection[str], tasks: Mapping[str, ServiceEntry], ranges: Collection[str]
 ) -> Iterator[str]:
     """Yield the start of the rules for routed traffic."""
     isolated = sorted(address for address, service in tasks.items() if service.isolated)
     # Drop packets that claim a task's address but arrive on an interface with no route back to that address.
     yield "chain spoofed {\ntype filter hook prerouting priority -300;"
-    for source in sources:
+    for source in task_sources:
         yield f'iifname != "{TASK_BRIDGE_PREFIX}*" iif != "lo" ip saddr {source} fib saddr . iif oif missing drop'
 
     # The chain `shut_in` drops the packets of isolated containers, which have no external network access.
@@ -134,12 +139,14 @@ def _host_preamble(
 
     yield "chain let_in { accept; }"
     yield "chain passing {\ntype filter hook forward priority -200;"
-    yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in sources)
+    # Drop the broadcast and multicast of tasks.
+    yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in task_sources)
     # Only replies are accepted early. Every packet from a calling task is checked, so that a connection cannot outlive
     # its permission or reach the next container that gets the same IP.
     yield "ct direction reply accept"
     yield "ct state related accept"
     yield f"ip saddr != {local_networks} ct state established accept"
+    # Packets that leave this host's container networks pass, unless `shut_in` drops them as an isolated container's.
     yield f"ip daddr != {local_networks} jump shut_in"
     yield f"ip daddr != {local_networks} accept"
 

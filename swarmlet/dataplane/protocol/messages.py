@@ -156,9 +156,11 @@ class StartupState(NamedTuple):
 
     setup: DataPlaneConfig
     certificates: tuple[bytes, bytes]
+    """The node's certificate chain and the trusted CAs."""
     table: bytes = b""
     """The predecessor's routing table as a packed update, or empty."""
     peers: tuple[tuple[Any, ...], ...] = ()
+    """The other nodes (`RelayPeer`)."""
     listeners: tuple[tuple[str, int, int], ...] = ()
     """Inherited listening sockets as (host, port, descriptor)."""
     ready: int = -1

@@ -44,7 +44,7 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
     if service is None:
         return "the URL is incomplete or malformed"
     # A parameter or a provider's defaults can turn TLS off, whatever the scheme.
-    is_plaintext_allowed = "mailto" in schemes  # the unencrypted variant of "mailtos"
+    is_plaintext_allowed = "mailto" in schemes  # the caller allows unencrypted mail, not only "mailtos"
     if getattr(service, "secure_mode", None) == "insecure" and not is_plaintext_allowed:
         return "the URL turns TLS off, which needs --plaintext"
     # The text may quote a container's output, which must not be able to ping a whole chat channel.
@@ -61,7 +61,10 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
 
 
 def confine_to_guard(guard_url: str) -> None:
-    """Send this process's HTTP and SMTP connections through the guard, and make all other connections fail."""
+    """Send this process's HTTP and SMTP connections through the guard, and make all other connections fail.
+
+    The guard is a SOCKS proxy in the agent that checks each destination.
+    """
     guard = urlsplit(guard_url)
 
     def refuse_other_connections(event: str, arguments: tuple[Any, ...]) -> None:
@@ -86,6 +89,7 @@ def _connect_through(guard: SplitResult, host: str, port: int) -> socket.socket:
     connection.connect((guard.hostname, guard.port))
     # Version 5, one authentication method: user name and password.
     greeting = b"\x05\x01\x02"
+    # Version 1 of the login, the user name and the password.
     login = b"\x01" + _prefix_length(guard.username or "") + _prefix_length(guard.password or "")
     # Version 5, CONNECT, a reserved byte, and a destination given as a domain name.
     request = b"\x05\x01\x00\x03" + _prefix_length(host) + port.to_bytes(2)

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
 LEADERSHIP_SETTLE_S = 3.0
 """A new leader may not have heard from the other nodes yet."""
-# Gossip alone starts no round, so `INTERVAL_S` bounds the delay.
+# The pacing of the leader's duties (see `LeaderDuty`). A commit starts a round, but a change in gossip does not, so the
+# leader may take up to `INTERVAL_S` to notice one.
 PAUSE_S = 0.2
 REFUSAL_PAUSE_S = 5.0
 INTERVAL_S = 60.0
@@ -55,7 +56,7 @@ class BackupsComponent(AgentComponent):
         serve(GRANT_RPC, lambda caller, request: self._controller.grant(caller, request))  # noqa: PLW0108
         serve(RESULT_RPC, lambda caller, result: self._controller.record_result(caller, result))  # noqa: PLW0108
         serve(REPOSITORY_RPC, lambda caller, call: self._server.serve(caller, call))  # noqa: PLW0108
-        # Set later: the volumes are built first, and refuse to restore a backup until then.
+        # The volumes component is built before this one, so it gets the function that restores backups only now.
         volumes.runner.restore_backup = self._restore
 
     @override
@@ -67,6 +68,7 @@ class BackupsComponent(AgentComponent):
         # Separate duties, so that an hour of pruning delays no backup.
         duty = partial(
             LeaderDuty,
+            # `state.unreadable` holds objects from a newer version. With any, this leader's view is incomplete.
             has_work=lambda state: _are_backups_used(state) and not state.unreadable,
             modules=("swarmlet.features.backups.controller", "swarmlet.features.backups.upkeep"),
             delay_s=LEADERSHIP_SETTLE_S,

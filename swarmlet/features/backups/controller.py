@@ -130,11 +130,11 @@ class BackupController:
         policies = operation.restore_from.policies if operation and operation.restore_from else {}
         encrypted_policy = policies.get(volume.name) or policy_of(volume)
         policy = decrypt_texts(encrypted_policy, volume.stack, partial(decrypt_text, state, vault))
-        if list_encrypted_texts(policy):
+        if list_encrypted_texts(policy):  # some texts are still encrypted
             raise BackupFailed(f"the hooks of volume {volume.name} cannot be decrypted: deploy its stack again")
 
-        # A volume that is restored within its original's stack may be new and have no service, so use the original's.
-        # A volume in a copy of the stack has a service of its own.
+        # Find the service that dumps or loads the data. Within the backup's own stack, the target may be a new volume
+        # that no service mounts, so use the backed-up volume. In a copy of the stack, the target has its own service.
         mounted_volume = require_volume(state, record.name) if volume.stack == record.stack else volume
         service, target = require_writer(state, mounted_volume, policy)
         template = decrypt_spec(state, vault, service.id, service.spec).template
@@ -192,21 +192,21 @@ class BackupController:
         """Try to save the cluster state in a repository, and commit the outcome."""
         repository = stored.value
         started_at = term.now()
-        failure = dict[str, object]()
+        failure_fields = dict[str, object]()
         try:
             await self._save_state(repository)
         except SwarmletError as error:
-            failure = {"state_error": str(error)[:ERROR_CHARACTERS_MAX], "state_failed_at": term.now()}
+            failure_fields = {"state_error": str(error)[:ERROR_CHARACTERS_MAX], "state_failed_at": term.now()}
 
         current = repositories_of(self._state).get(repository.name)
         if current is None:
             return
-        if failure and current.value.access != repository.access:
+        if failure_fields and current.value.access != repository.access:
             return  # the repository's settings changed during the attempt, so the failure is obsolete
-        # If the repository's record changed during the save, as a new backup does, the saved state is outdated again.
+        # A new backup changes the repository's record. If that happened during the save, the state is outdated again.
         outdated_at = 0.0 if current.revision == stored.revision else started_at  # 0 means up to date
-        success = {"state_outdated_at": outdated_at, "state_error": "", "state_saved_at": term.now()}
-        await term.commit(current.build_update(**(failure or success)))
+        success_fields = {"state_outdated_at": outdated_at, "state_error": "", "state_saved_at": term.now()}
+        await term.commit(current.build_update(**(failure_fields or success_fields)))
 
     async def _save_state(self, repository: BackupRepository) -> None:
         """Store a backup of the cluster state and its image files in a repository. Raises `BackupFailed`."""

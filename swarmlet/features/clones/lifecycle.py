@@ -26,7 +26,8 @@ from swarmlet.workloads.controllers.stacks.revisions import is_rolled_out, list_
 
 FAILED_KEPT_S = 900.0
 """Time to read the logs of a clone that has failed."""
-START_TIMEOUT_S, SANITIZER_TIMEOUT_S = 600.0, 6 * 3600.0
+START_TIMEOUT_S = 600.0
+SANITIZER_TIMEOUT_S = 6 * 3600.0
 
 
 def advance_clones(inputs: ReconcileInput) -> Decisions:
@@ -49,11 +50,13 @@ def describe_clone_progress(inputs: ReconcileInput, clone: Clone) -> str:
 
 
 def _advance(inputs: ReconcileInput, stored: Versioned[Clone]) -> Iterator[Transaction]:
-    state, clone = inputs.state, stored.value
+    """Yield a clone's next transactions: clean up after its removal, remove it, or finish its current step."""
+    state = inputs.state
+    clone = stored.value
     if clone.name not in state.stacks:
         yield from build_volume_removals(inputs, clone.name)
         if not state.volumes_of_stack(clone.name):
-            # The garbage collector then deletes the images that were built for it.
+            # Delete its record, and the tags of the images built for it. Garbage collection then deletes the images.
             tags = (tag for tag in state.tables[IMAGE_TAGS].objects.values() if _is_built_for(tag, stored))
             steps = [stored.build_delete(), *(tag.build_delete() for tag in tags)]
             yield merge_all(steps, f"the clone {clone.name} is removed")
@@ -73,14 +76,17 @@ def _advance(inputs: ReconcileInput, stored: Versioned[Clone]) -> Iterator[Trans
 
 
 def _is_built_for(tag: Versioned[ImageTag], clone: Versioned[Clone]) -> bool:
+    """Return whether an image tag was pushed to the clone, and not to an earlier stack with the same name."""
     return owning_stack(tag.value.repository) == clone.value.name and tag.created > clone.created
 
 
 def _find_cause_of_removal(inputs: ReconcileInput, clone: Clone) -> str:
+    """Return why a clone must be removed now, or an empty string."""
     if clone.expires_at is not None and inputs.now >= clone.expires_at:
         return "it has expired"
     if is_rehearsal(clone.name) and inputs.state.find_parent(clone) is None:
-        return "its stack was removed"  # the roles for that name would pass to the next stack that takes it
+        # Otherwise the users of a new stack with the parent's name would get access to the rehearsal.
+        return "its stack was removed"
     if clone.step is CloneStep.FAILED:
         return "it has failed" if inputs.now - clone.step_since >= FAILED_KEPT_S else ""
     for volume in inputs.state.volumes_of_stack(clone.name):
@@ -93,8 +99,11 @@ def _find_cause_of_removal(inputs: ReconcileInput, clone: Clone) -> str:
 
 
 def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanitizer) -> Iterator[Transaction]:
-    state, clone = inputs.state, stored.value
-    service, name = service_id(clone.name, sanitizer.service), f"sanitize-{stored.created}"
+    """Run the command that removes personal data from a clone, and then let its held services start."""
+    state = inputs.state
+    clone = stored.value
+    service = service_id(clone.name, sanitizer.service)
+    name = f"sanitize-{stored.created}"
     if run := state.one_off_runs.get(one_off_id(service, name)):
         if run.value.state is RunState.SUCCEEDED:
             yield _build_step(inputs, stored, CloneStep.CREATED).merge(
@@ -104,6 +113,8 @@ def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanit
             error = f"its sanitizer did not succeed ({run.value.reason}): see 'swarmlet logs {service}'"
             yield _build_failure(inputs, stored, error)
         return
+
+    # The command has not been started yet. It waits until the services that are not held back are healthy.
     running = (other for other in list_services(state, clone.name) if not other.hold)
     if waiting := [other.spec.name for other in running if not is_rolled_out(state, other)]:
         if inputs.now - clone.step_since > START_TIMEOUT_S:
@@ -111,7 +122,9 @@ def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanit
             yield _build_failure(inputs, stored, f"{error}: see 'swarmlet diagnose {clone.name}'")
         return
     try:
-        yield start_one_off_run(state, service, name, sanitizer.overrides, SANITIZER_TIMEOUT_S, inputs.now, False)
+        yield start_one_off_run(
+            state, service, name, sanitizer.overrides, SANITIZER_TIMEOUT_S, inputs.now, needs_dependencies=False
+        )
     except AdmissionError as error:
         yield _build_failure(inputs, stored, f"its sanitizer cannot run: {error}")
 

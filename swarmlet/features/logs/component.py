@@ -93,14 +93,15 @@ class LogsComponent(AgentComponent):
                 return
             # The reply is cut to its limits, so that one node cannot flood the result.
             findings.matches += [replace(match, node=name) for match in reply.matches[: query.tail]]
-            # Besides about `GAPS_MAX` gaps from its archive, a node reports the tasks whose newest lines are missing.
+            # The limit is doubled to leave room for both kinds of gaps: those in the archive, and lagging tasks.
             findings.gaps += [f"{name}: {gap[:500]}" for gap in reply.gaps[: 2 * GAPS_MAX]]
             findings.is_truncated |= reply.is_truncated
             findings.trim(query)
 
         await asyncio.gather(*(ask(node, stored.value.name) for node, stored in cluster.state.nodes.items()))
 
-        # A removed node took its lines with it. That is reported only if it was removed within the reply's period.
+        # A removed node took its lines with it. Report that only if it was removed within the period that the reply
+        # covers, which `trim` returns.
         period_start, _ = findings.trim(query)
         since = max(period_start, cluster.clocks.now() - RETENTION_S)
         removed = []
@@ -137,7 +138,7 @@ class LogsComponent(AgentComponent):
 
     @override
     async def stop(self) -> None:
-        # After a reboot, this node may no longer have the secrets with which to redact the last lines.
+        # Archive the last lines of all tasks now. After a reboot, the secrets needed to redact them may be gone.
         await self.collector.catch_up(lambda _source: True)
 
     @override

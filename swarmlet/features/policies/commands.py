@@ -155,6 +155,7 @@ def configure(
             action=vulnerabilities, severity=severity or Severity.HIGH, only_fixable=only_fixable
         )
 
+    # `model_construct` skips validation, which is left to the server.
     request = PolicySettings.model_construct(
         level=level,
         registries=registries,

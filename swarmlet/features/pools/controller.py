@@ -93,13 +93,14 @@ class PoolController:
         while self._results:
             self._core.record(*self._results.pop(0))
         inputs = ReconcileInput(
-            term.state.copy(),  # simulating the scheduler is too slow for the event loop
+            term.state.copy(),  # a copy, because the core reads it in a thread
             self._membership.observed(),
             term.now(),
             voters=self._consensus.raft.membership.voters,
             clock_jumped_at=term.clocks.clock_jumped_at,
         )
         create_by = time.monotonic() + CREATE_START_S
+        # The core simulates the scheduler, which is too slow for the event loop.
         result = await asyncio.to_thread(self._core.decide, inputs)
         term.require_current()
 
@@ -130,8 +131,8 @@ class PoolController:
             return
 
         def create(provider: Provider) -> Server:
-            # The request is built only after the commit, so that the core counts an error in building it as a failed
-            # purchase, and backs off.
+            # Build the request here, inside the provider call, so that an error counts as a failed purchase and the
+            # pool backs off.
             request = _build_request(purchase, inputs, token_text)
             if time.monotonic() > create_by:
                 raise ProviderRefused(f"the leader did not get to call the provider within {CREATE_START_S:g} s")

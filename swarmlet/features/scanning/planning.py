@@ -88,8 +88,12 @@ def may_scan(state: ClusterState, observed: ObservedState, node: NodeId) -> bool
         return 2 * max(free_units, 2) if candidate == scanner.node else free_units
 
     best = max((id_ for id_ in candidates if id_ not in scanner.shortages), key=score_free_memory, default=None)
-    all_lack_resources = best is None
-    return node in candidates and (all_lack_resources or node in (scanner.node, best))
+    if node not in candidates:
+        return False
+    if best is None:
+        return True  # every candidate lacks memory or disk space, so all of them keep trying
+    # The current scanner continues until the best candidate has taken over.
+    return node in (scanner.node, best)
 
 
 def count_unused_reservations(state: ClusterState, observed: ObservedState, node: NodeId) -> int:
@@ -148,7 +152,7 @@ def build_scan_request(state: ClusterState, image: str, stack: str, now: float) 
     """Request a scan of a pinned image unless its result is current, and end any backoff that would delay it."""
     assessment = assess_image(state, image, now)
     scanner = get_scanner_state(state)
-    if (scan := assessment.scan) is None:
+    if (scan := assessment.scan) is None:  # the image is not in the cluster's registry, so it cannot be scanned
         return Transaction((), ())
     if assessment.status in (ScanStatus.CLEAN, ScanStatus.VULNERABLE) and has_referrers(state, scan):
         return Transaction((), ())
@@ -218,7 +222,7 @@ def _list_steps(state: ClusterState, architectures: tuple[str, ...]) -> Iterator
 
     # Nothing is downloaded until an image needs a scan.
     tools_due_at = _retry_time(scanner.tool_failure)
-    if scanner.candidate is not None:
+    if scanner.candidate is not None:  # a new database waits for grype to validate it
         yield Step(Action.ACCEPT_DATABASE, tools_due_at)
     elif needed_scans:
         yield Step(Action.CHECK_DATABASE, scanner.next_check_at)

@@ -134,10 +134,11 @@ class Scanner:
         """Run one step, or first register this node as the scanner. Record any failure in the cluster state."""
         self.counters["steps"] += 1
         scan = step.scan
-        candidate = self._scanner_state.candidate
+        candidate = self._scanner_state.candidate  # a new database that grype has not accepted yet
         started_at = time.monotonic()
         node = self._consensus.node_id
         takeover = build_takeover(self._state, node, self.tools.grype_image)
+        # Forgetting a scan needs no memory or disk space. Nor does a database check if downloads are disabled.
         is_check_without_url = step.action is Action.CHECK_DATABASE and not self.url
         needs_resources = step.action is not Action.FORGET and not is_check_without_url
         try:
@@ -217,6 +218,7 @@ class Scanner:
                 state,
                 "vulnerability database updated",
                 database=database,
+                # Keep a different candidate that was imported meanwhile.
                 candidate=None if latest_candidate == candidate else latest_candidate,
                 checked_at=now,
                 database_failure=None,
@@ -296,6 +298,7 @@ class Scanner:
         children = {}
         for child in root.children:
             os_and_architecture = child.platform.split("/")[:2]
+            # An image that declares no platform might run on any node.
             if not child.platform or os_and_architecture in node_platforms:
                 children[child.digest] = child.platform
         if not 0 < len(children) <= PLATFORMS_MAX:
@@ -305,7 +308,7 @@ class Scanner:
         for digest, platform in children.items():
             if find_manifest(self._state, scan.repository, digest) is None:  # usual for an upstream index
                 content = await self._distributor.read_bytes(scan.repository, digest)
-                fetched = parse_manifest(scan.repository, content, "", self._clocks.now())
+                fetched = parse_manifest(scan.repository, content, content_type="", now=self._clocks.now())
                 fetched = fetched.model_copy(update={"platform": platform})
                 await self._consensus.submit(build_manifest_record(self._state, fetched))
             images.append(require_manifest(self._state, scan.repository, digest))
@@ -315,7 +318,8 @@ class Scanner:
 
     async def _ensure_sbom(self, scan: ImageScan, image: ImageManifest) -> tuple[ImageManifest, bytes]:
         """Return an image's SBOM artifact and its inventory in syft's format, running syft only if there is none."""
-        for sbom_digest in (part.sbom for part in scan.platforms if part.subject == image.digest):
+        earlier_sbom_digests = [earlier.sbom for earlier in scan.platforms if earlier.subject == image.digest]
+        for sbom_digest in earlier_sbom_digests:
             try:
                 # The SBOM's layer 0 is in CycloneDX, and layer 1 in syft's format.
                 inventory = await artifacts.read_layer(self._distributor, self._state, image.repository, sbom_digest, 1)
@@ -371,7 +375,7 @@ def _build_result(
 ) -> ImageScan:
     """Build the record of a finished scan, marking the vulnerabilities that the image's first scan did not find."""
     groups, gap = summarize_reports(reports)
-    # The first scan's findings are those of the previous scan that it did not mark as new.
+    # The first scan's record is gone. Its findings are the previous findings, minus those that were marked as new.
     original_names = set(list_vulnerabilities(previous.groups)) - set(previous.new.split())
     new_names = []
     if previous.database:  # in an image's first scan, no finding counts as new

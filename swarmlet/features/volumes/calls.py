@@ -31,8 +31,9 @@ class VolumeRequest(FrozenModel):
     name: str = ""
     """The name of the snapshot, or the id of the operation that an upload belongs to."""
     is_final: bool = False
+    """Whether this is the last pass of a move, after the volume's tasks have stopped."""
     group: tuple[VolumeRef, ...] = ()
-    """For a replica that names no snapshot: the other volumes to snapshot at the same instant."""
+    """When a replica asks for a new snapshot (`name` is empty): the other volumes to snapshot at the same instant."""
 
 
 # A member may fetch a volume only if an operation or a replica assignment sends it there.

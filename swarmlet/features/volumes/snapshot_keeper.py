@@ -35,10 +35,10 @@ from swarmlet.model.volumes import (
 ROUND_S = 2.0
 RETRY_S = 15.0
 FREEING_S = 30.0
-"""The wait between two drops of snapshots, since btrfs frees their space only with its next commit."""
+"""The wait after deleting snapshots for space before deleting more. btrfs frees space only with its next commit."""
 LIMIT_RENEWAL_S = 3600.0
 DROP_SHOWN_S = 3600.0
-"""For how long a drop of snapshots for lack of space is reported as a problem."""
+"""For how long a problem is reported after snapshots were deleted for lack of space."""
 
 log = structlog.get_logger()
 
@@ -55,7 +55,7 @@ class SnapshotKeeper:
         self._dropped_at: dict[VolumeId, float] = {}
         """The monotonic time at which each volume last lost snapshots for lack of space."""
         self._limits: dict[VolumeId, tuple[VolumeRef, int, float]] = {}
-        """For each volume: the epoch's reference, the size limit that was last set on it, and the monotonic time."""
+        """The last quota set on each volume: the volume and its epoch, the size in bytes, and the monotonic time."""
         self._incomplete_groups: dict[str, str] = {}
         """For each volume that gets no points in time: the volume of its group that is not on btrfs."""
         self._usage: VolumeUsage | None = None
@@ -82,7 +82,7 @@ class SnapshotKeeper:
         workers = self._copies.workers
         problems = []
         for (id_, _purpose), (_failed_at, message) in self._errors.items():
-            if id_ in workers and message:  # a first failure has no message
+            if id_ in workers and message:  # the message stays empty until the step fails twice in a row
                 problems.append(message)
 
         for id_, worker in workers.items():
@@ -129,7 +129,8 @@ class SnapshotKeeper:
 
         # Host clock: this node's disk records the times of its snapshots.
         names_to_delete = select_expired(copy.snapshots, volume.options, time.time())
-        # Snapshots for clones are temporary, and a point without a time in its name was interrupted.
+        # Also delete leftovers: the temporary snapshots for clones, and an interrupted point in time, whose name is
+        # still the bare prefix.
         for name in copy.partial_snapshots:
             if name.startswith(CLONE_SNAPSHOT_PREFIX) or name == POINT_SNAPSHOT_PREFIX:
                 names_to_delete.append(name)
@@ -181,14 +182,14 @@ class SnapshotKeeper:
         # A point covers the whole group at one instant, so all its volumes must be on btrfs.
         group = self._find_group(volume)
         for member in group:
-            if member.options.volume_class is not VolumeClass.BTRFS:
+            if member.options.volume_class is not VolumeClass.BTRFS:  # not configured for btrfs
                 if options.replicas == 1:  # for a replicated volume, another check reports this
                     self._incomplete_groups[volume.name] = member.name
                 return
 
         # Read the disk again, because the worker may not have seen a point that was just taken for another member.
         copy = await self._store.find_copy(volume.id)
-        # A member that is configured for btrfs, but not stored on it, is waiting for its conversion.
+        # All members are configured for btrfs (`options`). One that is not stored on it yet awaits its conversion.
         is_busy = any(member.operation or member.volume_class is not VolumeClass.BTRFS for member in group)
         if is_busy or copy is None or not _is_due(list_points(copy.snapshots), options.snapshot_interval_s):
             return

@@ -44,7 +44,10 @@ class Schedule(Struct, frozen=True):
     """A parsed cron schedule in a time zone."""
 
     minutes: str
-    """The five-field expression. cronsim skips Debian's daylight saving rules for six fields."""
+    """The cron expression without its seconds.
+
+    Seconds are kept apart: the cronsim library handles daylight saving time like Debian's cron only for five fields.
+    """
     seconds: tuple[int, ...]
     """The seconds within each selected minute, in ascending order."""
     zone: ZoneInfo

@@ -111,7 +111,7 @@ class ContainerSpec(Struct, frozen=True):
     task: TaskId
     service: ServiceId
     name: str
-    """Unique on the node: `swarmlet-SERVICE-SLOT` or `swarmlet-SERVICE-TASK`."""
+    """Unique on the node: `swarmlet-SERVICE-TASK`."""
     template: TaskTemplate
     labels: Mapping[str, str] = field(default_factory=dict)
     """Added to the template's labels."""

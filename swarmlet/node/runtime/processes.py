@@ -79,7 +79,7 @@ def kill_tagged_processes(
             return
         known_pids |= matching_pids
 
-        # The first scans spare the parents, so that children are killed first.
+        # The first scans spare the parents, so that they can reap their killed children and leave no zombies.
         spared_parents: set[int] = set()
         if scan < CHILDREN_FIRST_SCANS:
             spared_parents = {process.parent for process in candidates if process.pid in matching_pids}

@@ -98,6 +98,7 @@ class TaskStateMachine:
         is_running = state.container_state is ContainerState.RUNNING
         # Uncertain state is normally inspected first. A running container that must stop can be stopped right away.
         stops_without_inspection = is_running and not state.wants_to_run and not state.has_stop_call_returned
+        # A task has a restriction while no leader has confirmed this node's list of tasks.
         is_removal_unconfirmed = state.restriction is not None and state.desired is DesiredLocalTask.GONE
         if state.needs_inspection and not stops_without_inspection:
             self._begin_operation(events.InspectContainer())
@@ -169,8 +170,9 @@ class TaskStateMachine:
         """Stop the running container once its connections have had time to drain."""
         state = self.task_state
 
-        # Give the proxies time to drop the task. Only a planned stop waits for the service's own drain time.
+        # A task that is still serving is withdrawn by the status that this step publishes.
         withdrawn_at = now if self._is_serving else self._endpoints_withdrawn_at
+        # Give the proxies time to drop the task. Only a planned stop waits for the service's own drain time.
         is_planned = state.desired is DesiredLocalTask.STOP or (state.is_host_stopping and not self._is_lease_expiring)
         service_drain_s = state.task.template.drain_s if state.task and is_planned else 0.0
         drain_s = service_drain_s or self.settings.drain_s
@@ -180,6 +182,7 @@ class TaskStateMachine:
         assert state.container is not None
         # Record why the container is stopped, so that its exit is attributed correctly.
         state.lease.is_stopping_task = self._is_lease_expiring
+        # If the task should run and need not pause, the only remaining reason to stop it is that it is unhealthy.
         state.run.is_stopping_unhealthy = state.wants_to_run and not self._must_stop_temporarily()
         state.run.is_stopping_with_host = state.wants_to_run and state.is_host_stopping
 
@@ -221,7 +224,8 @@ class TaskStateMachine:
         if observation_window.ends_at is None or self._must_wait_until(observation_window.ends_at, now):
             return
         # The time is up. Inspect the container to confirm that it has not exited unnoticed.
-        if state.pending_operation is None and state.retries.due_at is None:
+        may_begin_operation = state.pending_operation is None and state.retries.due_at is None
+        if may_begin_operation:
             observation_window.begin_confirmation()
             self._begin_operation(events.InspectContainer())
 
@@ -303,12 +307,13 @@ class TaskStateMachine:
         health = state.run.health.health if reports_health and state.run.health else Health.UNKNOWN
         readiness = state.run.readiness.health if state.run.readiness else Health.HEALTHY
         unready = phase is Phase.RUNNING and readiness is not Health.HEALTHY
-        is_serving = health is Health.HEALTHY and not unready
-        if is_serving:
+        is_ready = health is Health.HEALTHY and not unready
+        if is_ready:
             self._never_served = False
         # A task is blocked while it waits for another task to release a volume or a host port.
-        has_failed_operation = state.retries.reason != ""
-        is_blocked = state.retries.has_failed_with(VolumeInUse) if has_failed_operation else bool(state.blocked_by)
+        waits_for_volume = state.retries.has_failed_with(VolumeInUse)
+        waits_only_for_port = bool(state.blocked_by) and not state.retries.reason
+        is_blocked = waits_for_volume or waits_only_for_port
         # A restarted agent that has not inspected the container yet cannot tell whether the task is running.
         is_unobserved = phase is Phase.PENDING and state.needs_inspection and not self._never_served
 
@@ -318,9 +323,10 @@ class TaskStateMachine:
             revision=state.task.revision,
             phase=phase,
             health=health,
+            # The check has passed, but only earlier than Docker would first have run it.
             is_provisional=health is Health.HEALTHY and state.run.health is not None and state.run.health.is_early,
             unready=unready,
-            endpoints=state.endpoints if is_serving else (),
+            endpoints=state.endpoints if is_ready else (),
             address=state.address if phase in (Phase.RUNNING, Phase.STOPPING) else "",
             message=" ".join(self._build_message(phase).split())[:MESSAGE_CHARS_MAX],
             is_blocked=is_blocked and phase is Phase.PENDING,

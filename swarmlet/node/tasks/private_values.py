@@ -54,7 +54,8 @@ class TaskOutputFilter:
 def find_private_arguments(template: TaskTemplate) -> list[str]:
     """Return the private strings that the engine quotes in errors.
 
-    These are the passwords of mounts, and the arguments of a command line that was written as one word.
+    These are the passwords of mounts, and arguments that ended up in a program's name. For example, the engine quotes
+    all of `["mysql -pSECRET"]` when it finds no such program.
     """
     probes = (check.probe for check in (template.health_check, template.readiness) if check is not None)
     commands = [probe.argv for probe in probes if isinstance(probe, CommandProbe)]
@@ -83,8 +84,9 @@ def redact_message(text: str, task: Task, template: TaskTemplate, secrets: Itera
     public_names = " ".join((task.service, template.image, *(mount.source for mount in template.mounts)))
     environment = {name: value for name, value in template.environment.items() if value not in public_names}
     redact = TaskOutputFilter(environment, secrets, find_private_arguments(template))
-    is_complete = redact.is_complete and not get_field_ciphertexts(template)
-    return redact(text) if is_complete else _QUOTED.sub('"…"', redact(text))
+    # A value that this node lacks or cannot decrypt cannot be recognized, so then every quotation is removed.
+    knows_all_values = redact.is_complete and not get_field_ciphertexts(template)
+    return redact(text) if knows_all_values else _QUOTED.sub('"…"', redact(text))
 
 
 def redact_event(event: events.Event, redact: Callable[[str], str]) -> events.Event:

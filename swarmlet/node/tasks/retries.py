@@ -50,8 +50,8 @@ class OperationRetries:
 
     def record_volume_failure(self, now: float) -> None:
         """Record that a volume could not be mounted. Skip the backoff if the volumes changed during the attempt."""
-        self.volume_failures = self.volume_failures + 1
-        self._call_failures = 0
+        self.volume_failures += 1
+        self._call_failures = 0  # so that `engine_responded` does not cut this backoff short
         self.due_at = None if self._have_volumes_changed else now + self._settings.volume.delay_s(self.volume_failures)
         self._have_volumes_changed = False
 

@@ -77,7 +77,7 @@ class TaskHooks(Struct, frozen=True):
     """Returns the network settings for a service's new containers."""
     volumes: TaskVolumes | None
     is_proven: Callable[[Task], bool]
-    """Returns whether a new task's workload has served before."""
+    """Returns whether a new task may skip being watched for crashes, as when a proven revision wakes from zero."""
     observation_s: Callable[[Task], float]
     """Returns the length of a task's observation window."""
     provide_template: Callable[[Task], Awaitable[TaskTemplate]]
@@ -119,6 +119,7 @@ class TaskRunner:
     """Executor of one task's state machine against the container runtime."""
 
     def __init__(self, task_id: TaskId, context: RunnerContext, absent: bool) -> None:
+        """Create the runner. `absent` means that the task is known to have no container yet."""
         self.task: Task | None = None
         self.frozen_time = Stopwatch(context.clock)
         """Runs while the task's container is frozen for a snapshot."""
@@ -139,8 +140,8 @@ class TaskRunner:
         self._redaction_cache: dict[str, str] = {}
         """The redacted form of recent texts.
 
-        Listings keep repeating an exit reason after the task's secrets have left the node, when it could no longer be
-        redacted.
+        The engine keeps reporting a container's exit reason after the task's secrets have left the node. The text can
+        then no longer be redacted, so the earlier result is reused.
         """
         self._is_stepping = False
         self._stepped = asyncio.Event()

@@ -176,6 +176,8 @@ def update_recorded_routes(recorded: Restrictions, current: Restrictions) -> Res
     """
     current_routes = _OriginalRoutes(current)
     denials = []
+    # A route that only the copy has normally gets the restrictions of all the original's routes. Once the original has
+    # dropped or moved a restricted route, those may no longer protect its target, so such routes are denied instead.
     denies_new_routes = recorded.denies_new_routes
     for route in recorded.routes:
         is_restricted = _has_restrictions(route.policy)
@@ -186,8 +188,8 @@ def update_recorded_routes(recorded: Restrictions, current: Restrictions) -> Res
             has_moved = not any(_has_same_target(route.service, route, route.policy, other) for other in successors)
             denies_new_routes |= is_restricted and has_moved
         elif is_restricted or not current_routes.still_serves(route):
-            # The route is gone, so record a denial for its path. The copy's host name is cleared, because it may now be
-            # assigned to another host of the original.
+            # The route is gone, so record a denial for its path, unless it was open and another route now serves the
+            # same. The copy's host name is cleared, because it may now be assigned to another host of the original.
             denials.append(route.model_copy(update={"copy_host": "", "policy": _deny_location(route.policy)}))
             denies_new_routes |= is_restricted and route.policy.is_proxied
     fields = {
@@ -216,7 +218,8 @@ def add_restrictions(policy: HttpPolicy, other: HttpPolicy) -> HttpPolicy:
     original_hosts = _unite(policy.original_hosts, other.original_hosts)
     is_denied = is_denied or len(original_hosts) > ORIGINAL_HOSTS_MAX
 
-    # A service may trust a header because the route removes it from the client's request, so keep removing it.
+    # A service may trust a header because `other` overwrites or removes the client's value. So remove every such header
+    # that `policy` does not set itself. An empty value means removal.
     own_headers = set(map(str.lower, policy.request_headers))
     removed_headers = {name: "" for name in other.request_headers if name.lower() not in own_headers}
 
@@ -231,6 +234,7 @@ def add_restrictions(policy: HttpPolicy, other: HttpPolicy) -> HttpPolicy:
             "rate": _combine_rate_limits(policy.rate, other.rate),
             "body_bytes_max": min(body_limits, default=0),
             "forward_auth": _unite(policy.forward_auth, other.forward_auth),
+            # Order matters for redirects and middlewares, and those of `other` go first.
             "regex_redirects": _unite(other.regex_redirects, policy.regex_redirects),
             "original_hosts": original_hosts[:ORIGINAL_HOSTS_MAX],
             "middlewares": _unite(other.middlewares, policy.middlewares),
@@ -282,8 +286,9 @@ class _OriginalRoutes:
 
         These are the hosts that it was derived from. If the original has none of them, all its hosts apply.
         """
+        # The hosts that `host` was derived from, according to the record or to the Compose file.
         counterparts = self._hosts_by_copy_host[host] | self._known_hosts.intersection(source_hosts)
-        # The original may serve a host without naming it, through a wildcard or a route for any host.
+        # A source host also counts if the original serves it only through a wildcard or a route for any host.
         served_hosts = {source_host for source_host in source_hosts if self._list_tables(source_host)}
         # Without a counterpart, use all hosts that reach tasks. Without any of those, use the copy's own host name.
         restricting_hosts = counterparts or self._proxied_hosts or {host}
@@ -433,8 +438,9 @@ def _choose_policy_of_split_route(
         matched: The original's routes for that path.
     """
     if broader_route is None:
-        # No route of the copy serves the path, but a restricted path still needs a denial. The ingress refuses an
-        # ambiguous path like `/./public` only if the path, read literally, matches a restricted route.
+        # The copy does not serve the path, but a restricted path still gets a denial. Otherwise the ingress would not
+        # refuse an ambiguous request like `/admin/../public`: it does so only if the literal path matches a restricted
+        # route.
         is_restricted = any(_has_restrictions(route.policy) for route in matched)
         return DENIED if is_restricted else None
     policy = original.restrict(broader_route, matched)

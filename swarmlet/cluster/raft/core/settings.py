@@ -20,9 +20,9 @@ class RaftSettings(Struct, frozen=True):
     election_scale_max: float = 2.7
     """The largest election timeout multiplier for the cluster's size, reached at 100 nodes."""
     election_round_trips: float = 4.0
-    """The round trips by which the minimum election timeout grows.
+    """How many network round trips are added to the minimum election timeout.
 
-    A heartbeat's response takes one. TCP needs another to replace a lost segment, and two more if that is lost too.
+    Four cover a heartbeat and its response (1), resending a lost TCP segment (1), and resending it again (2).
     """
     suspected_leader_delay_max_s: float = 0.1
     """The longest random delay before campaigning when the leader's process seems dead.
@@ -31,7 +31,7 @@ class RaftSettings(Struct, frozen=True):
     """
 
     learners_a_turn: int = 8
-    """The target number of learners per heartbeat. More learners get heartbeats in rotation."""
+    """How many learners should get each heartbeat. If there are more, groups of them take turns."""
 
     append_bytes_max: int = 1 * MIB
     """The size limit of one append. A single entry may exceed it."""

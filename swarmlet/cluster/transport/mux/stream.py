@@ -159,6 +159,7 @@ class MessageAssembler:
             raise MessageTooLarge(self._limit_bytes)
         if not received.ends_message:
             self._parts.append(data)
+            # Withhold credit while a complete message is unread, so that messages cannot pile up.
             return 0 if self._complete else self._release_partial_credit()
         if self._parts:
             self._parts.append(data)

@@ -293,6 +293,7 @@ def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest
 def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: BackupView) -> list[str]:
     """Return the lines of the confirmation prompt: where a backup comes from, and which data it will replace."""
     volume = view.volume
+    # `view.unrelated` lists the backups of earlier, removed volumes that had the same name.
     origin = f"{'the REMOVED ' if backup.id in view.unrelated else ''}volume {volume} (id {backup.volume_id})"
     lines = [f"Backup {backup.id} was taken at {format_time(backup.created_at)} from {origin} of stack {view.stack}."]
     if view.unrelated and backup.id not in view.unrelated:

@@ -138,9 +138,10 @@ def _select_backups_to_restore(
         member_record = records_of(state)[name].value
         records_by_volume[member_record.volume_name] = member_record
 
-    # Refuse an incomplete set if the lost backup belongs to a volume that is still in the group.
     stored = state.volumes.get(record.volume_name)
+    # The volumes that are backed up with the requested one today. If that volume was removed, those of the set.
     group = {member.name for member in find_members(state, stored.value)} if stored else set(records_by_volume)
+    # Refuse an incomplete set if the lost backup belongs to a volume that is still in the group.
     if len(backups_by_record) < backup.set_size and (lost_volumes := sorted(group - records_by_volume.keys())):
         raise refuse(
             record.name,
@@ -184,6 +185,7 @@ def build_restore_as(inputs: ReconcileInput, name: str, backup_id: str, new_name
     if backup.method.is_dump:
         if original is None or _is_unused(state, original):
             raise refuse(name, f"backup {backup.id} is a dump, which needs its service: use 'volume backup download'")
+        # The new volume has no backup policy. The original's says how to load the dump.
         policies = {new_name: policy_of(original.value)}
 
     volume = new_volume(inputs, new_name, record.stack)
@@ -256,11 +258,13 @@ def build_repository_removal(state: ClusterState, name: str) -> Transaction:
         other_backups = tuple(backup for backup in record.backups if backup.repository != name)
         other_discarded = tuple(backup for backup in record.discarded if backup.repository != name)
         loses_backups = other_backups != record.backups
+        # The set of ids may contain an empty string, which `any` ignores.
         is_being_restored = any(find_backups_in_use(state, record))
         is_being_backed_up = record.run and record.run.repository == name
         if is_being_backed_up or (is_being_restored and loses_backups):
             volumes_using_it.add(volume)
         if loses_backups or other_discarded != record.discarded:
+            # The result of the last integrity check may refer to the dropped backups, so it is cleared.
             update = stored.build_update(backups=other_backups, discarded=other_discarded, missing=(), check_error="")
             transaction = transaction.merge(update)
 

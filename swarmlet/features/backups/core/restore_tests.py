@@ -43,10 +43,9 @@ PULL_TIMEOUT_S = 3600.0
 
 def choose_test_mode(volumes: Sequence[Volume]) -> RestoreTestMode:
     """Return the test mode for volumes that are backed up together: the least thorough mode among their policies."""
-    most_thorough_first = list(RestoreTestMode)
-    return max(
-        (policy_of(volume).test for volume in volumes), key=most_thorough_first.index, default=RestoreTestMode.FILES
-    )
+    least_thorough_first = (RestoreTestMode.NONE, RestoreTestMode.FILES, RestoreTestMode.START)
+    modes = [policy_of(volume).test for volume in volumes]
+    return min(modes, key=least_thorough_first.index, default=RestoreTestMode.FILES)
 
 
 def build_test_start(
@@ -81,6 +80,7 @@ def select_next_test(inputs: ReconcileInput) -> Versioned[RestoreTestRun] | None
         holds_slot = inputs.now - test.step_since < SLOT_TIMEOUT_S
         if holds_slot:
             used_slot_count += 1
+        # An ended test, whose copy is being removed, blocks its stack only for as long as it holds a slot.
         if holds_slot or not _has_ended(test):
             busy_stacks.add(test.stack)
     if used_slot_count >= TESTS_MAX:
@@ -126,7 +126,7 @@ def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun],
         if error and is_automatic and backup.method.is_dump and has_test_begun:
             request = BackupRequest(repository=backup.repository, is_tested=True, avoids_dump=True)
             fields |= {
-                "unusable_dumps_of": record.value.owner_of(backup),
+                "unusable_dumps_of": record.value.owner_of(backup),  # the volume's id
                 "request": request,
                 "dump_error": f"its test restore failed: {error}",
             }
@@ -231,7 +231,8 @@ def _has_failed(
     """Return whether a tested service has definitely failed to start: it exited, keeps crashing, or timed out."""
     template = inputs.state.services[service].value.spec.template
     # An application may crash until the services that it needs are up. A well-known database needs no other service.
-    may_recover = are_other_services_starting and not identify_image(template.image)
+    is_known_database = identify_image(template.image) is not None
+    may_recover = are_other_services_starting and not is_known_database
     has_exited = status is not None and status.phase is Phase.EXITED and status.exit_code != 0
     if has_exited or (status is not None and status.crash_looping and not may_recover):
         return True

@@ -40,16 +40,16 @@ def find_suspect_since(record: VolumeBackups) -> float | None:
     A backup is suspect if it has a warning or has failed its test restore.
     """
     own_backups = record.backups_of(record.backups[-1].volume_id)
-    # Walk back from the newest backup, which cannot end the streak because it has not been tested yet. Once a suspect
-    # backup is found, only a backup that passed a test ends the streak.
+    # Walk back from the newest backup, until a backup shows that the earlier ones are not part of the streak.
     since = None
     for backup in reversed(own_backups):
         if backup.doubt:
             since = backup.created_at
             continue
-        is_newest = backup is own_backups[-1]
-        has_found_suspect = since is not None
-        if not is_newest and (backup.test or not has_found_suspect):
+        if backup is own_backups[-1]:
+            continue  # the newest backup has not been tested yet, so it proves nothing
+        # Either there is no streak, or this backup has passed its test. An untested backup does not end a streak.
+        if since is None or backup.test:
             break
     return since
 
@@ -72,11 +72,14 @@ def select_expired_backups(
     for backup in backups:
         if record.owner_of(backup) != new.volume_id:
             continue
+        # Backups from before the suspect ones are kept, and so are those that a wrong clock has dated after `new`.
         if suspect_since <= backup.created_at <= new.created_at:
             times_of_expirable[backup.id] = backup.created_at
-        if backup.test and not backup.doubt:
+        has_passed_test = backup.test is not None and not backup.doubt
+        if has_passed_test:
             tested_good_ids.append(backup.id)
 
     expired = select_expired(times_of_expirable, keep) if keep else set()
+    # Always keep the new backup, and the last one that passed a test restore.
     expired -= {new.id, *tested_good_ids[-1:]}
     return [backup for backup in backups if backup.id in expired]

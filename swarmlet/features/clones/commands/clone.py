@@ -67,7 +67,8 @@ def clone(
         has_routes=routes,
         sanitizer=split_service_command(sanitize),
     )
-    client, progress = connect(), ProgressPrinter()
+    client = connect()
+    progress = ProgressPrinter()
     started = client.call(CLONE_STACK, stack, body=request)
     warnings = list(started.warnings)
     if CloneAllowance.OUTBOUND in request.allowances:
@@ -112,7 +113,10 @@ def split_service_command(argument: str | None) -> list[str]:
 
 
 def wait_until_created(client: ApiClient, name: str, timeout_s: float | None, progress: ProgressPrinter) -> CloneView:
-    """Wait until a clone has its data. The leader ends a step that stalls. Raises `ActionFailed`."""
+    """Wait until a clone has its data. Raises `ActionFailed`.
+
+    This needs no check for stalls, because the leader fails a clone whose step stalls.
+    """
     for views in poll_until_timeout(partial(client.latest.call, LIST_CLONES), timeout_s, progress):
         view = next((view for view in views if view.name == name and view.step != "removing"), None)
         if view is None:

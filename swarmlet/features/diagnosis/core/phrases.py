@@ -31,6 +31,7 @@ _SECRET_FILES = "/secrets/|password_file}|secret_file}|token_file}|key_file}"
 _UNSET = "not set|unset|missing|required|must be|not defined|undefined|empty|not found|not specified|not provided"
 
 # Each entry has a root cause and the phrases that suggest it. `|` separates phrases, and `…` matches any text.
+# The first matching entry wins, so a cause may have several entries with different precedence.
 _TABLE = (
     (RootCause.MISSING_MOUNT, "of the bind mount on…does not exist|does not exist on…: create it"),
     (RootCause.LINKED_MOUNT, "is a symbolic link on this node"),
@@ -112,9 +113,12 @@ _PHRASES = _parse_table()
 _PARTS = set(chain.from_iterable(parts for _, parts in _PHRASES))
 
 VARIABLE = re.compile(r"\b[A-Z][A-Z0-9]{0,30}_[A-Z0-9_]{1,60}\b")
+# After a variable's name, "must be" counts only if "set", "defined", "provided" or "specified" follows.
+_UNSET_AFTER_NAME = _UNSET.replace("must be", "must be (?:set|def|prov|spec)")
 _UNSET_VARIABLE = re.compile(
-    rf"{VARIABLE.pattern}\W{{1,3}}(?:\w{{1,12}} ){{0,2}}"
-    rf"(?:{_UNSET.replace('must be', 'must be (?:set|def|prov|spec)')})"
+    # The name, up to two words, and a phrase such as "not set".
+    rf"{VARIABLE.pattern}\W{{1,3}}(?:\w{{1,12}} ){{0,2}}(?:{_UNSET_AFTER_NAME})"
+    # Or a phrase such as "missing", and the name soon after it.
     rf"|(?i:missing|keyerror|key not found|please set|undefined)\b.{{1,30}}{VARIABLE.pattern}"
 )
 """Matches messages such as "DB_URL is not set" and "missing DB_URL"."""

@@ -18,6 +18,7 @@ from swarmlet.model.quantities import format_duration
 # A log line within this window around a failure counts as coinciding with the failure.
 WINDOW_BEFORE_FAILURE_S = 3.0
 WINDOW_AFTER_FAILURE_S = 2.0
+# Limits on the failures and services that are examined, and on the lines that are quoted.
 FAILURES_MAX = 20
 CANDIDATES_MAX = 30
 OWN_LINES_MAX = 4
@@ -57,6 +58,7 @@ def list_failure_times(case: TaskUnderDiagnosis) -> list[float]:
         if has_failed_connections:
             times.add(case.facts.at - port.last_failure_age_s)
     requests = case.service.requests
+    # 4xx responses are normal, so they count only if the task's requests are already judged to be failing.
     if requests.server_errors or (requests.client_errors and case.failed_requests):
         times.add(case.facts.at - requests.last_error_age_s)
     return sorted(times)[-FAILURES_MAX:]
@@ -123,6 +125,7 @@ def describe_peers(case: TaskUnderDiagnosis) -> Iterator[str]:
 def describe_history(case: TaskUnderDiagnosis) -> Iterator[str]:
     """Yield a service's first exit, and what the last deploy changed in it."""
     yield from describe_first_exit(case)
+    # `healthy_before` is the number of the last healthy revision, with which this one is compared.
     if case.service.is_in_last_deploy and case.revision and case.revision.healthy_before:
         yield from describe_changes(case.revision, case.facts.at)
 
@@ -138,7 +141,8 @@ def find_peers(case: TaskUnderDiagnosis) -> list[TaskUnderDiagnosis]:
         if candidate_case := pick_case(case.facts, service):
             candidate_cases[service.id] = candidate_case
 
-    # Search the dependencies breadth first, starting at the task itself.
+    # Search the dependencies breadth first, starting at the task itself. `reached` is also the queue: the loop visits
+    # its entries in order while it grows.
     reached = {case.service.id: case}
     for position in range(PEERS_MAX):
         if position >= len(reached):
@@ -170,7 +174,8 @@ def _collect_lines(service: ServiceFacts, since: float) -> list[OutputLine]:
     """
     snapshot_lines: dict[tuple[float, str], OutputLine] = {}
     for task in service.tasks:
-        for run in (*reversed(task.crashes), task.now):
+        live_snapshot = task.now
+        for run in (*reversed(task.crashes), live_snapshot):
             if run:
                 snapshot_lines.update((_identify_line(line), line) for line in run.lines)
 
@@ -208,11 +213,12 @@ def _rank_lines(
 
         # Build the evidence line, which says how often and when the message was printed.
         count_text = f" {len(times)} times" if len(times) > 1 else ""
+        # `lines` are either those of the examined run, or were collected from a whole service.
         is_output_of_ended_run = lines is case.run.lines and case.run.end is not None
         if is_output_of_ended_run:
             time_text = ""
         elif is_near_failure and set(times).isdisjoint(failure_times):
-            # The condition excludes messages that define the failure times, which would match trivially.
+            # Some failure times come from log lines. For such a line, "around the failures" would say nothing.
             time_text = f" around {matched_failure_count} of {len(failure_times)} failures"
         else:
             age = format_duration(max(case.facts.at - max(times), 0))

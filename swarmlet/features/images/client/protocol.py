@@ -156,8 +156,8 @@ def parse_pushed_name(name: str) -> ImageReference:
     full_name = f"{CLUSTER_REGISTRY}/{name.removeprefix(f'{CLUSTER_REGISTRY}/')}"
     reference = ImageReference.parse(full_name)
     as_written = ImageReference.parse(name)
-    names_no_other_registry = as_written is not None and as_written.registry in ("", CLUSTER_REGISTRY)
-    if reference is None or "/" not in reference.path or not names_no_other_registry:
+    is_in_cluster_registry = as_written is not None and as_written.registry in ("", CLUSTER_REGISTRY)
+    if reference is None or "/" not in reference.path or not is_in_cluster_registry:
         raise ActionFailed("BadImageName", f"{name} is not a name in the cluster's registry: use STACK/NAME:TAG")
     return reference
 

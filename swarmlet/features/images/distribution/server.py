@@ -23,13 +23,16 @@ from swarmlet.model.ids import NodeId
 
 MESSAGE_BYTES = 256 << 10
 CATCH_UP_S = 2.0
+"""How long a handler waits for this node's cluster state to reach the caller's revision."""
 CLAIM_S = 3600.0
+"""How long a `Claim` lasts at most."""
 
 
 class Claim(Struct, frozen=True):
-    """A promise to keep a newly received copy until the blob's record is written after `revision`, or it expires."""
+    """Protection from garbage collection for a newly received copy of a blob, until the cluster has recorded it."""
 
     revision: int
+    """The store revision at which the copy was requested. A later write of the blob's record ends the claim."""
     expires_at: float
 
 
@@ -81,6 +84,7 @@ class BlobServer:
     async def serve_read(self, caller: NodeId, request: BlobRequest) -> AsyncGenerator[bytes, None]:
         """Stream a blob to a peer that may read it."""
         await self._catch_up(request)
+        # A node that reads a blob to keep a copy of it names no repository.
         is_replicating = request.repository == ""
         is_granted = is_replicating and (caller, request.digest) in self._grants
         if not (is_granted or may_read_blob(self._calls.state, caller, request.repository, request.digest)):
@@ -110,6 +114,7 @@ class BlobServer:
         await self._catch_up(request)
         revision = max(request.revision, self._calls.state.revision)
         self.claims[request.digest] = Claim(revision, time.monotonic() + CLAIM_S)
+        # The empty repository marks the download as replication.
         copying = asyncio.ensure_future(self._downloads.ensure("", request.digest, caller))
         try:
             while True:

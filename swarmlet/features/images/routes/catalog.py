@@ -91,7 +91,8 @@ async def prune_images(call: Call[ImagePruneRequest]) -> ImagePruneReply:
     garbage = await asyncio.to_thread(find_garbage, agent.consensus.replica.state.copy(), now, retention)
     if call.is_dry_run:
         summary = f"remove {len(garbage.manifests)} manifests and {format_size(garbage.size_bytes)}"
-        call.end_dry_run(summary, changes=bool(garbage.transactions))
+        call.end_dry_run(summary, changes=bool(garbage.transactions))  # does not return
+    # The first plan only gives the number of batches. `build_next` plans each batch again.
     for _ in garbage.transactions:
         await call.commit(build_next)
     return schema.ImagePruneReply(

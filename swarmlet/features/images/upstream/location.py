@@ -89,6 +89,7 @@ class RepositoryLocation:
             try:
                 return await self.open(connections, method, path, headers)
             except (TransientFailure, RateLimited) as error:
+                # Wait as long as the registry has asked in `Retry-After`, if it has.
                 wait_s = error.wait_s if isinstance(error, RateLimited) and error.is_stated else delay_s
                 if time.monotonic() + wait_s > deadline:
                     raise
@@ -100,14 +101,17 @@ class RepositoryLocation:
     ) -> aiohttp.ClientResponse:
         """Return a successful response for a path in the repository, or for `/v2/`. The caller releases it."""
         with translate_errors(self.registry):
-            self._base_url = self._base_url or await self._ping(connections, needs_repository_scope=bool(path))
-            url = self._base_url / self._source.location.path / path if path else self._base_url / ""
+            is_in_repository = path != ""
+            self._base_url = self._base_url or await self._ping(connections, needs_repository_scope=is_in_repository)
+            # Appending an empty path gives `/v2/`, with the trailing slash.
+            parent_url = self._base_url / self._source.location.path if is_in_repository else self._base_url
+            url = parent_url / path
             sent_authorization = self._authorization
             response = await self._request_with_redirects(connections, method, url, headers, sent_authorization)
             if response.status == HTTPStatus.UNAUTHORIZED:
                 response.release()
                 await self._renew_authorization(
-                    connections, response, sent_authorization, needs_repository_scope=bool(path)
+                    connections, response, sent_authorization, needs_repository_scope=is_in_repository
                 )
                 response = await self._request_with_redirects(connections, method, url, headers, self._authorization)
             return self._check_status(response)
@@ -204,9 +208,11 @@ class RepositoryLocation:
                 request_headers["Authorization"] = authorization
             content = form if form and is_trusted_host else None
 
-            # For an insecure registry `tls` is None, and False turns certificate verification off.
+            # A registry that is marked as insecure has no TLS context. Passing False skips certificate verification.
             response = await connections.request(method, url, request_headers, self._source.tls or False, content)
-            # The target of a redirect may ask for a login only if the registry has redirected `/v2/` itself.
+
+            # A 401 makes the caller log in where the response says. Another host may trigger that only if the registry
+            # has redirected its login check, `/v2/`, there.
             is_refused = response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
             if is_refused and not is_trusted_host and not is_ping:
                 response.release()

@@ -229,7 +229,7 @@ class AcmeOrderManager:
         if due_orders or due_certificates:
             ca_client = await self._ensure_client(state, account)
             if ca_client is None:
-                return 0.0
+                return 0.0  # the stored account has just changed, so start a new pass at once
             steps = [self._advance_order(ca_client, state, account, stored) for stored in due_orders]
             steps += [self._update_renewal_time(ca_client, stored) for stored in due_certificates]
             # Let all requests finish before the first error is raised.

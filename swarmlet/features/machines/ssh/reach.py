@@ -64,6 +64,7 @@ def list_probes(peers: Sequence[Peer]) -> Iterator[Probe]:
     # Probes that new hosts send: to every hub, and, if the sender is a hub itself, to every new host.
     for source, target in permutations(peers, 2):
         if source.is_new and (target in hubs or (source in hubs and target.is_new)):
+            # Only a new host runs a listener that reports UDP probes, so a member is tested over TCP only.
             ports = list(Port) if target.is_new else [Port.AGENT, Port.RELAY]
             # Skip an address that both hosts have, as hosts in two private networks may: the source would reach itself.
             addresses = [address for address in target.addresses if address not in source.addresses]
@@ -108,7 +109,7 @@ class Reach:
     def is_outbound_only(self, name: str) -> bool:
         """Return whether a host accepts no connections, as behind a home router.
 
-        An ordinary host is judged by the probes from the cluster or its first host, and the first host by all probes.
+        Only the probes sent by the cluster or its founder count. For the founder itself, the probes of all hosts count.
         """
         sources = list(self._paths[name])
         if name != self._founder:

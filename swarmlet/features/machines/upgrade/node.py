@@ -124,7 +124,7 @@ class NodeUpgrader:
         node = self._consensus.replica.state.nodes.get(self._consensus.node_id)
         return node is not None and node.value.status is NodeStatus.UP
 
-    def _find_health_problem(self, status: GuardStatus) -> str:
+    def _find_health_problem(self, guard_status: GuardStatus) -> str:
         """Return why this node is not healthy after its restart, or "" if it is.
 
         The data plane must run the new release, and every task that was ready before the restart must be ready again.
@@ -137,7 +137,8 @@ class NodeUpgrader:
             is_ready_or_done = task_status is not None and (
                 task_status.ready or (task_status.phase is TaskPhase.EXITED and task_status.exit_code == 0)
             )
-            if task.id in status.ready_tasks and task.desired is DesiredTaskState.RUN and not is_ready_or_done:
+            was_ready_before_restart = task.id in guard_status.ready_tasks
+            if was_ready_before_restart and task.desired is DesiredTaskState.RUN and not is_ready_or_done:
                 return f"task {task.id} of {task.service} is not ready"
         return ""
 
@@ -152,6 +153,7 @@ class NodeUpgrader:
             return None, "it has not started its installed release: run 'systemctl restart swarmlet' there"
         if self.grace_s < GRACE_MIN_S:
             return None, f"a rollback needs a scheduling.agent_grace of at least {GRACE_MIN_S:g} s"
+        # On a host that was installed despite an unsupported OS, go by the running Python version instead of the OS.
         python = sysconfig.get_python_version() if layout.UNSUPPORTED_OS.exists() else None
         try:
             return detect_target(Path("/etc/os-release").read_text(), platform.machine(), python), ""

@@ -100,7 +100,9 @@ def record_unsatisfied(
     for machine in pool.select(MachineState.JOINED):
         node_record = demand.view.nodes.get(machine.node)
         requests = {request.service: request for request in waiting if request.service in machine.bought_for}
-        if not requests or node_record is None or not node_record.is_alive or inputs.now > machine.since + PROBATION_S:
+        # Check only a live node that has joined recently, and whose intended tasks are still waiting.
+        is_past_probation = inputs.now > machine.since + PROBATION_S
+        if not requests or node_record is None or not node_record.is_alive or is_past_probation:
             continue
 
         # Ask the scheduler whether the real node would accept each task if it ran only the global services.
@@ -207,7 +209,8 @@ class _Planner:
         def count_placed(candidate: _Candidate) -> int:
             return len(pending) - len(candidate.unplaced)
 
-        # Rank all offers against one goal: all replicas of this task, or more if some offer can take more tasks.
+        # `_rank` penalizes an offer with which the pool could not place `needed` tasks. That goal is the same for all
+        # offers: the replicas of this task, or the most tasks that one machine takes, if that is more.
         most_placed = max(map(count_placed, candidates))
         needed = max(pending.count(request), most_placed)
         return min(candidates, key=lambda candidate: self._rank(candidate, count_placed(candidate), needed))
@@ -327,16 +330,17 @@ class _Planner:
             offer=offer,
             state=MachineState.REQUESTED,
             since=self._run.inputs.now,
-            reason=f"for the pool's minimum of {pool.spec.min_count}",
+            reason=f"for the pool's minimum of {pool.spec.min_count}",  # replaced below if it takes any task
         )
         node = _build_node(pool, machine, self._demand)
         cluster_capacity = ClusterCapacity([*self._nodes, node])
         unplaced = list[PlacementRequest]()
         placed_counts = Counter[ServiceId]()
         for request in requests:
-            # Skip the scheduler if it just rejected an identical task. Also skip it once the very first task was
-            # rejected: the machine would be bought for that task, so it is useless.
-            is_hopeless = unplaced and (request == unplaced[-1] or not placed_counts)
+            # The machine would be bought for the first task. If that does not fit, the others are not tried.
+            has_rejected_first_task = bool(unplaced) and not placed_counts
+            has_just_rejected_equal_task = bool(unplaced) and request == unplaced[-1]
+            is_hopeless = has_rejected_first_task or has_just_rejected_equal_task
             if is_hopeless or isinstance(cluster_capacity.place_on(node.id, request), Unplaceable):
                 unplaced.append(request)
             else:

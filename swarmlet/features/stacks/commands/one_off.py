@@ -88,7 +88,7 @@ def _wait(
     """Poll until the condition holds or the command has ended, and print what it waits for."""
     notices = _StderrProgress()
     notices.status = f"the command in {service} has not started or ended yet"
-    # The run's own deadline ends this loop.
+    # Without `timeout_s`, the loop still ends: the cluster stops the command at the run's deadline.
     for view in poll_until_timeout(lambda: client.latest.call(GET_ONE_OFF, service, name), timeout_s, notices):
         if view.ended_at is not None or until(view):
             break

@@ -158,7 +158,7 @@ def export_volume(
     client = connect()
     progress = ProgressPrinter()
     if DRY_RUN.get():
-        # The call only checks that the export would be accepted.
+        # In a dry run the client changes nothing, so these calls only check that the export would be accepted.
         if snapshot is None:
             client.call(START_VOLUME_EXPORT, volume)
         else:

@@ -90,6 +90,7 @@ class CopyFacts(Struct, frozen=True):
     promotable: SyncSnapshot | None = None
     """The newest replicated snapshot that all volumes of `assignment.group` have. A failover would promote it."""
     have_writers_started: bool = False
+    """The tasks that write to the volume have become ready."""
 
 
 class _ReplicaFetch(NamedTuple):
@@ -179,8 +180,8 @@ class CopyPlanner:
     ) -> None:
         """Record that an action has failed, and give up the operation if it keeps failing."""
         self._failure_count = self._failure_count + 1 if action == self._failed_action else 1
-        # While the source node is unreachable, keep retrying: the leader decides when a node is lost. Capping the count
-        # keeps it below the limit, and leaves some attempts for when the node returns.
+        # Never give up while the source node is unreachable: the leader decides when a node is lost. The count stops at
+        # half the limit, which leaves some attempts for when the node returns.
         if action.kind in (ActionKind.COPY, ActionKind.FILL) and not assignment.is_peer_alive:
             self._failure_count = min(self._failure_count, ATTEMPTS_MAX // 2)
         self._failed_action = action
@@ -188,6 +189,7 @@ class CopyPlanner:
         self._retry_at = now + RETRY_BACKOFF.delay_s(self._failure_count)
 
         is_hopeless = self._failure_count >= ATTEMPTS_MAX or is_permanent or any(text in error for text in DISK_FULL)
+        # Replication is not part of the operation, so its failure does not end the operation.
         if is_hopeless and assignment.operation and action.kind is not ActionKind.REPLICATE:
             self.give_up(assignment.operation.id, error)
 
@@ -221,6 +223,7 @@ class CopyPlanner:
                 "has_data": copy.has_data and copy.role is not CopyRole.MISSING,
                 "snapshots": tuple(named[-SNAPSHOTS_REPORTED_MAX:]),
                 "points": tuple(sorted(math.ceil(info.created_at) for info in list_points(copy.snapshots))),
+                # The leader needs this only once, to mark a new volume as initialized.
                 "have_writers_started": facts.have_writers_started and assignment.is_initializing,
             }
 
@@ -235,6 +238,7 @@ class CopyPlanner:
         """Return the error to report, or an empty string."""
         volume = facts.assignment.volume
         operation = facts.assignment.operation
+        # Repeated failures matter only while the failed action is still the one to do.
         is_failing = self._failure_count >= ATTEMPTS_MAX and self._failed_action == self.plan(facts)
         error = self._error if is_failing else ""
         if facts.copy and not error:
@@ -262,6 +266,7 @@ class CopyPlanner:
         if operation.restore_from:
             has_begun = copy is not None and copy.incoming is not None and copy.incoming.operation == operation.id
             awaits_upload = has_begun and operation.restore_from.kind is RestoreSourceKind.UPLOAD
+            # For an upload, FILL only creates the empty incoming copy. The client then sends the data.
             return None if awaits_upload else Action(ActionKind.FILL, volume.epoch, operation.id)
 
         if operation.kind is OperationKind.SNAPSHOT:
@@ -286,7 +291,8 @@ class CopyPlanner:
         if operation.step is OperationStep.FINALIZING:
             return OperationStep.FINALIZING if is_staged else None
         if operation.step is OperationStep.STOPPING and operation.source == assignment.node:
-            # Without a pending change of role, the copy is sealed or missing, so no container can start on it.
+            # The source must first seal its copy, so that no container can start on it. `_plan_role` returns that
+            # action until it is done.
             pending_role_change = copy and assignment.volume and _plan_role(assignment, assignment.volume, copy)
             # In a restore within one node, the source is also the target, and must have the restored data too.
             awaits_restored_data = is_restore and is_target and not is_staged
@@ -347,12 +353,13 @@ def _plan_role(assignment: Assignment, volume: Volume, copy: Copy) -> Action | N
 
 def _plan_activation(assignment: Assignment, volume: Volume, copy: Copy) -> Action | None:
     """Return the action that makes this copy the primary, if a committed operation has chosen this node."""
-    origin = assignment.origin
+    origin = assignment.origin  # the finished operation that began the volume's current epoch
     incoming = copy.incoming
     if origin is None or volume.node != assignment.node or copy.epoch >= volume.epoch:
         return None
     if incoming and incoming.operation == origin.id and incoming.is_complete:
         return Action(ActionKind.ACTIVATE, volume.epoch, origin.id)
+    # The operation may instead have chosen the data that this node already has, identified by its epoch.
     is_adopted = copy.has_data and origin.adopted.get(volume.name) == copy.epoch
     return Action(ActionKind.ADOPT, volume.epoch, origin.id) if is_adopted else None
 
@@ -402,6 +409,7 @@ def _is_staged(operation: VolumeOperation, volume: Volume, copy: Copy | None) ->
     if operation.kind is OperationKind.SNAPSHOT:
         return any(info.name == operation.snapshot for info in copy.snapshots)
     if volume.name in operation.adopted:
+        # This failover uses data that the node already has, and `adopted` gives the epoch of that data.
         return copy.has_data and copy.role is not CopyRole.MISSING and copy.epoch == operation.adopted[volume.name]
     return copy.incoming is not None and copy.incoming.operation == operation.id and copy.incoming.is_complete
 
@@ -411,7 +419,7 @@ def _find_role(assignment: Assignment, copy: Copy | None) -> CopyRole | None:
     volume = assignment.volume
     if volume and volume.node == assignment.node and volume.is_provisioned:
         if copy and _plan_activation(assignment, volume, copy):
-            return CopyRole.INCOMING
+            return CopyRole.INCOMING  # chosen as the primary, but not yet activated on disk
         is_intact = copy and copy.has_data and copy.role is not CopyRole.MISSING and copy.epoch == volume.epoch
         return CopyRole.PRIMARY if is_intact else CopyRole.MISSING
     if copy and copy.role is CopyRole.REPLICA:

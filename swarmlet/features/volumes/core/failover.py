@@ -75,8 +75,8 @@ def _failover_due_at(inputs: ReconcileInput, volumes: Sequence[Volume]) -> float
     if node is None or node.value.status is NodeStatus.UP:
         return inputs.now  # the node was removed, or is up but has lost the data
     tasks = tasks_using(inputs.state, (volume.name for volume in volumes))
-    # Tasks that should stop count too. A task is told to stop when its lease expires, and leaving it out would then
-    # postpone the failover to the default below.
+    # Include tasks that were told to stop, as happens when their lease expires. Otherwise the group would then seem to
+    # have no writers, and would wait until `due_without_writers`.
     lease_ends = []
     for task in tasks:
         if task.template.needs_lease and task.node == node.value.id:

@@ -112,5 +112,6 @@ def _to_error(failure: PathFailure, path: str, target: str) -> ContainerRuntimeE
     if failure.errno == errno.ENOENT:
         return ContainerFailed(describe_missing_source(path, target))
     message = f"{path}, to be mounted on {target}, can't be opened on this node: {os.strerror(failure.errno)}"
+    # If the message shows that the host is out of descriptors, memory or space, the container is not at fault.
     raise_if_resources_exhausted(message)
     return ContainerFailed(message)

@@ -30,9 +30,13 @@ DEFAULT_PODMAN_NETWORK = "podman"
 SUBNET_IN_USE_ERROR = "already used"
 """The engine's error for a subnet that the host already uses."""
 BRIDGE_NAME_PATTERN = re.compile(rf"{TASK_BRIDGE_PREFIX}\d+-\d+-\d+")
+"""Matches the name of a task bridge, such as `sw-10-210-7` for 10.210.7.0/24."""
 
 WITHOUT_IPV6_SYSCTL = "net.ipv6.conf.{interface}.disable_ipv6"
-"""Disables IPv6, whose link-local addresses would bypass network policy. `task_ipv6` later enables it without them."""
+"""Disables IPv6, because link-local addresses would bypass network policy.
+
+The module `task_ipv6` later enables IPv6 without link-local addresses.
+"""
 
 UNPRIVILEGED_PORTS_SYSCTL = {"net.ipv4.ip_unprivileged_port_start": "0"}
 """Let any user listen on low ports such as 80. Docker does this, and images rely on it."""
@@ -40,7 +44,7 @@ UNPRIVILEGED_PING_SYSCTL = {"net.ipv4.ping_group_range": "0 2147483647"}
 """Let any user ping without raw sockets, as Docker does. A user namespace lacks that many groups and refuses it."""
 
 
-# See netdevice(7).
+# The ioctls that get and set an interface's MAC address, and their argument, `struct ifreq`. See netdevice(7).
 SIOCGIFHWADDR = 0x8927
 SIOCSIFHWADDR = 0x8924
 IFREQ = struct.Struct("16s24x")

@@ -63,7 +63,10 @@ class PodManager:
 
     @asynccontextmanager
     async def temporary_pod(self, network: str) -> AsyncIterator[None]:
-        """Run an empty pod on a network for the duration of the block. Raises `EngineRefused`."""
+        """Run an empty pod on a network during the block, so that Podman sets up the network's firewall rules.
+
+        Raises `EngineRefused`.
+        """
         name = f"swarmlet-pod-for-rules-{self._node_id}"
         async with self._lock(name):
             await self._engine.create_pod(self._pod_payload(name, network))
@@ -77,7 +80,7 @@ class PodManager:
         """Remove a pod if its last container has been removed. After a failure, `remove_empty_pods` retries."""
         try:
             pod = await self._inspect(pod_id)
-            if pod is not None and pod.name.endswith(f"-{self._node_id}"):
+            if pod is not None and pod.name.endswith(f"-{self._node_id}"):  # several nodes may share one engine
                 async with self._lock(pod.name):
                     await self._remove_if_empty(pod.name)
         except ContainerRuntimeError as refused:

@@ -92,7 +92,8 @@ def exec_task(
     Errors are written to the error pipe, which a successful exec closes.
     """
     try:
-        # Do this before switching user: it imports a module that the new user may be unable to read.
+        # List the candidates before switching user: `os.get_exec_path` imports a module, which the new user might be
+        # unable to read.
         if "/" in command[0]:
             programs = [command[0]]
         else:
@@ -117,6 +118,7 @@ def exec_task(
         if uid != KEEP_CURRENT_ID:
             os.setuid(int(uid))
 
+        # The supervisor enforces the lease, so a task with a lease must not outlive it.
         if lease_file != NO_LEASE:
             die_with_parent()
         exec_first_available(programs, command)

@@ -130,7 +130,8 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
         losses += _list_losses(client, node)
 
     if losses:
-        # If this command started the drain, undo it. Uncordoning ends a drain, so an earlier cordon is then restored.
+        # `node` is the state from before this command. Restore it, unless the node was already draining: uncordon the
+        # node to end the drain, and cordon it again if it was cordoned.
         if node.drain is None:
             client.call(CHANGE_NODE, node.id, body=NodeChange(cordoned=False))
             if node.cordoned:

@@ -122,8 +122,9 @@ def _find_route_overlaps(ranges: dict[str, str]) -> tuple[IpRangeOverlap, ...]:
 def _read_route_mtu(config: Config) -> int | None:
     """Return the MTU of the route to the first peer, or None. No packet is sent."""
     local = config.address
-    # A node on a loopback address has only local peers. Without any peer, fixed addresses select the default route.
+    # A node on a loopback address has only local peers.
     peers = [local] if is_loopback(local.host) else [peer for peer in config.join if peer.host != local.host]
+    # If no peer has a route, use the documentation addresses (RFC 5737, RFC 3849), which take the default route.
     candidates = (*peers, *ROUTE_PROBE_ADDRESSES)
     peer = next((candidate for candidate in candidates if find_route(local, candidate)), None)
     if peer is None:

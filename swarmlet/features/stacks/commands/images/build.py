@@ -46,8 +46,8 @@ def build(
     """
     from swarmlet.features.stacks.commands.images.building import StackBuilder
 
-    stack, given = read_project(files, profile, stack)
-    parsed = check_stack(stack, given)
+    stack, inputs = read_project(files, profile, stack)
+    parsed = check_stack(stack, inputs)
     if parsed.errors:
         raise parsed.errors[0]
     if not parsed.builds:
@@ -55,9 +55,10 @@ def build(
     if unknown := sorted(set(services or ()) - parsed.builds.keys()):
         raise ActionFailed("NothingToBuild", f"{unknown[0]} has no 'build': choose from {', '.join(parsed.builds)}")
 
-    builder = StackBuilder(connect(), parsed, given, ProgressPrinter(), is_remote=remote)
+    builder = StackBuilder(connect(), parsed, inputs, ProgressPrinter(), is_remote=remote)
     results = []
     chosen = {service: parsed.builds[service] for service in services or parsed.builds}
+    # Mark all chosen services as forced first, because building one (`update`) also builds its base images.
     for service, spec in chosen.items():
         builder.force(service, replace(spec, pull=pull or spec.pull, no_cache=no_cache or spec.no_cache))
     with builder.cleanup:

@@ -53,7 +53,8 @@ class LogCursor:
                     del expected_repeats[key]
                 undecided.clear()  # they precede a line that was already yielded, so `tail` had cut them off
             elif self._seen.total() > expected_repeats.total() and line.stream != GAP:
-                # An unseen line that follows a repeated one cannot have been cut off by `tail`, so it is new.
+                # Fewer repeats are expected than at the start, so this unseen line follows a repeated one. It cannot
+                # have been cut off by `tail`, so it is new. A gap marker is not a real line, and stays undecided.
                 yield self._advance(line)
             else:
                 undecided.append(line)

@@ -27,10 +27,10 @@ COPIED_ATTRIBUTES = ("user.", "security.capability", "system.posix_acl_")
 
 
 def compute_digest(tree: Path, *, is_final: bool) -> str:
-    """Return the digest of the files in `tree/data`, to which nothing may write meanwhile.
+    """Return the digest of the files in `tree/data`, or only prepare for computing it.
 
-    Without `is_final`, programs may still write to the files. The call then only caches the hashes of files, which
-    makes the final call fast, and returns an empty string.
+    With `is_final`, nothing may write to the files during the call. Without it, programs may still be writing, so the
+    call only caches the hashes of files, which makes the final call fast, and returns an empty string.
     """
     cache: dict[str, str] = {}
     with suppress(OSError, ValueError):

@@ -30,6 +30,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 def call(function: str, *arguments: object) -> None:
     """Call a C function that returns 0 on success. Raises `OSError`."""
+    # ctypes would pass a Python integer as a C int, but these functions may expect a long.
     converted = (ctypes.c_ulong(argument) if isinstance(argument, int) else argument for argument in arguments)
     if getattr(_libc, function)(*converted):
         raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
@@ -61,6 +62,7 @@ def is_btrfs(path: Path) -> bool:
     """Return whether a path is on a btrfs file system."""
     status = (ctypes.c_long * 32)()  # struct statfs, which starts with the type
     call("statfs", os.fsencode(path), status)
+    # The type is a 32-bit number in a signed field, so the mask removes any sign extension.
     return bool(status[0] & 0xFFFFFFFF == BTRFS_MAGIC)
 
 

@@ -42,7 +42,7 @@ async def download_from_container(
                     if not (data := await reader.read(PAYLOAD_BYTES_MAX)):
                         return
                     await channel.send(FrameType.OUTPUT.frame(data))
-    except NoSuchContainer:
+    except NoSuchContainer:  # the engine reports a missing path like a missing container
         raise SessionFailed(f"the task has no file or directory {quote_for_message(path)}") from None
 
 
@@ -59,6 +59,7 @@ async def upload_to_container(
     directory, root_name = (path, "") if copies_into_directory else posixpath.split(path)
     if not await engine.is_directory(container, directory):
         raise SessionFailed(f"the task has no directory {quote_for_message(directory)}: create it first")
+    # With `contents_only`, the archive's directory is merged into the existing directory at `path`.
     if request.contents_only and await engine.is_directory(container, path):
         directory = path
         root_name = "."
@@ -116,8 +117,8 @@ async def _forward_validated_archive(
 def _preamble() -> bytes:
     """Return a no-op extended header to send first.
 
-    The engine locks the container until the first bytes arrive and uses them to detect compression. A file name there
-    could smuggle in an unchecked archive.
+    The engine locks the container until the first bytes arrive, and detects compression from them. A tar header starts
+    with a file name, which the client could choose to look like compressed data, and so bypass this module's checks.
     """
     info = tarfile.TarInfo()
     info.pax_headers = {"comment": "swarmlet"}
