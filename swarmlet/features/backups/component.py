@@ -56,7 +56,7 @@ class BackupsComponent(AgentComponent):
         serve(GRANT_RPC, lambda caller, request: self._controller.grant(caller, request))  # noqa: PLW0108
         serve(RESULT_RPC, lambda caller, result: self._controller.record_result(caller, result))  # noqa: PLW0108
         serve(REPOSITORY_RPC, lambda caller, call: self._server.serve(caller, call))  # noqa: PLW0108
-        # The volumes component is built before this one, so it gets the function that restores backups only now.
+        # Set later: the volumes component is built before this one, and refuses to restore a backup until now.
         volumes.runner.restore_backup = self._restore
 
     @override
