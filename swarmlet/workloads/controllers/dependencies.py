@@ -182,14 +182,15 @@ def _wait_for_dependency(view: ClusterView, service: Service, name: str, is_firs
     if dependency.is_skipped:
         return None  # it has already run to completion on this data, and does not run again
 
-    # Wait for a long-running dependency, such as a database, if its only task is being replaced, if the service starts
-    # for the first time, or if the service is an init service, which gets only one attempt.
+    # A long-running dependency, such as a database, is awaited in three cases: its only task is being replaced, the
+    # service starts for the first time, or the service is an init service, which gets only one attempt.
     is_long_running = condition is not DependencyCondition.COMPLETED
     is_being_replaced = is_long_running and _is_only_task_being_replaced(view, dependency)
     must_wait_for_start = is_long_running and (is_being_replaced or is_first_start or is_init_service(service.spec))
-    # In any other case, the service waits only if a deploy has linked its revision to the dependency's. Without this
-    # rule, the failed migration of a newer release would keep the older release from starting after a rollback.
-    if not must_wait_for_start and not _blocks_new_revision(service, dependency, condition):
+    # Otherwise the service waits only for a dependency from the same deploy. After a rollback, the old release must not
+    # wait for the failed migration of the newer one.
+    is_awaited = must_wait_for_start or _blocks_new_revision(service, dependency, condition)
+    if not is_awaited:
         return None
 
     # A job must have a run that meets the condition. The failure of an optional job does not block the service.
@@ -261,14 +262,14 @@ def _wait_for_failed_init_task(name: str, tasks: list[TaskRecord]) -> Dependency
 
 def _blocks_new_revision(service: Service, dependency: Service, condition: DependencyCondition) -> bool:
     """Return whether a new revision of a running service must wait for this dependency."""
-    # Wait for an init service only if it was deployed together with the service's current revision. Its template
-    # records which revision that was, in `linked_revisions`.
+    # A template's `linked_revisions` names the revisions of the related services that it was deployed with.
+    # An init service is awaited only if it was deployed with the service's current revision.
     if condition is DependencyCondition.COMPLETED:
         linked_revision = dependency.spec.template.linked_revisions.get(service.spec.name)
         return linked_revision == declared_revision(service.spec.template)
 
-    # Wait for any other dependency only if it has `restart: true`, and was deployed together with the service. Here the
-    # service's template has the record.
+    # Any other dependency is awaited only if it has `restart: true`, and the service was deployed with the dependency's
+    # current revision.
     if dependency.spec.name not in service.spec.restarts_with:
         return False
     linked_revision = service.spec.template.linked_revisions.get(dependency.spec.name)
@@ -416,7 +417,8 @@ def _record_exit(view: ClusterView, record: TaskRecord) -> Transaction | None:
         return record.stored.build_update(final_exit_code=record.exit_code)
 
     # Count this replica's earlier reruns. Each has left a stopped task with the code `UNKNOWN_EXIT`.
-    slot = slot_key(record.task, ServiceMode.REPLICATED)  # this gives a global service's task the right key too
+    # The service's real mode is not needed, because `slot_key` recognizes a global task by its index 0.
+    slot = slot_key(record.task, ServiceMode.REPLICATED)
     rerun_count = 0
     for sibling in view.tasks_of(record.task.service):
         task = sibling.task

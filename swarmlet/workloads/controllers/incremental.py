@@ -395,7 +395,8 @@ def _pulls_changed(view: ClusterView, node: ObservedNode) -> bool:
 def _failed_pulls_changed(view: ClusterView, node: ObservedNode, now: float) -> bool:
     """Return whether the node's recently failed image pulls, which make the scheduler avoid it, have changed."""
     previous = _previous_observation(view, node)
-    return previous is not None and failed_image_pulls(previous, view.now) != failed_image_pulls(node, now)
+    previous_pass_at = view.now  # the view has not been updated for this pass yet
+    return previous is not None and failed_image_pulls(previous, previous_pass_at) != failed_image_pulls(node, now)
 
 
 def _capacity_fingerprint(view: ClusterView, services: Iterable[ServiceId]) -> list[tuple[object, ...]]:

@@ -122,6 +122,7 @@ def run_full_pass(inputs: ReconcileInput, allocations: Allocations) -> FullPass:
         wake_times = list(view.wake_times.values())
         if result.wake_at:
             wake_times.append(result.wake_at)
+        # A settled pass has no transactions, so the moves overwrite none.
         result = replace(result, independent_transactions=moves, wake_at=min(wake_times, default=None))
     return FullPass(result, view, decisions)
 
@@ -131,8 +132,10 @@ def _is_cluster_settled(view: ClusterView, result: ReconcileResult) -> bool:
     if result.transactions:
         return False
     for service_id in result.problems:
-        # A quarantined service is one that the pass skips because reconciling it failed.
-        if service_id in view.quarantined or view.state.services[service_id].value.spec.job is None:
+        if service_id in view.quarantined:
+            return False  # the pass has skipped this service, because reconciling it failed
+        is_job = view.state.services[service_id].value.spec.job is not None
+        if not is_job:
             return False
     return True
 
@@ -446,8 +449,8 @@ def _classify_steps(view: ClusterView, plan: ServicePlan) -> _ServiceSteps:
             step = step.merge(successor.step)
             depends_on_node_update |= successor.node.has_pending_update
 
-        # A stop such as a scale-down is safe only while the other replicas keep running. That condition does not apply
-        # when the task's record is deleted outright (`drop`).
+        # A scale-down may stop a task only while the other replicas keep running (`if_others_stay`). Deleting the
+        # record of a task that no longer runs (`drop`) needs no such condition.
         depends_on_other_tasks = stop.if_others_stay and not stop.drop
         if depends_on_other_tasks and depends_on_node_update:
             # The step would have to be part of both the node transaction and the scale-down transaction. Leave it to

@@ -255,7 +255,7 @@ def _select_voters(snapshot: _MembershipSnapshot) -> frozenset[NodeId]:
 
     # If the candidates ran out at an even count, undo the last addition. An even number of voters tolerates no more
     # failures than the odd number below it.
-    has_grown = len(selected) > surviving_count
+    has_grown = len(selected) > surviving_count  # compared with the current voters that are not dead
     if last_added is not None and has_grown and len(selected) % 2 == 0:
         selected.discard(last_added)
 

@@ -25,7 +25,7 @@ from swarmlet.workloads.controllers.view.task import TaskRecord
 AHEAD_MAX_S = 60.0
 """How far in the future a timestamp may be and still count as harmless clock skew."""
 BEHIND_MAX_S = 86_400.0
-"""How far this leader's clock can plausibly be behind. A larger gap means that the writer's clock was ahead."""
+"""How far in the future a job's schedule may be before it is blamed on its writer's clock, not on this leader's."""
 
 
 def is_in_future(timestamp: float, now: float) -> bool:

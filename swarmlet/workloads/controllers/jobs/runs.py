@@ -76,7 +76,7 @@ class JobRunPlan(Plan, kw_only=True):
     """Whether the run is active, or one of its tasks may still be running."""
 
     def preempt(self, record: TaskRecord, reason: str, preemptor_guard: RevisionPrecondition) -> None:
-        """Stop one of the run's tasks to make room for another service, provided that this service is unchanged."""
+        """Stop one of the run's tasks to make room for another service, provided that the preemptor is unchanged."""
         self.stops[record.id] = _stop_with_outcome(record, TaskOutcome.LOST, reason, preemptor_guard)
         self.run = self.run.model_copy(update={"lost": self.run.lost + 1})
 
@@ -230,6 +230,7 @@ def _must_evict_now(record: TaskRecord, job: Service) -> bool:
         return False
     awaits_container = record.status is not None and record.status.is_awaiting_container
     cannot_start_here = node.disk_failed and awaits_container
+    # Even then the task stays if it has no eviction reason, as when no other node would accept it.
     if record.eviction_reason and cannot_start_here:
         return True
     return find_evicting_taint(node.node, job.spec) is not None
@@ -295,7 +296,8 @@ def _may_be_running(view: ClusterView, record: TaskRecord, outcome: TaskOutcome)
     if has_finished or record.on_lost_node:
         return False
     # The leader has interrupted the task, but its node may not have stopped the container yet.
-    return record.should_run or not view.is_task_dead(record)
+    is_stop_only_planned = record.should_run  # this pass has decided the stop, which is not stored yet
+    return is_stop_only_planned or not view.is_task_dead(record)
 
 
 def _decide_run_state(
@@ -422,9 +424,9 @@ def _expire_run(
     def deletion_order(record: TaskRecord) -> tuple[bool, float, str]:
         return record.task.outcome is TaskOutcome.FAILED, record.task.created_at, record.id
 
-    expired_tasks = sorted(tasks, key=deletion_order)
-    if is_in_history:
-        expired_tasks = expired_tasks[:-TASKS_KEPT_MAX]  # spare the tasks at the end of the deletion order
+    # A run in the history keeps the last tasks of that order. Any other run loses all its tasks.
+    ordered_tasks = sorted(tasks, key=deletion_order)
+    expired_tasks = ordered_tasks[:-TASKS_KEPT_MAX] if is_in_history else ordered_tasks
     for record in expired_tasks:
         is_still_stopping = record.task.outcome in INTERRUPTED_OUTCOMES and not view.is_task_dead(record)
         if not is_still_stopping:

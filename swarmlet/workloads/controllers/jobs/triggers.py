@@ -155,9 +155,9 @@ def _run_for_schedule(
     latest_time = recent_times[-1] if recent_times else due_times[-1]
     job = job.model_copy(update={"scheduled_until": latest_time})
 
-    # Count the earlier due times as missed, and also the latest one if it is too late to start it.
+    # Count the other due times as missed, and also the latest one if it is too late to start it.
     missed_times = list(due_times)
-    if missed_times[-1] == latest_time:
+    if missed_times[-1] == latest_time:  # false if `due_times` was cut off before the latest time
         missed_times.pop()
     is_too_late = now - latest_time > START_DEADLINE_S
     if is_too_late:

@@ -170,8 +170,8 @@ class HostReachabilityTracker:
         host = self._hosts.get(node)
         if host is None:
             return False
-        # A refused connection proves that the host is up. If the port accepts connections after that, the agent is
-        # restarting. If it has accepted them all along, the agent hangs, which is treated like a failed host.
+        # The host counts as up if it refuses the connection, or accepts it after an earlier refusal (the agent is
+        # restarting). If it has accepted all along, the silent agent hangs, which is treated like a failed host.
         is_accepted = probe is TcpProbeResult.TAKEN
         is_restarting = is_accepted and host.is_up_without_agent
         is_host_up = probe is TcpProbeResult.REFUSED or is_restarting

@@ -142,7 +142,10 @@ def node_startup_grace_deadline(node: Node, listening_since: float, settings: Co
 def _next_node_state(
     node: Node | None, observed: ObservedNode | None, now: float, failure_status: NodeStatus | None
 ) -> Node | None:
-    """Return the stored node with its new status, a new node, or None if there should be none."""
+    """Return the stored node with its new status, a new node, or None if there should be none.
+
+    `failure_status` is DOWN or LEFT if the voters report the node as failed, and otherwise None.
+    """
     # Unless the voters report a failure, gossip decides between UP and LEFT. If it only suspects the node or finds it
     # dead, `status` stays None and the stored status is kept.
     status = failure_status

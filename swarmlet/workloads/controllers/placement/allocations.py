@@ -81,7 +81,7 @@ class Allocations:
     def build_cluster_capacity(self, view: ClusterView, without: Iterable[Allocation] = ()) -> ClusterCapacity:
         """Return a new ledger of all nodes' free capacity for the scheduler, ignoring the allocations in `without`."""
         self._rebuild_outdated(view)
-        excluded_by_node: dict[NodeId, set[int]] = defaultdict(set)
+        excluded_by_node: dict[NodeId, set[int]] = defaultdict(set)  # the `id()` of each allocation to leave out
         for allocation in without:
             excluded_by_node[allocation.node].add(id(allocation))
         scheduler_nodes = []
@@ -124,12 +124,13 @@ class Allocations:
 
         `excluded_ids` holds the Python `id()` of each allocation to leave out.
         """
-        # Only the reservations are cached. Properties such as liveness and images are read anew each time.
+        # Build the node anew, with its current liveness and images but no tasks. Only its reservations are cached.
         node_id = record.node.id
         feature_level = view.state.active_feature_level
         node = build_scheduler_node(record.node, record.observed, view.voters, view.now, feature_level)
         node.stacks_with_data = view.volumes.stacks_by_node.get(node_id, frozenset())
-        if not excluded_ids and node_id in self._node_totals:
+        can_use_cached_total = not excluded_ids and node_id in self._node_totals
+        if can_use_cached_total:
             return node.copy_reservations_from(self._node_totals[node_id])
 
         # Sum the reservations on a copy of the node. The order is fixed, because floating-point sums depend on it, and
@@ -143,7 +144,7 @@ class Allocations:
         if excluded_ids:
             return node_total  # a partial sum must not be cached
 
-        # The caller will reserve more resources on the result, so return a copy of the cached total.
+        # Cache `node_total`, and return its sums in `node`, because the caller goes on to change the result.
         self._node_totals[node_id] = node_total
         return node.copy_reservations_from(node_total)
 
@@ -219,7 +220,7 @@ def _with_task_devices(record: TaskRecord, request: PlacementRequest) -> Placeme
 
 
 def build_allocations(view: ClusterView, plans: ReconcilePlans) -> Allocations:
-    """Build the allocations of all services from scratch."""
+    """Return a new cache that covers all services. Their allocations are computed when it is first read."""
     allocations = Allocations()
     allocations.invalidate(plans, view.services_with_tasks())
     return allocations
@@ -256,7 +257,7 @@ def explain_task_placement(
     def allocate(quarantined: Mapping[ServiceId, str]) -> tuple[ClusterView, list[Allocation], Allocations]:
         view = ClusterView.from_input(replace(inputs, quarantined=quarantined))
         allocations = build_allocations(view, ReconcilePlans.build(view))
-        # `all` computes the allocations. It must run in here, so that a service for which it fails is left out.
+        # Compute the lazy allocations now, under fault isolation, so that a service that raises is left out.
         return view, allocations.all(view), allocations
 
     view, all_allocations, allocations = run_with_fault_isolation(allocate)

@@ -164,7 +164,8 @@ class TaskPlacer:
                 failures.add(results)
             else:
                 unrestricted.append(vacancy)
-        self._report_unplaced(plan, vacancies[-1], request, failures, total_text)
+        example_vacancy = vacancies[-1]  # the tasks are identical, so any one stands for all in the report
+        self._report_unplaced(plan, example_vacancy, request, failures, total_text)
         if unrestricted:
             self._place_anywhere(plan, unrestricted, request, total_text)
 
@@ -197,6 +198,7 @@ class TaskPlacer:
         node_name = self.view.node_name(data_node)
         replica_name = describe_vacancy(self.view, vacancy)
         is_bound_elsewhere = vacancy.node not in (None, data_node)
+        # Waiting for stops applies only to a task that may use the data's node and has no old task still serving.
         may_await_stops = not vacancy.overlaps_old_task and not is_bound_elsewhere
         if results.waiting_count or (may_await_stops and self.reservations.fits_after_stops(request, data_node)):
             plan.report.add_message(f"{replica_name} waits until other tasks on {node_name} have stopped")
@@ -204,10 +206,9 @@ class TaskPlacer:
 
         # Otherwise the replica is blocked. Report why the node with its volumes rejects it.
         if data_node in self.view.nodes:
-            # If the task or its pod is bound to a different node, the scheduler tried only that node and has no reason
-            # for this one.
-            fallback = "another node" if is_bound_elsewhere else "the rest of its pod is on another node"
-            refusal = results.refusals[0].reasons.get(data_node, fallback)
+            # The scheduler gives no reason for the data's node if the task or its pod is bound to a different one.
+            reason_if_untried = "another node" if is_bound_elsewhere else "the rest of its pod is on another node"
+            refusal = results.refusals[0].reasons.get(data_node, reason_if_untried)
         else:
             refusal = waits.REMOVED
         explanation = waits.describe_wait_for_data_node(self.view, needs.assigned, refusal)
@@ -372,7 +373,7 @@ class TaskPlacer:
         # Summarize the problem. `bound_node` is set only for a global service's task, which has no choice of node.
         _, bound_node = vacancy.key
         if vacancy.overlaps_old_task:
-            assert isinstance(plan, ServicePlan)
+            assert isinstance(plan, ServicePlan)  # a job's tasks never overlap
             has_evictions = any(eviction.evicted_tasks(slot) for slot in plan.slots.values())
             change = "the relocation" if has_evictions else "the rollout"
             report.add_message(f"{change} waits: no capacity for new tasks alongside the old ones")
@@ -404,8 +405,8 @@ class TaskPlacer:
         node = self.view.nodes[placement.node]
         slot, _ = vacancy.key
 
-        # A new task must sort after the replica's previous task. That task's creation time may be in the future, if the
-        # leader that created it had a clock that was ahead.
+        # A new task must be dated no earlier than its rollout's start, and after the replica's previous task. Either
+        # time may be in the future, if an earlier leader's clock was ahead.
         created_at = max(self.view.now, plan.started_at)
         predecessor_id = None
         generation = 0

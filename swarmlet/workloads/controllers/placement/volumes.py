@@ -81,7 +81,8 @@ class VolumeAssigner:
         # from the current service.
         service = state.services[vacancy.service.id].value
         slot, node = vacancy.key
-        replica = Replica(service.id, 0, node) if service.spec.mode is ServiceMode.GLOBAL else Replica(service.id, slot)
+        is_global = service.spec.mode is ServiceMode.GLOBAL  # its replicas are identified by node instead of by slot
+        replica = Replica(service.id, slot=0, node=node) if is_global else Replica(service.id, slot)
 
         # Find the volumes that the task mounts, and its placement group: all the replicas and volumes that must be on
         # the same node because they are connected through node-local volumes.
@@ -120,7 +121,8 @@ class VolumeAssigner:
                 # The replica belongs to a global service, so there is no node to choose, only volume names.
                 needs.claims = [self._first_copy_if_suitable(claim, node) for claim in claims]
             elif not needs.assigned and group.volumes:
-                if not self._assigned_in_this_pass.isdisjoint(self._host_paths(group)):
+                # None of the task's own volumes has a node yet, so the rest of its group restricts the choice.
+                if self._assigned_in_this_pass & self._host_paths(group):
                     return None  # this pass has just chosen a node for a host path, so the next pass continues
                 wait_reason = self._restrict_to_group(needs)
         if wait_reason:
@@ -297,9 +299,9 @@ class VolumeAssigner:
         name only if it is still free and the node accepts all those services.
         """
         view = self._view
-        free_plain_name = claim.first_copy  # NAME, or empty if that is not on offer
+        free_plain_name = claim.first_copy
         if not free_plain_name:
-            return claim
+            return claim  # there is no choice of name, for example because another node already has NAME
         for service in view.volumes.usage.group_of([free_plain_name]).services:
             spec = view.state.services[service].value.spec
             if not view.eligibility.accepts_new_tasks(node, spec):
@@ -313,6 +315,7 @@ class VolumeAssigner:
             # Pod members are skipped, because their capacity is reserved when their pod is placed.
             if replica.service != needs.service.id and not template.pod:
                 request = build_placement_request(replica.service, template)
+                # The placeholder takes only the member's resources and host ports.
                 resources = PlacementRequest(replica.service, request.reservations, host_ports=request.host_ports)
                 self._reservations.hold_capacity((replica.service, replica.slot), node, resources)
 
@@ -366,6 +369,7 @@ class VolumeAssigner:
         for claim in claims:
             if not excludes_earlier_writers(view.state, claim):
                 continue
+            # A task can reach the same files by the volume's name or by its host path. The index has both as keys.
             tasks = self._tasks_by_volume[claim.name] + self._tasks_by_volume[claim.host_path]
             if replica is not None and replica.node and is_node_local(view.state, claim):
                 # A global service has a separate copy on each node.

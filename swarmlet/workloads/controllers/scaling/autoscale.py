@@ -157,7 +157,8 @@ def assess_autoscaling(
                 timers.append(limit.expires_at)
 
     # Decide when the history must be stored, and when to assess the service again.
-    if history is None or desired != current:
+    is_first_assessment = history is None
+    if is_first_assessment or desired != current:
         write_due_at = now
     else:
         is_scale_down_pending = recommended < current

@@ -49,7 +49,7 @@ class CanaryAnalysisRun(Struct, frozen=True):
 
         # Nodes count requests per named window, so changing the name resets the counts. The name includes the latency
         # limit, because a different limit changes which requests count as slow.
-        counted_from = rollout.failures_count_from or rollout.started_at
+        counted_from = rollout.failures_count_from or rollout.started_at  # moves on with each resume or step
         window = f"{rollout.step}/{counted_from:.3f}/{canary.analysis.latency_s_max:g}"
         return cls(service, canary.analysis, window)
 

@@ -61,15 +61,15 @@ def stop_orphaned_tasks(view: ClusterView, service: ServiceId) -> list[StopDecis
     # Store revision 0 means that the service must still be absent.
     service_guard = RevisionPrecondition(SERVICES + service, stored.revision if stored else 0)
 
-    # A run's tasks are orphaned if the run or its service no longer exists. The tasks of a job run are also orphaned if
-    # the service is no longer a job.
+    # A run's tasks are orphaned unless the run is still valid. A job run needs a service that is still a job, and a
+    # one-off command needs a service of any kind.
     is_job = stored is not None and stored.value.spec.job is not None
-    job_runs = view.state.job_runs if is_job else {}
-    one_off_runs = view.state.one_off_runs if stored else {}
+    valid_job_runs = view.state.job_runs if is_job else {}
+    valid_one_off_runs = view.state.one_off_runs if stored else {}
     orphaned_tasks = []
     for record in view.run_tasks_of(service):
         run = record.task.run
-        if run not in job_runs and run not in one_off_runs:
+        if run not in valid_job_runs and run not in valid_one_off_runs:
             orphaned_tasks.append(record)
     # Ordinary replica tasks are orphaned if their service was removed or has become a job.
     if stored is None or is_job:

@@ -66,7 +66,7 @@ class DisruptionBudget(Struct):
         return cls(allowed=limit.count_for(desired_replicas), unavailable=max(0, desired_replicas - serving_count))
 
     def allows_stop(self, record: TaskRecord) -> bool:
-        """Return whether the replica slot's only task may be stopped now."""
+        """Return whether the slot's only task may be stopped now. An unready task serves nothing, so it always may."""
         return record.readiness is TaskReadiness.UNREADY or self.unavailable < self.allowed
 
     def try_consume(self, record: TaskRecord) -> bool:
@@ -135,10 +135,11 @@ def slots_needing_replacement(
     slots_with_evicted_task = []
     for slot in slots:
         evicted = evicted_tasks(slot)
-        # One other task is tolerated, since it may be unable to take over, like a failed task of the new revision.
         other_task_count = len(slot) - len(evicted)
         if len(evicted) != 1 or other_task_count > 1:
             continue
+        # The slot may have a second task already. A replacement is still needed if that task cannot take over, for
+        # example because it has failed.
         if find_replacement_task(slot, context) is None and not is_stopped_by_blue_green_switch(slot, context):
             slots_with_evicted_task.append((slot, evicted[0]))
     return slots_with_evicted_task

@@ -81,8 +81,8 @@ class LeaseTable:
 
         # A task that this leader does not know yet may hold a lease from an earlier term, granted at the latest when
         # this term began. `LEADER_WAIT_FACTOR` adds a margin, because the node's clock may run at another rate.
-        # As above, `wall_now + ... - now` converts to wall-clock time.
-        default_expiry = wall_now + self._term_began_at + LEASE_S * LEADER_WAIT_FACTOR - now
+        wait_s = LEASE_S * LEADER_WAIT_FACTOR
+        default_expiry = wall_now + self._term_began_at + wait_s - now  # converts monotonic to wall-clock time
         return ExclusiveTaskLeases(wall_expiries, default_expiry)
 
     def _sync_with_tasks(self, tasks: Tasks, now: float) -> dict[TaskId, Task]:

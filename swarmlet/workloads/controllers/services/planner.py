@@ -129,8 +129,8 @@ def _plan_vacancies(
 
 
 def _starts_earlier_revision(vacancy: MissingTask, plan: ServicePlan) -> bool:
-    # A vacancy holds the plan's own service object, unless it was given a copy with an earlier revision's spec.
-    return vacancy.service is not plan.service
+    """Return whether the vacancy's task gets an earlier revision than the service's current one."""
+    return vacancy.service.revision != plan.service.revision
 
 
 def _describe_exclusive_wait(view: ClusterView, service: Service) -> str:
@@ -151,6 +151,7 @@ def _describe_exclusive_wait(view: ClusterView, service: Service) -> str:
 def finalize_plan(plan: ServicePlan) -> None:
     """Fail a rollout that has been blocked past its deadline, and report its status. Call once, after placement."""
     is_already_rolled_back = plan.progress.rollback_transaction is not None
+    # If a task had to stop to release a volume, as for a move, the blockage is not the rollout's fault.
     if plan.blocked_reason and not is_already_rolled_back and not plan.is_interrupted_by_volume:
         plan.progress.fail_if_stalled(plan.blocked_reason)
     plan.report.add_message(plan.progress.message)
@@ -303,6 +304,7 @@ def _report_drains_blocked_by_data(view: ClusterView, plan: ServicePlan) -> None
 def _stop_evicted_tasks(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
     """Decide for each evicted task whether it stops now, waits for disruption budget, or waits for its replacement."""
     slots = plan.slots.values()
+    # Evicted tasks count as outdated, so `slot.outdated` is a quick way to skip most slots.
     evicting_slots = [slot for slot in slots if slot.outdated and eviction.evicted_tasks(slot)]
     if not evicting_slots:
         return

@@ -102,7 +102,7 @@ def capture_healthy_baseline(state: ClusterState, service: Service, now: float) 
             node_ids.add(task.node)
     node_names = sorted(state.nodes[node].value.name for node in node_ids if node in state.nodes)
     if len(node_names) > BASELINE_NODES_MAX:
-        node_names = []
+        node_names = []  # a service on so many nodes hardly depends on particular ones
     return RevisionBaseline(policy=summarize_policy(state, service, now), nodes=tuple(node_names))
 
 

@@ -126,9 +126,10 @@ def _stop_replaced_tasks(
     view: ClusterView, slot: ReplicaSlot, context: RolloutContext, service_guard: RevisionPrecondition
 ) -> Iterator[StopDecision]:
     """Yield stop decisions for the old tasks in one slot (replica) that are no longer needed to serve traffic."""
-    # Find the old tasks that stop as soon as this slot's new task takes over. Normally these are all of them.
-    replaceable_tasks = slot.outdated
-    if context.is_blue_green:
+    # Find the old tasks that stop as soon as this slot's new task takes over.
+    if not context.is_blue_green:
+        replaceable_tasks = slot.outdated
+    else:
         replaceable_tasks = []
         for old_task in slot.outdated:
             if old_task.task.revision == context.revision:
@@ -215,7 +216,7 @@ def has_replaced_old_task(
 ) -> bool:
     """Return whether the new task has taken over, so that the old one can stop."""
     # The old task normally keeps serving while the new task is watched for crashes (its observation window). It may
-    # stop earlier if the next batch needs its share of the surge, if it must leave its node, or if it is not ready.
+    # stop earlier to make room for the next batch, if it must leave its node, or if it is not ready.
     is_old_task_ready = old_task.readiness is TaskReadiness.READY
     may_skip_window = context.has_next_batch or bool(old_task.eviction_reason) or not is_old_task_ready
     if is_available(view, new_task, context.policy, may_skip_window=may_skip_window):
@@ -262,7 +263,7 @@ def _primary_task(slot: ReplicaSlot, outdated: list[TaskRecord], context: Rollou
     new_task = slot.new_task
     if old_task is None:
         return new_task
-    # In a blue-green rollout, readiness alone gives a new task no traffic.
+    # A ready new task gets traffic at once, except in a blue-green rollout, where it has to wait for the switch.
     is_new_serving = new_task is not None and not context.is_blue_green and new_task.readiness is TaskReadiness.READY
     if is_new_serving and old_task.readiness is not TaskReadiness.READY:
         return new_task
@@ -326,6 +327,7 @@ def next_slots_to_update(
     if context.canary_slots_max is not None:
         batch_size = min(batch_size, remaining_new_slots(slots, context) - empty_count)
 
+    # Update the least ready slots first, since replacing their tasks costs the least capacity.
     waiting_slots = [slot for slot in candidates if not slot.updated]
     waiting_slots.sort(key=lambda slot: (slot.best_task.readiness, slot.key))
     return waiting_slots[: max(batch_size, 0)]
@@ -396,9 +398,10 @@ def is_available(
 ) -> bool:
     """Return whether a ready task has proved stable enough for the rollout to rely on it.
 
-    The task must have passed its observation window, in which its node watches it for crashes, and have been ready for
-    the policy's `monitor` time plus `delay_s`. With `may_skip_window`, a task that has not crashed need not finish the
-    window, unless the policy sets `monitor` explicitly.
+    Two waits apply, which run at the same time. The task's node watches it for crashes during an observation window,
+    which lasts `policy.monitor_s`, or a default time if that is None. The leader requires that the task has been ready
+    for `policy.monitor_s`, if set, plus `delay_s`. With `may_skip_window`, a task that has not crashed may skip a
+    window of the default length.
     """
     status = record.status
     if status is None or record.readiness is not TaskReadiness.READY:
@@ -406,11 +409,12 @@ def is_available(
     # The node, not the leader, decides when the window is over, because the report of a crash can take longer than the
     # window to reach the leader.
     if status.in_observation:
-        skips_window = may_skip_window and policy.monitor_s is None and not status.early_crashes
+        is_default_window = policy.monitor_s is None
+        skips_window = may_skip_window and is_default_window and not status.early_crashes
         if not skips_window:
             return False
 
-    required_ready_s = policy.batch_monitor_s + delay_s
+    required_ready_s = policy.batch_monitor_s + delay_s  # `batch_monitor_s` is `monitor_s`, or 0 if that is None
     available_at = task_changed_at(view, record) + required_ready_s
     # No event occurs when this time has passed, so a timer must trigger the reconcile pass that continues the rollout.
     view.schedule_reconcile(available_at)
@@ -463,8 +467,8 @@ def is_readiness_overdue(
 
     pull_s = status.pull_s if status else 0
     counted_from = max(record.task.created_at + pull_s, failures_count_from)
-    # A task that was ready before, and is not failing, gets the full time again from when it became unready.
-    if status is not None and not status.never_ready and not is_failing(status):
+    # The time starts again when a task turns from ready to unready, but not for one that was never ready or is failing.
+    if status is not None and not (status.never_ready or is_failing(status)):
         if is_in_future(status.changed_at, view.now):
             return False  # the node's clock is ahead, so it is unknown when the task became unready
         counted_from = max(counted_from, task_changed_at(view, record))
@@ -484,7 +488,8 @@ def is_failing(status: TaskStatus | None) -> bool:
     lacks_image = status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.missing_image)
     # A slow start can use up the health check's retries. So "unhealthy" counts only for a task that was ready before,
     # and a task that never was fails by its readiness deadline instead.
-    is_unhealthy = status.health is Health.UNHEALTHY and not status.never_ready
+    was_ready_before = not status.never_ready
+    is_unhealthy = status.health is Health.UNHEALTHY and was_ready_before
     # A task is `parked` when it has failed so often that its node only rarely retries it.
     return status.parked or status.restarts >= FAILING_RESTARTS or is_unhealthy or lacks_image
 

@@ -164,7 +164,7 @@ class RolloutProgress(Struct):
             parallelism=policy.max_parallel_updates(self.desired_replicas),
             surge_max=compute_max_surge(self._rollout_policy, self.desired_replicas, is_rollback=self._is_rolling_back),
             is_halted=self.rollout.state is RolloutState.PAUSED,
-            is_blue_green=self.rollout.serving != NO_REVISION,
+            is_blue_green=self.rollout.serving != NO_REVISION,  # only a blue-green rollout sets a serving revision
             serving_revision=self.rollout.serving,
             last_healthy_service=last_healthy,
             failed_task_ids=frozenset(failure.record.id for failure in failures),
@@ -206,7 +206,7 @@ class RolloutProgress(Struct):
 
             # Without a hold time, only a manual promotion ends the step.
             if canary.hold_s is None:
-                # With neither an analysis nor an old task left, the rollout completes without a promotion.
+                # Ask for a promotion only if something still depends on it: an analysis, or old tasks to replace.
                 needs_promotion = self._canary_analysis is not None or any(slot.outdated for slot in slots)
                 if needs_promotion:
                     self.message = f"the rollout waits at {percent} % until it is resumed"
@@ -326,6 +326,7 @@ class RolloutProgress(Struct):
         Programs often crash only because they start before their dependencies are up. That is likely in a first deploy,
         and while a dependency is being replaced. In those cases the task gets further attempts.
         """
+        # The strict rule is only for a new revision, and for tasks created since its rollout began or was resumed.
         counted_from = max(self.rollout.started_at, self.rollout.failures_count_from)
         predates_start_or_resume = record.task.created_at < counted_from
         if self.rollout.rollback or predates_start_or_resume:

@@ -57,11 +57,12 @@ def classify_lost_tasks(view: ClusterView, service: Service, running_tasks: Sequ
             serving_slots.add(key)
     has_all_replicas = mode is ServiceMode.REPLICATED and len(serving_slots) >= view.state.desired_replicas_of(service)
 
-    # A stateless service that is completely down does not wait for the node: one task is replaced at once. The
-    # exception is a task with a lease, which must never run twice.
+    # If the service is completely down, one task is replaced at once instead of waiting for its node. That is ruled out
+    # by volumes, and by a lease, because a task with a lease must never run twice.
     urgent_task = None
-    is_stateless = not (view.volumes.concerns(service.id) or _is_in_leased_pod(view, service))
-    if is_stateless and not serving_slots and not _needs_any_lease(lost_tasks):
+    is_completely_down = not serving_slots
+    must_wait = view.volumes.concerns(service.id) or _is_in_leased_pod(view, service) or _needs_any_lease(lost_tasks)
+    if is_completely_down and not must_wait:
         urgent_task = min(lost_tasks, key=lambda record: record.task.slot)
 
     for record in lost_tasks:
@@ -97,8 +98,8 @@ def _is_lost(record: TaskRecord, service: Service) -> bool:
     """Return whether a task must be treated as lost with its node."""
     if record.readiness is TaskReadiness.LOST:
         return True
-    # That leaves exited tasks, whose readiness stays ENDED on a lost node. They count as lost only in a global
-    # service, which has no slot for them there.
+    # A task that has exited stays ENDED even on a lost node. It counts as lost only in a global service, which has no
+    # slot on such a node.
     if service.spec.mode is not ServiceMode.GLOBAL or not record.on_lost_node:
         return False
     # A task that has succeeded is kept for as long as its node may return, so that the node does not repeat the work.
@@ -132,7 +133,7 @@ def _must_vacate(view: ClusterView, service: Service, record: TaskRecord, slot_t
     # Waiting for the node gains nothing once the task has a replacement, or its pod runs on another node.
     lost_at = node.status_since
     has_replacement = any(other.task.created_at >= lost_at for other in slot_tasks if other is not record)
-    is_pod_running_elsewhere = pod_key_of(record.task) in view.pods.anchors
+    is_pod_running_elsewhere = pod_key_of(record.task) in view.pods.anchors  # lost tasks do not anchor a pod
     if has_replacement or is_pod_running_elsewhere:
         return True
     return not _is_in_leased_pod(view, service) and view.is_overdue(record.node, service)

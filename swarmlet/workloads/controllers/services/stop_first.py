@@ -22,8 +22,8 @@ def stop_next_batch(view: ClusterView, plan: ServicePlan, context: RolloutContex
     slots = plan.slots.values()
     has_volumes = plan.service.id in view.volumes.users
 
-    # Stop nothing if no node would accept the new tasks. This check does not apply to replicas with local data: each of
-    # them has only one possible node, which is checked separately in the loop below.
+    # Some node must accept the new tasks before any old one stops. Two kinds of task have no choice of node and are
+    # exempt: those of a global service, and those with local data, whose node the loop below checks.
     outdated_slots = [slot for slot in slots if not slot.updated and not eviction.evicted_tasks(slot)]
     outdated_count = len(outdated_slots)
     is_pinned = has_volumes and any(view.data_of(plan.service, replica_index(slot)) for slot in slots)
@@ -51,10 +51,11 @@ def stop_next_batch(view: ClusterView, plan: ServicePlan, context: RolloutContex
         code = StopCode.OTHER if record.eviction_reason else StopCode.STOP_FIRST
         plan.stop_task(record, reason, plan.service_guard, if_others_stay=True, code=code)
 
-    # If old tasks remain, none was stopped and nothing else explains that, report the disruption budget as the reason.
+    # If the rollout is waiting and nothing else explains why, report the disruption budget as the reason.
+    is_waiting = not tasks_to_stop and any(slot.outdated for slot in candidate_slots)
     is_in_canary_step = context.canary_slots_max is not None
     has_other_reason = bool(plan.blocked_reason) or is_in_canary_step
-    if not tasks_to_stop and not has_other_reason and any(slot.outdated for slot in candidate_slots):
+    if is_waiting and not has_other_reason:
         plan.blocked_reason = str(budget)
     plan.remove_stopping_tasks()
 
@@ -112,7 +113,7 @@ def _placement_group_services(view: ClusterView, plan: ServicePlan) -> list[Serv
     """Return the services that must run on the same node as this one because they share volumes, including itself."""
     if plan.service.id not in view.volumes.users:
         return [plan.service]
-    first_replica = Replica(plan.service.id, 1)
+    first_replica = Replica(plan.service.id, slot=1)  # its group stands for those of all replicas
     group = view.volumes.usage.group_of(replicas=[first_replica])
     return [view.state.services[id_].value for id_ in group.services]
 

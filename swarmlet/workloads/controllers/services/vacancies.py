@@ -36,7 +36,7 @@ class VacancyFinder(Struct, frozen=True):
         """Return the vacancies for empty slots, evicted tasks, fallback tasks and the rollout's next batch."""
         slots = self.plan.slots.values()
 
-        # Replacements for evicted tasks have a limit of their own, so that a stuck rollout cannot block a drain.
+        # Replacements for evicted tasks need no free surge, so that a stuck rollout cannot block a drain.
         replacements_max = self.context.parallelism - rollout.count_eviction_replacements(slots, self.context)
         replacements = list(islice(self._eviction_replacements(), max(0, replacements_max)))
 
@@ -58,7 +58,7 @@ class VacancyFinder(Struct, frozen=True):
         fallback = self.context.fallback_service
         remaining_new_slots = rollout.remaining_new_slots(self.plan.slots.values(), self.context)
         # Start with the slots whose last task had the new revision, so that those do not go back to the old revision.
-        for key in sorted(self._fillable_slots(), key=lambda key: not self._had_new_revision(key)):
+        for key in sorted(self._fillable_slots(), key=self._had_new_revision, reverse=True):
             was_updated_before_halt = self.context.is_halted and self._had_new_revision(key)
             gets_new_revision = remaining_new_slots > 0 or was_updated_before_halt
             if fallback is None or gets_new_revision:
@@ -167,5 +167,6 @@ class VacancyFinder(Struct, frozen=True):
             return True
         if self.plan.is_global:
             return False  # a global slot is tied to its node, so a new task would be evicted at once
-        # The eviction normally starts the slot's next task, unless it leaves that to a pending blue-green switch.
+        # An evicted task normally gets its own replacement, so the rollout leaves the slot alone. But no replacement is
+        # started for a task that a blue-green switch will stop anyway, so the rollout must update that slot.
         return rollout.is_stopped_by_blue_green_switch(slot, self.context)

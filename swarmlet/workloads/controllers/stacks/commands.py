@@ -97,12 +97,12 @@ def build_deploy(
     for id_, service_spec in specs.items():
         new_services[id_] = _build_service(id_, service_spec, old_services.get(id_), starts, release)
 
-    # A deploy with unchanged specs needs no new stack revision. The exception is a current revision that was never
-    # applied and no longer waits for anything: its snapshot has failed, and it could not be rolled back.
+    # A deploy with unchanged specs needs no new stack revision, unless the current one is stuck: its snapshot has
+    # failed, so its services were never allowed to start (`applied_at`) and no step is pending that would change that.
     current = state.current_stack_revision(stack)
-    was_never_applied = current is not None and not (current.value.applied_at or current.value.pending)
+    is_current_stuck = current is not None and not current.value.applied_at and not current.value.pending
     stored_specs = {id_: stored.value.spec for id_, stored in old_services.items()}
-    if current is None or was_never_applied or specs != stored_specs:
+    if current is None or is_current_stuck or specs != stored_specs:
         revisions.check_no_pending_revision(state, stack)
         revision = _build_stack_revision(state, stack, new_services, now, release)
         new_services = {id_: _with_hold(service, revision, release) for id_, service in new_services.items()}
@@ -174,7 +174,8 @@ def admit_stack(
         downgraded = downgrade_to_level(admitted, feature_level)
         salted_specs[admitted.name] = _with_salt(state, id_, downgraded, salt or admitted.template.salt)
     salted_stack = spec.model_copy(update={"services": salted_specs})
-    linked_stack = link_service_revisions(downgrade_to_level(salted_stack, feature_level))
+    downgraded_stack = downgrade_to_level(salted_stack, feature_level)  # for the stack's fields besides its services
+    linked_stack = link_service_revisions(downgraded_stack)
 
     # An autoscaled service keeps its replica count.
     specs = {}
@@ -247,10 +248,11 @@ def _build_stack_revision(
     # Choose the volumes to snapshot first. Data writers are the services that may migrate or upgrade the data.
     data_writers = tuple(revisions.find_data_writers(state, new_services))
     volumes: list[Volume] = []
-    if stack in state.stacks and release.snapshots is SnapshotChoice.ALL:
+    is_redeploy = stack in state.stacks  # a first deploy has no earlier revision to roll back to
+    if is_redeploy and release.snapshots is SnapshotChoice.ALL:
         for group in revisions.list_volume_groups(state, stack):
             volumes += group
-    elif stack in state.stacks and release.snapshots is SnapshotChoice.AUTO:
+    elif is_redeploy and release.snapshots is SnapshotChoice.AUTO:
         volumes = revisions.select_default_snapshots(
             state, stack, new_services.values(), data_writers, release.small_volumes
         )
@@ -268,7 +270,7 @@ def _build_stack_revision(
         commit=release.commit,
         is_edit=release.is_edit,
         created_at=now,
-        applied_at=0.0 if volumes else now,
+        applied_at=0.0 if volumes else now,  # stays 0 until the snapshots are taken and the services may start
         changed=changed,
         inherited=tuple(inherited),
         data_writers=data_writers,
@@ -309,15 +311,17 @@ def _build_service(
     old_service = stored.value if stored else None
     revision = spec.template.revision()
     # A skipped service has already run to completion at this revision, and gets no task.
-    is_skipped = spec.name in release.skipped
     if old_service is not None and old_service.revision == revision:
         is_skipped = old_service.is_skipped
+    else:
+        is_skipped = spec.name in release.skipped
+    was_started = old_service is not None and not old_service.is_stopped
     return Service(
         id=id_,
         stack=stack_of(id_),
         spec=spec,
         revision=revision,
-        is_stopped=not starts and (old_service is None or old_service.is_stopped),
+        is_stopped=not (starts or was_started),  # a deploy never stops a service
         incarnation=old_service.incarnation if old_service else 0,
         hold=old_service.hold if old_service else "",
         is_skipped=is_skipped,
@@ -346,12 +350,12 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     Its variables and keys last as long as its volumes, whose data may be useless without a generated password.
     """
     services = services_of_stack(state, stack)
-    keeps_data = bool(state.volumes_of_stack(stack)) and stack not in state.clones
-    prefixes = (GIT_SOURCES,) if keeps_data else (GIT_SOURCES, GIT_KEYS, STACK_VARIABLES)
+    is_clone = stack in state.clones  # a disposable copy of another stack
+    keeps_secrets = bool(state.volumes_of_stack(stack)) and not is_clone
+    prefixes = (GIT_SOURCES,) if keeps_secrets else (GIT_SOURCES, GIT_KEYS, STACK_VARIABLES)
     settings_keys = [prefix + stack for prefix in prefixes if stack in state.tables[prefix].objects]
-    # A stack that has only such settings and no services can be removed too. With neither, the stack must exist.
     if not services and not settings_keys:
-        require_stack(state, stack)
+        require_stack(state, stack)  # raises if the stack does not exist either, so that there is nothing to remove
     admission = admit_change(state, DesiredChange(deployed_stack=stack))
 
     operations = _delete_services(state, services)

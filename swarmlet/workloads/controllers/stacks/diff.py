@@ -215,7 +215,8 @@ def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
     if before == after:
         return
 
-    # File contents are never shown, so report only the fact that they have changed.
+    # A file from the same source path can differ in its contents, and so can a volume's initial files (`seed_value`).
+    # Contents are never shown, so report only that they have changed.
     is_same_project_file = _is_file(path) and _have_same_source(before, after)
     is_initial_volume_content = path.endswith(".seed_value")
     if is_same_project_file or is_initial_volume_content:
@@ -230,7 +231,7 @@ def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
             before = {str(item[identity_key]): item for item in before}
             after = {str(item[identity_key]): item for item in after}
 
-    # Compare mappings key by key. A config or secret file is not descended into, since one field has its contents.
+    # Compare mappings key by key. A config or secret file is reported as a whole, so that its contents stay hidden.
     if isinstance(before, dict) and isinstance(after, dict) and not _is_file(path):
         for key in before | after:
             yield from _diff_values(f"{path}.{key}".lstrip("."), before.get(key), after.get(key))

@@ -171,7 +171,8 @@ def find_data_writers(state: ClusterState, new_services: Mapping[ServiceId, Serv
             yield spec.name
             continue
 
-        # A new image may upgrade the format of the files in the volumes that it writes to.
+        # A new image may upgrade the format of the files in the volumes that it writes to. The image of a service that
+        # is still on hold has not run yet, so it counts as new.
         old_image = old_service.spec.template.image if old_service and not old_service.hold else None
         if spec.template.image != old_image and list_written_volumes(state, service):
             yield spec.name
@@ -211,7 +212,8 @@ def find_endangered_databases(
         # The data may be changed by the database's own new image, or by an init service, which may be a migration.
         migrating_names = [writer for writer in data_writers if writer == name or writer in init_names]
         if migrating_names:
-            volume_names = {claim.name for claim in claims_of(state, stored.value, slot=1)}
+            first_replica_claims = claims_of(state, stored.value, slot=1)
+            volume_names = {claim.name for claim in first_replica_claims}
             yield EndangeredDatabase(name, migrating_names[0], volume_names)
 
 
@@ -358,7 +360,8 @@ def _find_failure(state: ClusterState, revision: StackRevision, service: Service
     # that, unless the rollout is inherited: an earlier deploy began it, so this deploy is not to blame.
     if rollout and rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
         wants_rollback = service.spec.rollout.update.failure_action is FailureAction.ROLLBACK
-        return build_failure(rollout.reason, rolls_back=wants_rollback and name not in revision.inherited)
+        is_begun_by_this_deploy = name not in revision.inherited
+        return build_failure(rollout.reason, rolls_back=wants_rollback and is_begun_by_this_deploy)
 
     # Case 3: the service is an init service or a job, and its run has failed before the stack revision became healthy.
     if revision.outcome is RevisionOutcome.HEALTHY:

@@ -68,12 +68,13 @@ def require_revision(state: ClusterState, stack: StackName, number: int | None) 
 def choose_target(state: ClusterState, stack: StackName, number: int | None, *, with_data: bool) -> StackRevision:
     """Return the revision to roll back to, by default the last healthy one that differs. Raises `AdmissionError`."""
     current = require_revision(state, stack, None)
-    # If the current revision is itself a rollback that restored no data, a rollback with data completes it: it has
-    # the same target. `rollback_to` is 0 for an ordinary deploy.
-    if number is None and with_data and not current.data_at:
-        number = current.rollback_to or None
     if number is not None:
         return require_revision(state, stack, number)
+
+    # If the last rollback left the data as it was, a rollback with data completes it, and so has the same target.
+    is_rollback_without_data = bool(current.rollback_to) and not current.data_at
+    if with_data and is_rollback_without_data:
+        return require_revision(state, stack, current.rollback_to)
 
     # Go back through the healthy revisions. Unless data is restored too, skip those whose specs equal the running ones,
     # because rolling back to them would change nothing.
@@ -109,8 +110,7 @@ def plan_rollback(
     deployed_specs = state.stack_revisions[target.stack][current.number].value.services
     running_specs = revisions.index_specs_by_name(revisions.list_services(state, target.stack))
 
-    # Take the target's specs, but keep three things as they are now: the values of external secrets, the image of a
-    # database that may have upgraded its files, and a replica count that was changed by scaling since the last deploy.
+    # Each service returns to the target's spec, except for the parts that must stay as they are now.
     services = {}
     notes: list[str] = []
     for name, old_spec in target.services.items():
@@ -121,10 +121,12 @@ def plan_rollback(
         running_spec = running_specs.get(name)
         deployed_spec = deployed_specs.get(name)
         if database_spec is not None:
+            # The database may have upgraded its files. `_with_upgraded_image` decides its whole spec, replicas too.
             spec = _with_upgraded_image(spec, database_spec, target.services)
             image, _, _digest = database_spec.template.image.partition("@")
             notes.append(f"{name} keeps its new image {image}, since the old one may not read the files that it wrote")
         elif running_spec is not None and deployed_spec is not None and running_spec.replicas != deployed_spec.replicas:
+            # The service was scaled since the last deploy, so it keeps its count. An exclusive one has at most 1 task.
             replicas = min(running_spec.replicas, 1) if old_spec.template.exclusive else running_spec.replicas
             spec = spec.model_copy(update={"replicas": replicas})
         services[name] = spec
@@ -139,7 +141,8 @@ def plan_rollback(
         if data_changes.predates_target:
             completed = ()  # the data lacks what the target's init services did, so they run again
 
-    if author and target.stack in state.tables[GIT_SOURCES].objects:
+    is_requested_by_user = bool(author)
+    if is_requested_by_user and target.stack in state.tables[GIT_SOURCES].objects:
         notes.append(f"this pauses deploys from Git until 'swarmlet stack resume {target.stack}'")
     return StackRevision(
         stack=target.stack,
@@ -165,8 +168,9 @@ def build_rollback(state: ClusterState, revision: StackRevision, now: float, why
     stack = revision.stack
     # `data_at` is the time of the restored data, or 0 if the rollback restores none.
     is_restore = bool(revision.data_at)
-    # The cluster is the initiator of an automatic rollback, and of one that is applied when its volume operations end.
-    initiator = Initiator.PERSON if revision.author and not revision.operations else Initiator.CLUSTER
+    is_automatic = not revision.author
+    is_deferred = bool(revision.operations)  # the cluster applies it after its volume operations have ended
+    initiator = Initiator.CLUSTER if is_automatic or is_deferred else Initiator.PERSON
     stack_spec = StackSpec(name=stack, services=restrict_earlier_stack(state, stack, revision.services))
     specs, guards = admit_stack(state, stack_spec, now, EMPTY_ADMISSION_CONTEXT, initiator=initiator)
 
@@ -216,10 +220,11 @@ def refuse(stack: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> Ad
 def _build_service(id_: ServiceId, spec: ServiceSpec, old_service: Service | None, revision: StackRevision) -> Service:
     """Return the service that the rollback `revision` stores."""
     revision_hash = spec.template.revision()
-    # A service that has completed at the old revision does not run again: an old migration cannot undo a new one.
-    is_skipped = spec.name in revision.completed
     if old_service is not None and old_service.revision == revision_hash:
-        is_skipped = old_service.is_skipped
+        is_skipped = old_service.is_skipped  # the rollback does not change this service's revision
+    else:
+        # A service that has completed at the old revision does not run again: an old migration cannot undo a new one.
+        is_skipped = spec.name in revision.completed
 
     # After a data restore, all tasks must be replaced. Raising `incarnation`, the service's restart counter, stops the
     # existing tasks. The hold keeps new tasks from starting until the old ones are gone.
@@ -249,14 +254,17 @@ def _assess_data_changes(
     if not restores:
         return _DataChanges(writers)
 
-    # A later rollback has restored the data of some deploy. If that deploy is newer than the target, the data includes
-    # its migrations. If the data is from before the target had finished, it may lack the target's migrations.
+    # The last restore has brought back the data of some deploy, `data_origin`. Compare that deploy with the target's.
     last_restore = restores[-1]
     data_origin = _find_original_deploy(state, last_restore)
     target_origin = _find_original_deploy(state, target)
     if data_origin.number > target_origin.number:
-        writers.update(data_origin.data_writers)
-    predates_target = (data_origin.number, last_restore.data_at) < (target_origin.number, target_origin.ended_at)
+        writers.update(data_origin.data_writers)  # the data includes the migrations of a newer deploy
+        predates_target = False
+    elif data_origin.number == target_origin.number:
+        predates_target = last_restore.data_at < target_origin.ended_at  # saved while that deploy was still running
+    else:
+        predates_target = True
     return _DataChanges(writers, predates_target)
 
 
@@ -306,9 +314,10 @@ def _find_upgraded_database(
 
     def is_same_database(spec: ServiceSpec) -> bool:
         """Return whether `spec` is a later version of the old service, and a database that writes to its volumes."""
-        # A service with another name can be the old service renamed only if the old service is a database and the
-        # target revision has no service of that name.
-        if spec.name != old_spec.name and (spec.name in target.services or not looks_like_database(old_spec)):
+        # Only a database is followed across a rename, and only to a name that the target revision did not have.
+        is_new_name = spec.name not in target.services
+        may_be_same_service = spec.name == old_spec.name or (is_new_name and looks_like_database(old_spec))
+        if not may_be_same_service:
             return False
         return looks_like_database(spec) and not volume_names.isdisjoint(_list_written_volumes(state, stack, spec))
 
@@ -369,12 +378,12 @@ def _list_past_writers(
 ) -> Iterator[str]:
     """Yield the names of the services that may have migrated or upgraded data in the given revisions."""
     for revision in later_revisions:
-        # A listed data writer is ruled out only if its tasks show that it never started. The tasks are certain to be
-        # still stored only for the latest revision, and in a healthy revision all writers have run.
+        # Assume that all writers have run if the revision is healthy, or so old that its tasks may have been deleted.
         is_latest = revision.number == state.stacks[revision.stack].value.revision_number
         if not is_latest or revision.outcome is RevisionOutcome.HEALTHY:
             yield from revision.data_writers
             continue
+        # Otherwise the stored tasks show which writers may have started.
         for name in revision.data_writers:
             for stored in state.tasks_of(service_id(revision.stack, name)):
                 if stored.value.revision == revision.changed[name] and may_have_started(observed, stored.value):

@@ -213,10 +213,10 @@ class ClusterView(Struct):
             self.services_in_pods.add(service)
         if task.template.needs_lease:
             self.services_with_leases.add(service)
-        # A replica's exit code has yet to be stored. A job's task is left out, since its run records its outcome.
+        # A replica's success is new if its node reports it, while the stored task still says that it may start. A job's
+        # task is left out, since its run records its outcome.
         is_replica = task.run == NO_RUN
-        is_stored_as_unfinished = task.may_start
-        if is_replica and record.succeeded and is_stored_as_unfinished:
+        if is_replica and record.succeeded and task.may_start:
             self.services_with_new_successes.add(service)
 
     def _build_task_record(

@@ -106,7 +106,7 @@ class TaskRecord(Struct, frozen=True):
         # Each stop or restart of a service increments its `incarnation`, so a task with an older one predates it.
         if self.task.incarnation == service.incarnation:
             return False
-        has_completed = self.should_run and self.succeeded
+        has_completed = self.should_run and self.succeeded  # it has exited with code 0, and nothing has stopped it
         return not has_completed
 
     @property

@@ -49,6 +49,7 @@ class VolumeRelations(Struct, frozen=True):
                 is_job = state.services[service].value.spec.job is not None
                 if not is_job:
                     pinned.add(service)
+                # Note for the scheduler that this stack has data on the volume's node.
                 if stored := state.volumes.get(claim.name):
                     node = stored.value.node
                     stacks_by_node[node] = stacks_by_node.get(node, frozenset()) | {stack_of(service)}

@@ -56,8 +56,8 @@ def check_fencing(inputs: ReconcileInput, volumes: Collection[Volume]) -> Fencin
         stopped_at = _stopped_at(inputs, task)
         if stopped_at is not None:
             if stopped_at <= inputs.now:
-                continue
-            recheck_times.append(stopped_at)
+                continue  # the task has certainly stopped
+            recheck_times.append(stopped_at)  # its stop becomes certain later, as when its lease expires
 
         # The task may still be running. Only a report from its node or the end of its lease can prove otherwise.
         node = inputs.observed.nodes.get(task.node)

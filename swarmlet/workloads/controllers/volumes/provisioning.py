@@ -36,10 +36,10 @@ def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float)
     """Return the record of a new volume for a mount. It is assigned to `node`, which has yet to create it on disk."""
     mount = claim.mount
     options = _declared_options(service, claim) or VolumeOptions()
-    # A mount has no volume class if it is a read-only host path.
-    volume_class = mount.volume_class or VolumeClass.HOST
-    if volume_class is VolumeClass.LOCAL:
+    if mount.volume_class is VolumeClass.LOCAL:
         volume_class = options.volume_class  # the settings choose between a plain volume and btrfs
+    else:
+        volume_class = mount.volume_class or VolumeClass.HOST  # the mount of a read-only host path has no class
     is_network = volume_class is VolumeClass.NETWORK
 
     # A volume's name can be reused after its removal. The id must then differ, or a copy of the old volume that is left
@@ -122,7 +122,7 @@ def sync_volume_options(state: ClusterState, usage: VolumeUsage, written_keys: C
     # Collect the mounts (claims) of each stored volume. Its options come from the first mount that declares any and
     # belongs to the stack that owns the volume.
     claims_by_volume: dict[str, list[VolumeClaim]] = defaultdict(list)
-    declared_options: dict[str, VolumeOptions | None] = {}
+    declared_options: dict[str, VolumeOptions | None] = {}  # None if the owning stack mounts it without options
     for replica, claims in usage.claims.items():
         service = state.services[replica.service].value
         for claim in claims:
@@ -136,10 +136,8 @@ def sync_volume_options(state: ClusterState, usage: VolumeUsage, written_keys: C
     for name, volume_claims in claims_by_volume.items():
         stored = state.volumes[name]
         volume = stored.value
-        # If only other stacks mount the volume, it keeps its stored options.
-        options = volume.options
-        if name in declared_options:
-            options = declared_options[name] or VolumeOptions()
+        # A volume keeps its stored options if none of its mounts may declare any, as when only other stacks mount it.
+        options = declared_options.get(name, volume.options) or VolumeOptions()
         is_external = any(claim.mount.is_external for claim in volume_claims)
         # A volume that an operator created by hand has no replica index yet, and takes that of its mounts.
         slot = volume.slot or max(claim.slot for claim in volume_claims)

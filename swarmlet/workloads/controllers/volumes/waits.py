@@ -148,8 +148,9 @@ def _node_refusal(
             if keeps_running and other.task.node == scheduler_node.id:
                 reservation = build_placement_request(other_service_id, other.task.template)
                 reservation = replace(reservation, allocated=other.task.devices)
-                # The service's own tasks are about to be replaced, so they count only for their resources.
-                scheduler_node.update_reservations(reservation, leaving=other_service_id == service.id)
+                # The service's own tasks are about to be replaced. As `leaving` tasks, they only occupy resources.
+                is_own_task = other_service_id == service.id
+                scheduler_node.update_reservations(reservation, leaving=is_own_task)
 
     # Run the scheduler's filters on that node alone.
     request = build_placement_request(service.id, service.spec.template, service.spec)

@@ -37,7 +37,7 @@ def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) 
     # The task must stop if one of its volumes has changed, or if an operation such as a move needs exclusive access.
     if problem := volume_problem(state, task):
         return problem
-    if not _may_run_during_failover(view, record):
+    if _must_stop_for_operations(view, record):
         volume_names = [ref.name for ref in task.volumes.values()]
         if operation := blocking_operation(state, volume_names):
             return operation
@@ -62,13 +62,14 @@ def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) 
     return _pod_volume_elsewhere(view, task)
 
 
-def _may_run_during_failover(view: ClusterView, record: TaskRecord) -> bool:
-    """Return whether the task may keep running although a failover of its volumes is in progress.
+def _must_stop_for_operations(view: ClusterView, record: TaskRecord) -> bool:
+    """Return whether the task must stop when an operation blocks one of its volumes.
 
-    A failover may still be abandoned, so a task without a lease is not stopped before the failover has committed.
+    The one exception is a task without a lease during a failover. It keeps running until the failover has committed,
+    because the failover may still be abandoned.
     """
     if record.task.template.needs_lease:
-        return False
+        return True
 
     operation_kinds = set()
     for ref in record.task.volumes.values():
@@ -78,13 +79,11 @@ def _may_run_during_failover(view: ClusterView, record: TaskRecord) -> bool:
             operation_kinds.add(operation.kind)
     is_only_failover_running = operation_kinds == {OperationKind.FAILOVER}
     if not is_only_failover_running:
-        return False
-
-    # The exception does not apply if the task's node reports that a volume it should store is missing.
-    node = record.node.observed if record.node else None
-    if node is None:
         return True
-    return all(report.role is not CopyRole.MISSING for report in node.volumes.values())
+
+    # Even during a failover, the task stops if its node reports that it has lost the data of any volume.
+    node = record.node.observed if record.node else None
+    return node is not None and any(report.role is CopyRole.MISSING for report in node.volumes.values())
 
 
 def _pod_volume_elsewhere(view: ClusterView, task: Task) -> str:
