@@ -449,8 +449,8 @@ def _classify_steps(view: ClusterView, plan: ServicePlan) -> _ServiceSteps:
             step = step.merge(successor.step)
             depends_on_node_update |= successor.node.has_pending_update
 
-        # A scale-down may stop a task only while the other replicas keep running (`if_others_stay`). Deleting the
-        # record of a task that no longer runs (`drop`) needs no such condition.
+        # A stop such as a scale-down is safe only while the other replicas keep running (`if_others_stay`). Deleting
+        # the record of a task that no longer runs (`drop`) needs no such condition.
         depends_on_other_tasks = stop.if_others_stay and not stop.drop
         if depends_on_other_tasks and depends_on_node_update:
             # The step would have to be part of both the node transaction and the scale-down transaction. Leave it to
