@@ -78,7 +78,7 @@ def withhold_unsanitized_clones(agent: AgentContext, principal: Principal) -> Pr
 
 
 def check_permission(principal: Principal, permission: Permission, stack: str | None = None) -> None:
-    """Raise `HTTPForbidden` unless the principal has the permission in the stack, or else cluster-wide."""
+    """Raise `HTTPForbidden` unless the principal has the permission in the stack. No stack means cluster-wide."""
     if stack is not None and principal.is_withheld(permission, stack):
         raise _withheld_error(stack)
     if not principal.has_permission(permission, stack):

@@ -109,7 +109,7 @@ def _format_cell(column: TableColumn, item: object, *, is_wide: bool) -> str:
     """Return a cell as one printable line."""
     cell = escape_unprintable(" ".join(column.cell(item).split()))
     if not is_wide and "@" in cell:
-        return IMAGE_DIGEST.sub(r"\1", cell)
+        return IMAGE_DIGEST.sub(r"\1", cell)  # keeps only the start of an image's digest
     return cell
 
 
@@ -123,7 +123,7 @@ def _parse_columns(text: str, cells: dict[str, Callable[[Any], object]]) -> tupl
             if column.startswith("*"):
                 name_index = len(columns)
             title, _, field = column.removeprefix("*").partition("=")
-            format_cell = cells.get(title) or cells.get(f"{title}_")
+            format_cell = cells.get(title) or cells.get(f"{title}_")  # `from_` stands for the keyword `from`
             columns.append(TableColumn(title, field or title, format_cell, is_wide))
     return columns, columns[name_index]
 

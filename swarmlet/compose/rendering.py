@@ -75,9 +75,8 @@ def _resolve_service(parsed: ParsedStack, name: str) -> dict[str, Value]:
     """Return a service's keys, with its env files and label files merged into `environment` and `labels`."""
     template = parsed.services[name].template
     resolved: dict[str, Value] = {"environment": template.environment, "labels": template.labels}
-    keys = _mapping_to_dict(
-        parsed.parsed_services[name].fields.node, without=("profiles", "env_file", "label_file", *resolved)
-    )
+    omitted_keys = ("profiles", "env_file", "label_file", "environment", "labels")
+    keys = _mapping_to_dict(parsed.parsed_services[name].fields.node, without=omitted_keys)
     return keys | {key: values for key, values in resolved.items() if values}
 
 
@@ -114,7 +113,10 @@ def _list_pattern_prefixes(pattern: str) -> Iterator[str]:
 
 
 def _to_yaml(value: Value, pattern: str, hide: Callable[[str, str], str]) -> yaml.Node:
-    """Convert the value at the key path `pattern` to a PyYAML node, hiding credentials and escaping `$`."""
+    """Convert the value at the key path `pattern` to a PyYAML node, hiding credentials and escaping `$`.
+
+    Every node gets `_STRING_TAG`, whatever its type, because that is the tag which `_Dumper` does not print.
+    """
     if isinstance(value, Sequence) and holds_assignments(pattern):
         value = assignments_to_mapping(value)
     if isinstance(value, Scalar) and is_null(value):

@@ -81,6 +81,7 @@ _VALUE = (
     r"""(?:\\?"(?![\s,}\]])(?P<double>(?:[^"\\\n]|\\[^"\n]|\\"(?![,}\]]))*)|'(?![\s,}\]])(?P<single>[^'\n]*+)"""
     r"""|(?P<bare>(?:[^\s"',;&]+|[,;&](?![\w .-]{1,40}=|\s|$))+))"""
 )
+# Each form is (keywords, pattern). The pattern runs only on a text that contains one of the keywords.
 _CREDENTIAL_FORMS = (
     (
         # password=VALUE, "api_key": "VALUE" and the like
@@ -170,7 +171,7 @@ class Redactor:
         self._placeholders_by_spelling = {value.replace("\n", ""): label for value, label in values.items()}
         for value, label in values.items():
             if "\n" in value and len(value) > WHOLE_FILE_CHARS_MAX:
-                continue
+                continue  # encoding a long file is slow, and each of its lines is in `values` anyway
             for spelling in _list_spellings(value):
                 self._placeholders_by_spelling.setdefault(spelling, label)
 
@@ -210,12 +211,14 @@ class Redactor:
         chars_with_escapes = 4 * chars_max
         plain = strip_terminal_escapes(text[: chars_with_escapes + longest_secret_chars])
         spans = [span for span in self._find_credentials(plain, is_lower_case=is_lower_case) if span.start < chars_max]
+        # Cut once more, because a placeholder may be longer than the credential that it replaces.
         return self._replace(plain[:chars_max], spans)[:chars_max]
 
     def _find_credentials(self, text: str, *, is_lower_case: bool = False) -> list[_Span]:
         """Return the credentials in a text. Known values come first, so that their placeholders win a tie."""
         spans_by_form = list(_find_by_form(text))
         if self._reads_settings:
+            # In a configuration file, a value like `$PASSWORD` only refers to a credential, and stays visible.
             spans_by_form = [span for span in spans_by_form if not is_reference(text[span.start : span.end])]
             spans_by_form += _find_settings(text)
         spans = [*self._find_known_values(text, is_lower_case), *spans_by_form]
@@ -327,8 +330,9 @@ def label_variables(variables: Iterable[tuple[str, str]]) -> dict[str, str]:
     labels = {}
     for name, value in variables:
         label = "${" + name[:NAME_CHARS_MAX].replace("\n", " ") + "}"
-        texts = [value.strip()]
-        if not SOUNDS_SECRET.search(name):
+        if SOUNDS_SECRET.search(name):
+            texts = [value.strip()]
+        else:
             texts = [line for line in _split_lines(value) if not _ORDINARY_WORD.fullmatch(line)]
         for text in texts:
             if len(text) >= SECRET_CHARS_MIN:
@@ -458,12 +462,13 @@ def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
     # `login_ends` collects each `@` at which the login may end. By the standard, that is the last one before the path.
     at_signs_before_path = [position for position in at_signs if position < authority.end()]
     login_ends = [at_signs_before_path[-1]] if at_signs_before_path else []
-    address = None if login_ends else _HOST_AND_PORT.fullmatch(authority[0])
-    # If the text before the path is a valid host and port, a later `@` is usually just part of the path or query. The
-    # exception is a URL like `db://a:12/b@c`, which is no web URL and where '12/b' is probably a password.
-    is_at_sign_in_query = "=" in tail[: at_signs[0]]
-    if address and (is_web or not address["port"] or is_at_sign_in_query):
-        return
+    if not at_signs_before_path and (address := _HOST_AND_PORT.fullmatch(authority[0])):
+        # The URL begins with a valid host, so its `@` is usually just part of the path or query. The exception is a
+        # URL like `db://a:12/b@c`, which is no web URL and where '12/b' is probably a password.
+        is_at_sign_in_query = "=" in tail[: at_signs[0]]
+        may_port_be_password = address["port"] and not is_web and not is_at_sign_in_query
+        if not may_port_be_password:
+            return
 
     first_login_end = login_ends[0] if login_ends else at_signs[0]
     user, colon, _ = tail[:first_login_end].partition(":")
@@ -497,14 +502,15 @@ def _find_go_dsn_passwords(text: str) -> Iterator[_Span]:
 def _find_settings(text: str) -> Iterator[_Span]:
     """Yield the value after each name that suggests a credential, as in `db_password: x`.
 
-    The value of a harmless setting may contain settings itself, so names are searched for there too.
+    This includes names within the value of another setting, as in `options: db_password=x`.
     """
     for pattern in _SETTING_NAMES:
         previous_value_end = 0
         for name in pattern.finditer(text):
             is_already_hidden = name.start() < previous_value_end
+            # Check the name before matching its value. Matching every value takes quadratic time for 'a=a=a=…'.
             if is_already_hidden or not SOUNDS_SECRET.search(name[1]):
-                continue  # reading every value would take quadratic time for 'a=a=a=…'
+                continue
             value = _SETTING_VALUE.match(text, name.end())
             if value and not is_reference(value[0]):
                 yield _Span(*value.span())

@@ -350,7 +350,7 @@ def list_replicas(state: ClusterState, service: Service) -> list[Replica]:
     elif spec.volume_mode is VolumeMode.PER_REPLICA:
         slot_count = spec.job.completions
     else:
-        slot_count = 1
+        slot_count = 1  # the job's completions share their volumes
     return [Replica(service.id, slot) for slot in range(1, slot_count + 1)]
 
 
@@ -361,7 +361,7 @@ def _is_claimed(state: ClusterState, service: Service, mount: Mount) -> bool:
             return False
         # A read-only host path counts only if it is another service's data.
         return not mount.read_only or _has_volume(state, service, mount)
-    if mount.volume_class is None:
+    if mount.volume_class is None:  # it has no persistent data, like a tmpfs
         return False
     if not mount.source:  # an anonymous volume
         return keeps_anonymous_volumes(service)

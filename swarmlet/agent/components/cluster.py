@@ -86,7 +86,7 @@ class ClusterComponent(AgentComponent):
             str(data.path),
             lambda: self.membership.duplicate_node_address,
             self.membership.duplicate_node_seen,
-            data.save_address,
+            remember=data.save_address,  # `start` looks for a duplicate at the saved address
         )
 
         finish_log_archiving(data.raft_log)
@@ -137,6 +137,7 @@ class ClusterComponent(AgentComponent):
         await self.network.start()
         resources.push_async_callback(self.network.close)
         await resources.enter_async_context(self.membership.datagrams)
+        # If the data directory was cloned, the original agent may still run at the address that was saved in it.
         await self._duplicate_detector.check(self.data.last_address())
         await asyncio.to_thread(self.data.save_address, advertised_address(self.config))
 

@@ -150,8 +150,8 @@ def validate_public_keys(keys: PublicKeys, relay_key: str) -> None:
         parse_p256_public_key(relay_key)
         # Encrypting an empty message tests the wrapping key.
         wrap_for_node(keys, SIGNATURE_PURPOSE, b"")
-        # Keys are compared as strings, so each must have only one spelling. Encoding a key again exposes unusual
-        # base64, and the cut exposes an uncompressed point, which is longer.
+        # Keys are compared as strings, so each must have only one spelling: standard base64 of a compressed point. Any
+        # other spelling changes when it is decoded, cut to that point's length and encoded again.
         for encoded in (*dict(keys).values(), relay_key):
             canonical = b64encode(b64decode(encoded)[:COMPRESSED_POINT_BYTES]).decode()
             if canonical != encoded:

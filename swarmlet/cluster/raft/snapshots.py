@@ -143,7 +143,7 @@ class SnapshotManager:
         return (
             entries >= self._entries_per_snapshot
             or machine.bytes_since_snapshot >= SNAPSHOT_AFTER_BYTES
-            or machine.is_snapshot_due
+            or machine.is_snapshot_due  # after a repair, since the snapshot on disk may hold the diverged state
         )
 
     async def _take_snapshot(self) -> None:

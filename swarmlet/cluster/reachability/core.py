@@ -43,8 +43,8 @@ def find_public_address(
         reached.update(report.reached)
     # A voter that reached no address is ignored if it should be able to use an address that worked for another voter.
     # Otherwise this node cannot be dialled from that voter's network.
-    empty_reports = (report for report in reports if not report.reached)
-    if any(not _should_reach(report.source, reached) for report in empty_reports):
+    failed_reports = (report for report in reports if not report.reached)
+    if any(not _should_reach(report.source, reached) for report in failed_reports):
         return NO_ADDRESS
 
     # Find the voters that could not reach the configured address, but reached this node at the source address of its
@@ -72,6 +72,7 @@ def _should_reach(source: Address | None, reached: Set[Address]) -> bool:
         return any(not _is_private(address) for address in reached)
     uses_ipv6 = ":" in source.host
     same_family = (address for address in reached if (":" in address.host) == uses_ipv6)
+    # A voter in the private network can use any address. Any other voter needs a public one.
     return any(_is_private(source) or not _is_private(address) for address in same_family)
 
 
@@ -104,8 +105,9 @@ class PeerRoute(Struct):
 
     def update(self, candidates: tuple[Address, ...], liveness: Liveness) -> None:
         """Apply the peer's addresses and liveness from gossip. A check is due at once if they changed or it is back."""
-        has_returned = liveness is Liveness.ALIVE and self.liveness is not Liveness.ALIVE and self.failures > 0
-        if candidates != self.candidates or has_returned:
+        has_returned = liveness is Liveness.ALIVE and self.liveness is not Liveness.ALIVE
+        has_last_check_failed = self.failures > 0
+        if candidates != self.candidates or (has_returned and has_last_check_failed):
             self.checked_at = -inf
         if self.verified not in candidates:
             self.verified = None

@@ -126,7 +126,8 @@ class PeerLink:
     def _handle_address_change(self) -> bool:
         """Abort any connection or dial to an outdated address. Return False if the peer has no address."""
         address = self._resolve()
-        if address == self._address or self._address is None:
+        is_outdated = self._address is not None and address != self._address
+        if not is_outdated:
             return address is not None
 
         # The address has changed. `abort` closes an established connection, and does nothing during a dial. A running

@@ -359,8 +359,8 @@ class PeerListener:
         else:
             self.counters.accepted += 1
 
-            # Remember that a member has connected from this host, so that its next connections get the members' quota.
-            # If the table is full, forget the oldest host.
+            # A member has authenticated. If its host counted as unknown, remember it, so that its next connections get
+            # the members' quota. If the table is full, forget the oldest host.
             if not handshake.is_member:
                 self._authenticated_hosts[handshake.host] = None  # the dictionary serves as an ordered set
             if len(self._authenticated_hosts) > AUTHENTICATED_HOSTS_MAX:

@@ -130,6 +130,7 @@ class StackAssembler:
         self.substituted.update(variables.items())
         self.documents.append(interpolated)
         interpolated = remove_repeated_items(interpolated, self._context)
+        # Name the file by the path with which `include` and `extends` would refer to it.
         is_in_stack_directory = not project.base
         path = _reference_path_of(source) if is_in_stack_directory else source.filename
         return ComposeFile(path, expect_mapping(rebase_relative_paths(interpolated, project.base)))
@@ -189,7 +190,7 @@ class StackAssembler:
         mapping = assignments_to_mapping(environment)
         if not isinstance(mapping, Mapping):
             return environment
-        was_written_as_list = mapping is not environment
+        was_written_as_list = mapping is not environment  # only a list is converted to a new node
         if not was_written_as_list and not mapping.is_list_in_compose:
             return environment
 

@@ -121,7 +121,8 @@ def _find_strictest(candidates: Sequence[LabelledRoute], all_winners: Sequence[L
 def _choose_plain_http_mode(plain_http_routes: Sequence[LabelledRoute], chosen: LabelledRoute) -> PlainHttpMode:
     """Decide whether the ingress serves plain HTTP for the `chosen` route or redirects it to HTTPS.
 
-    It redirects unless Traefik's plain HTTP routes certainly match, and restrict nothing that `chosen` allows.
+    Plain HTTP is served only if one of Traefik's plain HTTP routes certainly matches, none of them redirects, and
+    `chosen` enforces all their restrictions.
     """
     has_certain_route = any(not route.uncertainty for route in plain_http_routes)
     if not has_certain_route:

@@ -256,6 +256,7 @@ def _read_networks(node: Node, context: ParseContext) -> dict[str, NetworkAttach
 
 def full_network_name(node: Node, name: str, context: ParseContext) -> str:
     """Return the cluster-wide name for a network's key in the file. Raises `ComposeError` if undeclared."""
+    # This is None if the top-level `networks` section is invalid. Any name is then accepted.
     declared = context.networks
     if declared is not None and name not in declared:
         remedy = suggest_closest(name, declared, f"'{name}:' below 'networks:' at the top level")

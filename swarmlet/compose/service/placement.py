@@ -115,7 +115,8 @@ class AffinityFields(ConvertibleMapping[model.ServiceAffinity | model.NodePrefer
                 else self.missing_key_error(message)
             )
         if self.node_constraint is None:
-            # The rule is required by default, except if its service name was invalid and has been reported already.
+            # A service affinity is required by default. An invalid service name is empty here and has been reported, so
+            # such a rule is not required by default.
             has_valid_service = self.service != ""
             required = has_valid_service if self.required is None else self.required
             service = self.service if "." in self.service else f"{self.parse_context.stack}.{self.service}"

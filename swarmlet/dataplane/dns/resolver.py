@@ -114,14 +114,15 @@ def _is_one_question(query: bytes) -> bool:
     """Check a query's shape before dnslib parses it, which takes seconds on crafted compression pointers."""
     if not HEADER.size < len(query) <= QUERY_BYTES_MAX:
         return False
-    flags, questions, *records = HEADER.unpack_from(query)
+    flags, question_count, *record_counts = HEADER.unpack_from(query)
     # A name is a series of labels, each preceded by its length. It must end in a zero byte, not a pointer.
     name = query[HEADER.size : HEADER.size + NAME_BYTES_MAX]
     offset = 0
     while offset < len(name) and 0 < name[offset] <= LABEL_BYTES_MAX:
         offset += 1 + name[offset]
     is_name_uncompressed = name[offset : offset + 1] == b"\0"
-    return not flags & IS_REPLY and questions == 1 and sum(records) <= EXTRA_RECORDS_MAX and is_name_uncompressed
+    is_query = not flags & IS_REPLY
+    return is_query and question_count == 1 and sum(record_counts) <= EXTRA_RECORDS_MAX and is_name_uncompressed
 
 
 def find_queried_service(
@@ -135,6 +136,7 @@ def find_queried_service(
     name = str(question.qname).lower().rstrip(".")
     if (service := directory.resolve_service(name, client)) is not None:
         return service, question.qtype == QTYPE.SRV
+    # The other names, like `_http._tcp.web` and `tasks.web`, are always answered with tasks.
     _, service = _split_port_name(name, client, directory)
     if service is None:
         _, service = directory.resolve_tasks(name, client, NO_ROUTES)
@@ -240,6 +242,7 @@ def truncate_for_udp(reply: bytes, query: bytes) -> bytes:
     empty_reply.header.tc = 1
     opt_record = DNSRecord(ar=empty_reply.ar).pack()[HEADER.size :]
     layout = scan_dns_records(reply)
+    # `layout.ends` holds the offsets at which the questions and each answer end.
     ends = [end for end in layout.ends if end + len(opt_record) <= limit_bytes] if layout else []
     if not ends:
         return bytes(empty_reply.pack())
@@ -248,7 +251,8 @@ def truncate_for_udp(reply: bytes, query: bytes) -> bytes:
     # records stay valid.
     flags, questions, *_ = HEADER.unpack_from(reply)
     answer_count = len(ends) - 1  # the first offset is the end of the questions
-    header = reply[:2] + HEADER.pack(flags | IS_TRUNCATED, questions, answer_count, 0, len(empty_reply.ar))[2:]
+    header_without_id = HEADER.pack(flags | IS_TRUNCATED, questions, answer_count, 0, len(empty_reply.ar))[2:]
+    header = reply[:2] + header_without_id
     return header + reply[HEADER.size : ends[-1]] + bytes(opt_record)
 
 

@@ -69,7 +69,7 @@ class RequestPolicies:
         if 0 < rule.body_bytes_max < request.body_bytes:  # a limit of 0 means none
             raise body_too_large_reply(rule)
         if rule.regex_redirects:
-            redirect_by_pattern(rule, request, client, self._budget)
+            redirect_by_pattern(rule, request, client, self._budget)  # raises the redirect if a pattern applies
         if rule.redirect:
             remaining_path = b"" if rule.is_exact else strip_path_prefix(request.path, rule.path.rstrip("/").encode())
             raise permanent_redirect(rule.redirect.rstrip("/").encode() + remaining_path + request.query)

@@ -47,7 +47,7 @@ class TaskNetworkLog:
         _store_record(self._lookups, address, question_without_id, (time.time(), stored_answer, service))
 
     def record_refusal(self, address: str, destination: str, port: int, reason: Reason, change: int = 1) -> None:
-        """Record a refused connection, or revert one with a negative `change`."""
+        """Record a refused connection, or with `change=-1` take one back because a retry has succeeded."""
         key = destination, port, reason
         refused_at, refusal_count = self._refusals.get(address, {}).get(key, (0.0, 0))
         if change > 0:
@@ -77,6 +77,7 @@ class TaskNetworkLog:
                 continue
             try:
                 query = DNSRecord.parse(b"\0\0" + question).q  # a dummy replaces the ID, which was not stored
+                # Of a large response, only the header was stored.
                 records = DNSRecord.parse(answer).rr if len(answer) > HEADER_BYTES else []
                 addresses = [
                     str(record.rdata) for record in records if record.rtype in (QTYPE.A, QTYPE.AAAA, QTYPE.SRV)

@@ -64,6 +64,7 @@ class NodeConnector:
                 except RemoteError as refused:
                     if refused.code in (RelayRefused.__name__, TaskNotListening.__name__):
                         raise  # the destination itself refused
+                    continue  # only this intermediate node refused, so try the next
                 except SwarmletError:
                     continue  # the next intermediate node may reach it
                 else:

@@ -44,7 +44,7 @@ class RaftIncidentStore:
 
     async def compare_and_swap(self, before: Incident | None, after: Incident | None) -> bool:
         """Create, update or delete an incident through Raft. Return False if `before` is outdated."""
-        incident = before or after
+        incident = before or after  # `before` is None for a creation, and `after` for a deletion
         assert incident is not None
         stored = self._consensus.replica.state.tables[INCIDENTS].objects.get(incident.id)
         if (stored.value if stored else None) != before:
@@ -54,7 +54,7 @@ class RaftIncidentStore:
             change = stored.build_delete(reason)
         else:
             change = build_write(after or incident, stored, reason)
-        if self._term is not None:
+        if self._term is not None:  # the write belongs to one term of leadership
             return await self._term.commit(change)
         return (await self._consensus.submit(change)).succeeded
 

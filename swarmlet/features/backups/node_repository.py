@@ -65,6 +65,7 @@ class RepositoryServer:
         repository = repositories_of(self._consensus.replica.state)[call.repository].value
         has_moved = not repository.is_on_nodes and repository.url_on_nodes
         url = repository.url_on_nodes if has_moved else repository.url
+        # The URL is either `NODES_URL`, for this node's own directory, or the path of a directory.
         directory = self._directory / call.repository if url == NODES_URL else Path(url)
         try:
             if url != NODES_URL:

@@ -89,6 +89,7 @@ class CopyRequest(NamedTuple):
     services: Collection[str] | None = None
     """The names of the services to copy. None copies all services."""
     replicas: Collection[Replica] = ()
+    """For a test restore, the original's replicas that use the tested volumes."""
     starts: bool = True
     """Whether the copied services are started."""
     snapshots: Mapping[str, SnapshotSource] = {}
@@ -136,10 +137,11 @@ class StackCopier:
             services_to_start = [service for service in servers if service.spec.replicas and not service.is_stopped]
         # A dump needs its service to load it, even if the test starts none.
         dump_loaders = servers if any(backup.method.is_dump for backup in tested_backups.values()) else []
-        services = select_services(state, test.stack, [service.id for service in services_to_start or dump_loaders])
+        needed_services = services_to_start or dump_loaders
+        services = select_services(state, test.stack, [service.id for service in needed_services])
 
-        # The started services may need other volumes too, which are filled from their newest backups.
         replicas = VolumeUsage(state).group_of(volumes=tested_backups).replicas
+        # The started services may need other volumes too, which are filled from their newest backups.
         backups = dict(find_newest_backups(state, test.stack)) if services_to_start else {}
         backups.update(tested_backups)
         request = CopyRequest(test.stack, test.name, backups, services, replicas, starts=bool(services_to_start))
@@ -198,11 +200,11 @@ class StackCopier:
         writes = SecretWrites(state, self._vault, now)
         services = {}
 
-        def copy_secret(kind: SecretKind, name: str, value: str) -> str:
+        def copy_secret(kind: SecretKind, name: str, value_id: str) -> str:
             """Store the source cluster's value under the copy's secret name, and return the new value's id."""
-            if not value:  # the mount has no stored content
+            if not value_id:  # the mount has no stored content
                 return ""
-            return writes.set(Secret(kind=kind, name=name), source.load_envelope(value))
+            return writes.set(Secret(kind=kind, name=name), source.load_envelope(value_id))
 
         for name, spec in copied_specs.items():
             files = []
@@ -262,7 +264,7 @@ class StackCopier:
         planned_inputs = replace(inputs, state=inputs.state.after(planned))
         usage = VolumeUsage(planned_inputs.state)
 
-        # Take the volumes out group by group, and start one restore operation for each group.
+        # Start one restore operation for each group. Each round removes one group's volumes from `new_volumes`.
         while new_volumes:
             any_remaining_name = next(iter(new_volumes))
             group = usage.group_of(volumes=[any_remaining_name])
@@ -340,14 +342,14 @@ class StackCopier:
         for original, volume in new_by_original.items():
             backup = request.backups[original]
             backup_ids[volume.name] = backup.id
-            records[volume.name] = original
+            records[volume.name] = original  # the backup is listed in the record of the original volume
             if backup.method.is_dump and original in source.state.volumes:
                 policies[volume.name] = policy_of(source.state.volumes[original].value)
 
         # Loading a dump needs the backup policy. It is encrypted for the original stack, so re-encrypt it for the copy.
         policies = decrypt_texts(policies, request.stack, partial(decrypt_text, source.state, source.vault))
         key = self._key
-        # A dry run has no key. It encrypts nothing, for which `str` serves as the identity function.
+        # A dry run has no key, and passes `str`, which returns each text unchanged.
         encrypt = partial(encrypt_text, self._inputs.state, self._vault, key, request.name) if key else str
         return RestoreSource(
             kind=RestoreSourceKind.BACKUP,

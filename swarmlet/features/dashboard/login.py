@@ -179,6 +179,7 @@ async def _obtain_credential(request: web.Request) -> sessions.BrowserLogin:
         await session_store.remove(secret)
         return login
 
+    # The times of 0 below are placeholders, which `log_in` replaces.
     if not body.device_code:
         return sessions.BrowserLogin(expires_at=0.0, authorization=f"Bearer {body.token}")
     client = _require_oidc_client(request)

@@ -66,7 +66,8 @@ class KeysRefused(SwarmletError):
 def _require_assigned_task(state: ClusterState, node: NodeId, task_id: TaskId) -> Task:
     """Return a task if it is assigned to the node and may still start. Raises `KeysRefused` otherwise."""
     stored = state.tasks.get(task_id)
-    if stored is None or stored.value.node != node or state.role_of(node) is None:
+    is_member = state.role_of(node) is not None
+    if stored is None or stored.value.node != node or not is_member:
         raise KeysRefused("the task is not assigned to this node")
     if not stored.value.may_start:
         raise KeysRefused("the task has ended")
@@ -79,6 +80,7 @@ def authorized_secret_values(state: ClusterState, node: NodeId, task_id: TaskId)
     values = state.tables[SECRET_VALUES].objects
     secrets = state.tables[SECRETS].objects
     stack = task.service.split(".")[0]
+    # `file.value` is the id of a stored value, or empty if the file has none.
     for file in task.template.files:
         if file.value and (file.value not in values or not secrets[file.secret_id].value.is_mountable_by(stack)):
             raise KeysRefused(f"the {file.kind} {file.source} was removed, or the stack's access was revoked")
@@ -193,7 +195,7 @@ class TaskKeyProvider:
             while True:
                 changed.clear()
                 if self._cache.entries:
-                    await self._cache.update({}, self._startable_tasks)
+                    await self._cache.update({}, self._startable_tasks)  # adds nothing, and only prunes
                 await changed.wait()
 
     async def decrypt_field(self, task: TaskId, field: SensitiveField) -> FieldValue:

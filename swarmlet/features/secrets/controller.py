@@ -114,6 +114,7 @@ def _plan_deletions(state: ClusterState) -> Iterator[Transaction]:
             if value_id not in used_ids and value_id != secret.current:
                 deletions.append(stored_value.build_delete())
 
+        # Delete the secret's unused earlier values first. A later pass can then delete the secret itself.
         if deletions:
             # Rewriting the unchanged secret makes the deletion conflict with a concurrent change to that secret.
             yield reduce(Transaction.merge, deletions[:VALUES_PER_SECRET_MAX], stored.build_update())

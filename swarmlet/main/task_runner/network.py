@@ -122,7 +122,8 @@ class NetworkComponent(AgentComponent):
     async def prepare_for_tasks(self, *, is_current: bool) -> None:
         """Wait until containers may start. `is_current` says whether a leader has confirmed this node's state."""
         self.data_plane.mark_serving(is_caught_up=is_current)
-        if self.ranges.tasks:
+        has_task_ips = bool(self.ranges.tasks)
+        if has_task_ips:
             # No container may start before its network policy is in place.
             await self.data_plane.wait_for_firewall_rules()
 

@@ -39,8 +39,10 @@ class HostReportsComponent(AgentComponent):
             partial(membership.publish, USAGE_KEY),
             agent.get(SecretsComponent).texts,
         )
+        peer_ports = range(config.address.port, config.address.port + PEER_PORTS)
+        agent_ports = (*peer_ports, config.api.listen.port)
         self._host_ports = HostPortsLoop(
-            (*range(config.address.port, config.address.port + PEER_PORTS), config.api.listen.port),
+            agent_ports,
             lambda: allocated_tcp_ports(cluster.state, cluster.node_id, self._config.ingress.ports),
             partial(membership.publish, HOST_PORTS_KEY),
             config.proxy.listen_address,

@@ -126,7 +126,8 @@ class FloatingIpController:
         if request.wants_grant:
             self._needs_unbind = True
             await self._in_thread(lambda: self._binding.start_timer(LEASE_S))
-        wait_s = await self._lease_rpc.request_lease(request)  # 0 if granted, and None if no leader responds
+        # The leader responds with how long to wait, or with 0 if it accepts. None means that no leader has responded.
+        wait_s = await self._lease_rpc.request_lease(request)
         is_granted = wait_s is not None and self._lease.handle_response(request, wait_s, boot_clock_s())
         if is_granted:
             await self._in_thread(self._bind)

@@ -199,9 +199,11 @@ def _host_network_ports(table: RouteTable, node_addresses: Collection[str]) -> M
     """Return the ports of host-network tasks, by network."""
     ports: dict[str, list[AllowedNodePort]] = {}
     for service in table.service_records:
-        for endpoint in table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE).endpoints:
+        service_ip_route = table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE)
+        for endpoint in service_ip_route.endpoints:
+            has_specific_port = endpoint.target_port != ANY_PORT
             # Only a host-network task has its node's address as its own.
-            if endpoint.target_port != ANY_PORT and endpoint.own_address in node_addresses:
+            if has_specific_port and endpoint.own_address in node_addresses:
                 for network in service.networks:
                     ports.setdefault(network, []).append(AllowedNodePort(endpoint.own_address, endpoint.target_port))
     return ports

@@ -55,8 +55,10 @@ class SessionFrame(NamedTuple):
     @classmethod
     def parse(cls, frame: bytes) -> "SessionFrame":
         """Decode a frame without its length prefix. Raises `SessionFailed`."""
-        # The first byte is the type, and `PING` is the highest type. Some types require an exact frame size.
-        if not frame or frame[0] > FrameType.PING or len(frame) != _FIXED_FRAME_BYTES.get(frame[0], len(frame)):
+        has_known_type = len(frame) > 0 and frame[0] <= FrameType.PING  # `PING` is the highest type
+        required_bytes = _FIXED_FRAME_BYTES.get(frame[0]) if has_known_type else None
+        has_wrong_size = required_bytes is not None and len(frame) != required_bytes
+        if not has_known_type or has_wrong_size:
             raise SessionFailed("the other end of the session sent a malformed frame")
         return cls(FrameType(frame[0]), frame[1:])
 

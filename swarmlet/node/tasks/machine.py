@@ -96,14 +96,15 @@ class TaskStateMachine:
         """Begin the one operation that brings the container closer to the task's desired state, if any is needed."""
         state = self.task_state
         is_running = state.container_state is ContainerState.RUNNING
-        # Uncertain state is normally inspected first. A running container that must stop can be stopped right away.
+        # Uncertain state is normally inspected first. A running container that must stop is stopped right away, unless
+        # a stop call has already returned and only its effect remains to be checked.
         stops_without_inspection = is_running and not state.wants_to_run and not state.has_stop_call_returned
         # A task has a restriction while no leader has confirmed this node's list of tasks.
         is_removal_unconfirmed = state.restriction is not None and state.desired is DesiredLocalTask.GONE
         if state.needs_inspection and not stops_without_inspection:
             self._begin_operation(events.InspectContainer())
         elif state.awaits_quorum or is_removal_unconfirmed:
-            # No leader has confirmed this node's state, which may be too old to start or delete the task on.
+            # This node's list of tasks may be outdated, so wait for a leader before starting or deleting the task.
             return
         elif is_running and (not state.wants_to_run or self._must_stop_temporarily() or self._must_be_restarted()):
             self._stop_after_drain(now)
@@ -175,7 +176,7 @@ class TaskStateMachine:
         # Give the proxies time to drop the task. Only a planned stop waits for the service's own drain time.
         is_planned = state.desired is DesiredLocalTask.STOP or (state.is_host_stopping and not self._is_lease_expiring)
         service_drain_s = state.task.template.drain_s if state.task and is_planned else 0.0
-        drain_s = service_drain_s or self.settings.drain_s
+        drain_s = service_drain_s or self.settings.drain_s  # 0 means the node's default
         if withdrawn_at is not None and self._must_wait_until(withdrawn_at + drain_s, now):
             return
 
@@ -323,7 +324,7 @@ class TaskStateMachine:
             revision=state.task.revision,
             phase=phase,
             health=health,
-            # The check has passed, but only earlier than Docker would first have run it.
+            # A pass is provisional if it came before the time at which Docker would have run its first probe.
             is_provisional=health is Health.HEALTHY and state.run.health is not None and state.run.health.is_early,
             unready=unready,
             endpoints=state.endpoints if is_ready else (),
@@ -350,7 +351,7 @@ class TaskStateMachine:
         is_running = state.container_state is ContainerState.RUNNING
         if not state.wants_to_run:
             # STOPPED allows the leader to start a replacement, so the phase is STOPPING while the container may still
-            # run.
+            # run. That includes the time of any pending operation other than a removal.
             is_idle_or_removing = isinstance(state.pending_operation, events.RemoveContainer | None)
             may_be_running = is_running or state.needs_inspection or not is_idle_or_removing
             return Phase.STOPPING if may_be_running else Phase.STOPPED

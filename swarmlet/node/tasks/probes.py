@@ -65,6 +65,7 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
     finally:
         timer.cancel()
 
+    # If the timer has fired, `loop_lags_s` holds its delay. A stalled agent may have caused the failure itself.
     if verdict is ProbeVerdict.FAILED and loop_lags_s and loop_lags_s[0] > LOOP_LAG_MAX_S:
         verdict = ProbeVerdict.INCONCLUSIVE
         message = f"this node's agent stalled for {loop_lags_s[0]:.1f} s"

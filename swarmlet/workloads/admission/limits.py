@@ -122,7 +122,7 @@ def measure_stored_bytes(state: ClusterState, store: StoredSizes, stack: str) ->
 
 
 def _measure_growth(state: ClusterState, transaction: Transaction) -> Counter[str]:
-    """Return by how many bytes a transaction grows each stack, comparing whole objects with their templates.
+    """Return by how many bytes a transaction grows each stack. An object's size includes its template.
 
     A new revision of the same size thus adds nothing. Revision histories are not counted, because their length is
     fixed.
@@ -154,9 +154,12 @@ def _count_tasks(state: ClusterState, spec: ServiceSpec) -> int:
 
     A job counts all its completions, since an active run keeps its finished tasks.
     """
-    count = spec.job.completions if spec.job else count_concurrent_tasks(spec)
     if spec.mode is ServiceMode.GLOBAL:
         count = max(1, len(state.nodes))
+    elif spec.job:
+        count = spec.job.completions
+    else:
+        count = count_concurrent_tasks(spec)
     allows_overlap = spec.job is not None and spec.job.concurrency is ConcurrencyPolicy.ALLOW
     return count * CONCURRENT_RUNS_MAX if allows_overlap else count
 

@@ -72,12 +72,12 @@ class MemberController:
         raft_status = self._read_raft_status()
 
         # If the leader itself is no longer allowed to vote, it first transfers the leadership.
-        barred_from_voting = gossip_view.workers
+        barred_from_voting = gossip_view.workers  # a worker is a node that must not vote
         if raft_status.leader in barred_from_voting:
             responsive_nodes = raft_status.match_index.keys()
             successors = (raft_status.voters - barred_from_voting) & responsive_nodes
             if successors:
-                self._consensus.transfer_leadership(min(successors))
+                self._consensus.transfer_leadership(min(successors))  # any of them will do
                 return HANDOVER_WAIT_S
 
         change = voters.next_membership_change(raft_status, gossip_view, now, operator_voters, self.settings)

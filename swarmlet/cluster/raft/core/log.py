@@ -65,7 +65,7 @@ class RaftLog:
         return tuple(self._entries[start : max(start, last_index - self.base_index)])
 
     def read_batch(self, first_index: int, bytes_max: int, entries_max: int) -> tuple[tuple[Entry, ...], int]:
-        """Return entries from `first_index` within the limits, and their size. The first entry always fits."""
+        """Return entries from `first_index` within the limits, and their size. The first may exceed `bytes_max`."""
         start = first_index - self.base_index - 1
         end = start
         stop = min(len(self._entries), start + entries_max)
@@ -86,7 +86,7 @@ class RaftLog:
         # Terms never decrease along the log, so a binary search counts the entries with a term up to `term`.
         count = bisect_right(self._entries, term, lo=0, hi=position, key=attrgetter("term"))
         if count == 0 and self.base_term > term:
-            return None
+            return None  # even the last compacted entry has a higher term
         return self.base_index + count
 
     def is_no_newer_than(self, last_index: int, last_term: int) -> bool:

@@ -70,7 +70,7 @@ def read_identity(path: Path) -> Identity | None:
 
     fields = [content.get(name) for name in ("node_id", "name", "cluster")]
     has_all_fields = all(isinstance(field, str) and field for field in fields)
-    # At this point, a format that differs is missing or is not a number.
+    # Another format number was refused above, so a mismatch here means that the number is missing or malformed.
     if format_version != DATA_DIRECTORY_FORMAT or not has_all_fields:
         raise DirectoryDamaged(file, f"it is not an identity file of format {DATA_DIRECTORY_FORMAT}")
     node_id, name, cluster = (str(field) for field in fields)

@@ -282,6 +282,7 @@ class RelayPool:
 
     def has_offers(self, peer: NodeId) -> bool:
         """Return whether a peer that can't be dialled has opened connections for this pool, free or in use."""
+        # Since the peer can't be dialled, every connection to it is one that it has opened.
         return bool(self._idle.get(peer)) or any(client.peer == peer for client in self.connections)
 
     def close_offers(self) -> None:
@@ -345,6 +346,7 @@ class RelayPool:
         """Give an available connection to the newest waiter, or else pool it, or else close it."""
         client.is_fresh = False
         queue = self._queues.get((client.peer, client.address))
+        # The newest waiter goes first, because the oldest may be about to time out.
         if client.is_open and queue is not None and queue.serve_newest(client):
             return
 

@@ -138,8 +138,9 @@ class Http1Downstream(Http1Connection):
     def data_received(self, data: bytes) -> None:
         """Parse or relay received bytes, switching to HTTP/2 if the client starts with it."""
         self._has_progressed = True
-        is_first, self._is_unused = self._is_unused, False
-        if is_first and self._is_http2_client(data) and not self._context.http2_problem:
+        is_first_read = self._is_unused
+        self._is_unused = False
+        if is_first_read and self._is_http2_client(data) and not self._context.http2_problem:
             self._drop_requests(None)  # there are no requests yet, but this frees the HTTP/1 parser
             self._port.switch_to_http2(self, self._peer).data_received(data)
             return
@@ -198,7 +199,8 @@ class Http1Downstream(Http1Connection):
         This works only if `data` begins with the request line.
         """
         line, newline, rest = data.partition(b"\n")
-        starts_request = self._bytes_since_progress == len(data) and line.startswith(self._parser.get_method() + b" ")
+        is_first_read_of_request = self._bytes_since_progress == len(data)
+        starts_request = is_first_read_of_request and line.startswith(self._parser.get_method() + b" ")
         if not starts_request or line.isascii() or len(line) > limits.TARGET_BYTES_MAX:
             return False
         self._parser = HttpRequestParser(self)
@@ -219,7 +221,7 @@ class Http1Downstream(Http1Connection):
             framing = "Transfer-Encoding: chunked" if length == UNKNOWN_LENGTH else f"Content-Length: {length}"
             self._parser.feed_data(f"POST / HTTP/1.1\r\n{framing}\r\n\r\n".encode())
         if self._is_upgrade_pending:
-            self._bytes_after_upgrade = rest
+            self._bytes_after_upgrade = rest  # kept until the service accepts or declines the upgrade
         elif rest and not self._discards_input:
             self._parse(rest)
 
@@ -281,6 +283,7 @@ class Http1Downstream(Http1Connection):
 
     def on_message_complete(self) -> None:
         """Pass the end of the request and its trailers to its exchange."""
+        # The parser also reports an end after the head of an upgrade request, although its body is still to come.
         if self._needs_synthetic_head or self._incoming is None:
             return
         incoming, self._incoming = self._incoming, None
@@ -320,7 +323,7 @@ class Http1Downstream(Http1Connection):
         if not self._is_upgraded or self._current is None:
             return False
         self._current.exchange.end_request([])
-        # asyncio's TLS does not support half-close, and logs a warning on each attempt.
+        # True keeps the connection open for sending. asyncio's TLS does not support that, and would log a warning.
         return not self._has_sent_eof and self.transport is not None and self.transport.can_write_eof()
 
     def pause_writing(self) -> None:
@@ -367,7 +370,7 @@ class Http1Downstream(Http1Connection):
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the connection and its requests hold."""
         size_bytes = super().measure_memory() + len(self._bytes_after_upgrade) + self._bytes_since_progress
-        # While a request is partly received, the parser may hold an unfinished header.
+        # The parser may hold an unfinished header during a head, during a body (as a trailer), or after a refusal.
         if self._target or self._incoming is not None or self._discards_input:
             size_bytes += self._carried_bytes + FIELD_BYTES * len(self._fields)
         for pending in self._list_pending_requests():
@@ -394,7 +397,7 @@ class Http1Downstream(Http1Connection):
         lines = [STATUS_LINES.get(head.status) or b"HTTP/1.1 %d \r\n" % head.status]
         lines += [b"%b: %b\r\n" % field for field in head.fields]
         if not head.is_final:
-            if not pending.is_http10:
+            if not pending.is_http10:  # HTTP/1.0 has no interim (1xx) responses
                 self._write_buffer += (*lines, b"\r\n")
                 self.flush()
             return
@@ -452,6 +455,7 @@ class Http1Downstream(Http1Connection):
         pending, self._current = self._current, None
         self._idle_deadline = time.monotonic() + limits.IDLE_TIMEOUT_S
         if pending is None or pending.is_last:
+            # The client may still be sending if its request is incomplete or was refused.
             has_whole_request = pending is None or (pending is not self._incoming and pending.refusal is None)
             self._close_or_linger(has_whole_request=has_whole_request)
             return

@@ -87,14 +87,14 @@ class ServiceAlertRules:
         previous = history.get(rollout.number - 1)
         if rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
             number = rollout.number
-            outcome = "is paused:"
+            outcome = f"is paused: {rollout.reason}"
         elif rollout.rollback and previous is not None and previous.value.outcome is RevisionOutcome.FAILED:
             number = previous.value.number
-            outcome = "goes"  # a rollback's reason begins with "back to revision N", which completes the summary below
+            outcome = f"goes {rollout.reason}"  # a rollback's reason begins with "back to revision N"
         else:
             return
 
-        summary = f"revision {number} has failed and {outcome} {rollout.reason}"
+        summary = f"revision {number} has failed and {outcome}"
         is_down = rollout.state is RolloutState.PAUSED and not self._ready_count()
         yield self._build_condition(AlertRule.ROLLOUT_FAILED, summary, is_critical=is_down, dedup_key=str(number))
 
@@ -127,6 +127,7 @@ class ServiceAlertRules:
         problem = leader.problems.get(service.id) if leader else None
         unplaceable_count = sum(group.count for group in problem.unplaceable) if problem else 0
         placed_count = len({slot_key(task, spec.mode) for task, _ in self._tasks})
+        # A global service has no replica count, so all the tasks that were placed should be ready.
         desired_count = (
             context.state.desired_replicas_of(service) if spec.mode is ServiceMode.REPLICATED else placed_count
         )
@@ -260,7 +261,9 @@ def _is_failing(status: TaskStatus | None) -> bool:
     """Return whether a task is failing rather than starting. A restarted, unready task may be warming up."""
     if status is None:
         return False
-    has_lost_readiness = status.unready and not status.never_ready and not status.restarts
+    may_have_been_ready = not status.never_ready
+    may_be_warming_up = status.restarts > 0
+    has_lost_readiness = status.unready and may_have_been_ready and not may_be_warming_up
     return (
         has_lost_readiness
         or status.phase is Phase.EXITED

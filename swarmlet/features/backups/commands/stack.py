@@ -50,7 +50,7 @@ def restore(
     client = connect()
     progress = ProgressPrinter()
     reply = retry_after_remedies(client, name or stack, lambda: client.call(RESTORE_STACK, stack, body=request))
-    stack = name or stack
+    stack = name or stack  # from here on, the restored stack, which is the copy with --as
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
 
@@ -68,7 +68,8 @@ def restore(
         wait_for_operation(client, client.latest.call(GET_VOLUME_OPERATION, operation), progress)
     replaced_volumes = {} if name else reply.volumes
     for volume, backup in replaced_volumes.items():
-        for view in poll_until_timeout(partial(client.latest.call, GET_VOLUME_BACKUPS, volume), None, progress):
+        fetch_backups = partial(client.latest.call, GET_VOLUME_BACKUPS, volume)
+        for view in poll_until_timeout(fetch_backups, timeout_s=None, progress=progress):
             if view.state != "restoring":
                 break
             progress.update(f"{volume}: {view.restore_error or f'restoring backup {backup}'}")

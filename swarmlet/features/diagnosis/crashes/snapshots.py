@@ -133,7 +133,7 @@ class TaskSnapshotCollector:
             read_source("memory, processes and files", self._read_diagnostics),
             read_source("log lines", self._read_lines),
         )
-        deadline = final_deadline
+        deadline = final_deadline  # `read_source` now uses the second round's deadline
         if not self._exited_while_agent_was_down:
             await asyncio.gather(
                 # The disks' own timeout is shorter than this round, so the disks that did respond are still reported.
@@ -154,7 +154,8 @@ class TaskSnapshotCollector:
         template = self._task.template.model_copy(update={"entrypoint": self._diagnostics.command})
         # If the actual environment is unknown, its values cannot be redacted. `secrets=None` then marks the filter as
         # incomplete, so that the log lines are withheld.
-        is_environment_known = actual_values or not values
+        needs_environment = bool(values)
+        is_environment_known = bool(actual_values) or not needs_environment
         secrets = self._secrets if is_environment_known else None
         return TaskOutputFilter(values, secrets, find_private_arguments(template))
 
@@ -208,7 +209,8 @@ class TaskSnapshotCollector:
         # The log may also hold lines of earlier runs, and of the next one.
         lines = []
         for line in self._lines:
-            if line.at >= self._run_started_at and (not self._end or line.at <= self._taken_at):
+            is_from_next_run = self._end is not None and line.at > self._taken_at
+            if line.at >= self._run_started_at and not is_from_next_run:
                 lines.append(line)
         if lines and not redact.is_complete:
             self._missing.append("log lines: the node could not redact secrets from them")
@@ -246,8 +248,10 @@ class TaskSnapshotCollector:
             # The last sample was taken before the peak that caused the kill, so report the peak as unknown.
             gauge_updates["memory_peak_bytes"] = None
         command = diagnostics.command or (*(template.entrypoint or ()), *(template.command or ()))
+        # An exit that this agent did not witness is dated by the engine, if that knows the time.
+        unwitnessed_exit_at = diagnostics.finished_at if self._exited_while_agent_was_down else None
         return TaskSnapshot(
-            at=(diagnostics.finished_at if self._exited_while_agent_was_down else None) or self._taken_at,
+            at=unwitnessed_exit_at or self._taken_at,
             end=end,
             started_at=diagnostics.started_at,
             was_ready=history.was_ready,

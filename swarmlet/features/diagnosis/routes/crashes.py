@@ -96,7 +96,7 @@ def _build_evidence_query(options: CrashesQuery, principal: Principal) -> Eviden
     else:
         services = []
         for grant in principal.grants:
-            for pattern in grant.stacks or ("*",):
+            for pattern in grant.stacks or ("*",):  # a grant without stacks covers the whole cluster
                 services.append(f"{pattern}.*")
     return EvidenceQuery(
         tasks=(TaskId(task),) if task else (),

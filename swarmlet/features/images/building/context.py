@@ -139,8 +139,8 @@ class BuildContext:
 
     def pack(self, output: IO[bytes], dockerfile: str, secrets: Iterable[bytes] = ()) -> None:
         """Write the context as a tar archive, with the Dockerfile and the secrets under names that `COPY` ignores."""
-        # Podman's remote client copies the secrets into the context, below its temporary directory. Those random paths
-        # would defeat the build cache, so the temporary directories are ignored unless the context has its own.
+        # Podman's remote client copies the secrets into the context, at random paths below `tmp/` or the like, which
+        # would defeat the build cache. So ignore those directories, except any that the user's context contains.
         top_of_temporary_path = Path(tempfile.gettempdir()).parts[1:2]  # ("var",) for /var/tmp
         temporary_directories = {"tmp", "var", *top_of_temporary_path} - self._entries.keys()
         ignore_text = "\n".join((*_ENGINE_IGNORE_PATTERNS, *sorted(temporary_directories)))

@@ -155,6 +155,7 @@ def parse_pushed_name(name: str) -> ImageReference:
     """Parse `[swarmlet.internal/]STACK/NAME[:TAG]`. Raises `ActionFailed`."""
     full_name = f"{CLUSTER_REGISTRY}/{name.removeprefix(f'{CLUSTER_REGISTRY}/')}"
     reference = ImageReference.parse(full_name)
+    # Parse the name without the added prefix too, to refuse one that names another registry.
     as_written = ImageReference.parse(name)
     is_in_cluster_registry = as_written is not None and as_written.registry in ("", CLUSTER_REGISTRY)
     if reference is None or "/" not in reference.path or not is_in_cluster_registry:

@@ -54,22 +54,25 @@ def doctor(
     Suggests a fix for each problem. The host checks need no running agent.
     """
     results: list[CheckResultView] = []
-    if not (only or config or settings) and _is_only_a_client():
+    has_arguments = bool(only or config or settings)
+    if not has_arguments and _is_only_a_client():
         only = DoctorScope.CLUSTER
         fix = "run `swarmlet doctor host` on a node, or on a host that is to become one"
         message = "this host has no node configuration"
         results.append(CheckResultView(scope="host", check="host", severity="skipped", message=message, fix=fix))
 
+    checks_host = only is not DoctorScope.CLUSTER
+    checks_cluster = only is not DoctorScope.HOST
     node_config = None
     # The host checks need the configuration. The cluster checks need it only to find the agent of a given --config.
-    if config or only is not DoctorScope.CLUSTER:
+    if config or checks_host:
         node_config = _load_config(config, settings or [])
-    if node_config and only is not DoctorScope.CLUSTER:
+    if node_config and checks_host:
         from swarmlet.features.machines.doctor.host.examination import run_host_checks
 
         results += [CheckResultView.from_sources(result, scope="host") for result in run_host_checks(node_config)]
 
-    if only is not DoctorScope.HOST:
+    if checks_cluster:
         # With an explicit --config and no --context, ask the agent that this configuration describes.
         socket = node_config.api.unix if node_config and config and not CONTEXT.get() else None
         try:

@@ -53,16 +53,18 @@ def finish_installation(config: "Config", start: bool, success_message: str, **f
 
     _warn_of_host_problems(config)
     command = f"swarmlet agent --config {config.file}"
-    agent_message = f"Start its agent: {command}"
     pid = None
     if start:
         agent = start_agent(config)
         with heartbeat("the agent is starting"):
             _wait_until_ready(config, agent)
-        agent_message = f"Its agent runs as a service (log: {agent.log})."
         pid = agent.pid
-        if pid is not None:
+        if pid is None:
+            agent_message = f"Its agent runs as a service (log: {agent.log})."
+        else:
             agent_message = f"Its agent runs as process {pid} (log: {agent.log}). After a reboot: {command}"
+    else:
+        agent_message = f"Start its agent: {command}"
     if is_machine_readable():
         print_record({"name": config.name, "config": str(config.file), "pid": pid, **fields})
     else:

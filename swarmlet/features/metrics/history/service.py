@@ -137,7 +137,7 @@ class MetricsHistory:
         self._usage = describe_host_usage(sample.get(HOST, Point()), self._data_dir)
         self._usage_at = reading.at
         if due_at is None:
-            return
+            return  # this reading is only the baseline for the next sample
         if abs(time.time() - due_at) > SAMPLE_DELAY_S_MAX:  # the clock was stepped, or the agent was held up
             self.counters["samples_skipped"] += 1
             return

@@ -77,6 +77,7 @@ def explain_scaling(snapshot: ClusterSnapshot, call: Call) -> ScalingView:
         replicas_min=scaling.replicas_min,
         replicas_max=scaling.replicas_max,
         changes_at=assessment.wake_at,
+        # A level may merge several recommendations, of which the highest is shown.
         recommendations=[
             ScalingRecommendationView(since=level.since, replicas=level.high) for level in assessment.history.levels
         ],

@@ -75,6 +75,7 @@ class MergePlanner:
             other_signatures = deployed_signatures - {entry.signature}
             is_changed = last is None or last.signature != entry.signature or entry.path in conflicts
             changes = self._find_access_changes(entry, listing.owner)
+            # A database's files are never updated, because files of two copies of it must not be mixed.
             if entry.is_database or not (is_changed or changes or other_signatures):
                 continue
             # A file that a program has deleted comes back only if the user changes it.
@@ -107,8 +108,8 @@ class MergePlanner:
         """Return the signatures that a path may have on disk for the merge to overwrite or delete it."""
         last = self._last_entries.get(path)
         replaceable = sorted(add_time(*version) for version in self._versions_by_path.get(path, ()))
-        # The last delivered version may be replaced whatever its modification time. In a rollback, that applies only to
-        # a directory.
+        # The last delivered version may be replaced whatever its modification time. A rollback does require the time
+        # for a file, since equal content does not show that a merge wrote it rather than a program.
         if last is not None and (last.signature == DIRECTORY or not is_rollback):
             replaceable.append(last.signature)
         return replaceable
@@ -129,6 +130,8 @@ class MergePlanner:
 
 def count_allowed_deletions(listing: Listing) -> int:
     """Return how many files a delivery may delete.
+
+    The limit is a fixed allowance plus twice the number of files in the bundle.
 
     If a deploy lacks most files of a directory, its checkout probably never had them, like uploads from an old
     server. A build that renames all its files stays within the limit.

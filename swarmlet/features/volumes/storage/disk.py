@@ -146,7 +146,7 @@ class Disk:
         for tree in (await self.read(volume)).trees:
             is_abandoned = tree.kind is TreeKind.SYNC and not tree.is_complete
             if (tree.kind is TreeKind.TRASH or is_abandoned) and not self._use_counts[tree.directory]:
-                with self.using(tree):
+                with self.using(tree):  # makes a concurrent call skip this tree
                     await self._delete_tree(volume, tree, is_abandoned)
 
     async def tidy(self, volume: VolumeId) -> None:
@@ -215,13 +215,15 @@ class Disk:
         """Parse a volume's marker file. Raises `CopyMissing` if it is invalid, or absent although trees exist."""
         path = self._volume_directory(volume) / MARKER_NAME
         try:
-            if (marker := Marker.model_validate_json(path.read_bytes(), extra="ignore")).id == volume:
+            marker = Marker.model_validate_json(path.read_bytes(), extra="ignore")
+            if marker.id == volume:
                 return marker
         except FileNotFoundError:
             if not _list_names(path.parent, TREE_PATTERN):
                 return Marker(id=volume)
         except ValidationError:
             pass
+        # The marker is invalid, belongs to another volume, or is missing although there are trees.
         raise CopyMissing(f"{path} is missing or damaged: move its directory away, then import or restore the volume")
 
     def _update(self, volume: VolumeId, change: Callable[[Marker], Marker]) -> Marker:
@@ -249,6 +251,7 @@ class Disk:
         volume_directory = self._volume_directory(marker.id)
         reserve_file = self.directory / RESERVE_NAME
         if not marker.trees:
+            # These are the link to the live data, a half-written marker, and the marker itself.
             for name in ("data", f"{MARKER_NAME}.new", MARKER_NAME):
                 (volume_directory / name).unlink(missing_ok=True)
             with suppress(OSError):  # somebody else's files are left alone

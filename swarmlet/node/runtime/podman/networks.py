@@ -67,6 +67,7 @@ class BridgeNetworks:
         # The ping sysctl names every group id, so it is refused in a user namespace, which maps only some of them.
         has_all_groups = os.geteuid() == 0 and not options.security.private_userns
         unprivileged = UNPRIVILEGED_PORTS_SYSCTL | (UNPRIVILEGED_PING_SYSCTL if has_all_groups else {})
+        # On swarmlet's own networks, IPv6 starts disabled, because link-local addresses would bypass network policy.
         if network == DEFAULT_PODMAN_NETWORK or not strict_paths.exists(IPV6_SETTINGS):
             return unprivileged
         # In a user namespace, Podman creates eth0 only after applying the sysctls, so set the default for interfaces.
@@ -99,13 +100,15 @@ class BridgeNetworks:
     async def extra_hosts(self, options: ContainerOptions, network: str) -> list[str]:
         """Return `extra_hosts` with `host-gateway` resolved, since Podman 4.3 rejects it. Raises `EngineRefused`."""
         entries = [entry.partition(":") for entry in options.extra_hosts]
-        gateway = HOST_GATEWAY
         if options.network is not NetworkMode.BRIDGE:
             gateway = LOOPBACK
-        # In rootless mode the bridge's gateway is not the host, so leave it to the engine.
         elif os.geteuid() == 0 and any(address == HOST_GATEWAY for _, _, address in entries):
             inspected = await self._engine.inspect_network(network)
             gateway = next((subnet.gateway for subnet in inspected.subnets if subnet.gateway), HOST_GATEWAY)
+        else:
+            # No entry needs the gateway, or Podman is rootless, where the bridge's gateway is not the host. The name is
+            # left to the engine.
+            gateway = HOST_GATEWAY
         return [f"{name}:{gateway if address == HOST_GATEWAY else address}" for name, _, address in entries]
 
     async def pin_bridge_macs(self) -> None:

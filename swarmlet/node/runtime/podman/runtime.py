@@ -335,8 +335,8 @@ class PodmanRuntime:
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
         if not observation.running and await self._read_staged_targets(container_id) != set(staged_targets):
-            # A "staged" host path is mounted indirectly, so that no task can swap it for a symbolic link. Other paths
-            # must be staged now than when the container was created. Its mounts are fixed, so it is created again.
+            # A "staged" host path is mounted indirectly, so that no task can swap it for a symbolic link. The set of
+            # such paths has changed. A container's mounts are fixed, so it must be created again.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
 
@@ -611,6 +611,7 @@ class PodmanRuntime:
         """Combine a list entry and an observation into a `Container`, and remember its rootless port forwards."""
         container_id = ContainerId(summary.id)
         task = TaskId(summary.labels[TASK_LABEL])
+        # A rootless container is reached through forwarded loopback ports. `forwarded` is None for any other.
         forwarded = rootless.forwarded_endpoints(summary.labels) if observation.running else None
         self._port_forwards |= {endpoint.port: (container_id, endpoint.target_port) for endpoint in forwarded or ()}
 

@@ -129,7 +129,8 @@ class DirectorySetup:
             if initial_stat is None or was_just_populated:  # without a status, the directory is not empty
                 return
 
-            # Decide whether this container may set the directory's owner and mode.
+            # Decide whether this container may set the directory's owner and mode. An untouched directory takes them
+            # from any container. They are only a guess until a container can give the final ones.
             is_owned_by_agent = initial_stat.st_uid == os.geteuid() and initial_stat.st_gid == os.getegid()
             is_untouched = is_owned_by_agent and initial_stat.st_mode == NEW_DIRECTORY_MODE
             has_guessed_owner = self._ctime_with_guessed_owner.get(directory) == initial_stat.st_ctime_ns

@@ -120,7 +120,7 @@ class ContainerStateDir(Struct, frozen=True):
             return None
 
     def record_stop(self, run: ProcessRun, agent_instance_id: str) -> None:
-        """Record that a run is being told to stop, so that its exit code does not count for the next agent."""
+        """Record that a run is being told to stop, so that a later agent does not take its exit for a completion."""
         with suppress(OSError):
             (self.path / "stop").write_text(f"{run.number} {agent_instance_id}")
 

@@ -77,7 +77,7 @@ def host_path_of(mount: Mount) -> str:
     options = mount.driver_options
     device = options.get("device", "")
     is_safe = options.get("type") in SAFE_FILE_SYSTEMS and not re.search(_UNSAFE_MOUNT_OPTIONS, options.get("o", ""))
-    looks_like_option = device.startswith("-")
+    looks_like_option = device.startswith("-")  # mount(8) could take it for an option
     return "" if is_safe and not looks_like_option else device
 
 

@@ -52,7 +52,8 @@ class ApplicationErrorRule(TaskDiagnosisRule):
     def _examine_alert(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a hypothesis if a server has clients and its last log line is an alert, even a single one."""
         last_two_lines = [line.text for line in case.run.lines[-2:]]
-        has_clients = case.service.requests.requests or any(port.proxied for port in case.service.ports)
+        request_count = case.service.requests.requests
+        has_clients = request_count or any(port.proxied for port in case.service.ports)
         if not (has_clients and last_two_lines and _ALERT.match(last_two_lines[-1])):
             return None
         summary = "is ready, but its last output is an alert"

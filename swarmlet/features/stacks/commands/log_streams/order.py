@@ -53,8 +53,8 @@ class LogCursor:
                     del expected_repeats[key]
                 undecided.clear()  # they precede a line that was already yielded, so `tail` had cut them off
             elif self._seen.total() > expected_repeats.total() and line.stream != GAP:
-                # Fewer repeats are expected than at the start, so this unseen line follows a repeated one. It cannot
-                # have been cut off by `tail`, so it is new. A gap marker is not a real line, and stays undecided.
+                # `expected_repeats` began as a copy of `_seen` and has shrunk, so a repeated line came before this one.
+                # `tail` cuts off only the oldest lines, so this one is new. A gap marker stays undecided.
                 yield self._advance(line)
             else:
                 undecided.append(line)

@@ -62,18 +62,18 @@ def _supervise(directory: Path, connection: socket.socket) -> None:
         os.close(descriptor)
 
     errors = b""
-    # Collect the job's error output. If the connection becomes readable instead, the client has left.
+    # Collect the job's error output until it ends.
     watched = [stderr_reader, connection.fileno()]
-    # The pipe ends when the last process of the job has exited.
     while True:
         readable, _, _ = select.select(watched, [], [])
         if stderr_reader not in readable:
+            # The connection is readable, which means that the client has left.
             os.killpg(job_pid, signal.SIGKILL)
             watched = [stderr_reader]
         elif chunk := os.read(stderr_reader, 65536):
             errors = (errors + chunk)[:ERROR_BYTES_MAX]
         else:
-            break
+            break  # the pipe has ended, so the job's last process has exited
 
     status = os.waitstatus_to_exitcode(os.waitpid(job_pid, 0)[1])
     with suppress(OSError):

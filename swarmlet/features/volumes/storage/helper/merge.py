@@ -112,6 +112,7 @@ class Merge:
                 # The empty path is the volume's root directory.
                 action(step, parent, step.path.rpartition("/")[2] or ".")
         except OSError as error:
+            # A program has blocked or removed the path. Its change is kept, and the step is skipped.
             if error.errno not in (*_PATH_BLOCKED_ERRORS, errno.ENOENT):
                 raise
             if step.writes_changed_entry:
@@ -138,7 +139,7 @@ class Merge:
         if on_disk == ABSENT:
             return
         if not _may_replace(step, on_disk, parent, name):
-            if step.is_changed:
+            if step.is_changed:  # the user has deleted what a program has modified
                 self._conflicts.append(step.path)
         elif on_disk == DIRECTORY:
             os.rmdir(name, dir_fd=parent)  # fails harmlessly if a program has put files into the directory
@@ -154,7 +155,7 @@ class Merge:
                 _set_access(parent, name, _change_access(step, parent, name))
             return
         if not _may_replace(step, on_disk, parent, name):
-            if step.is_changed:
+            if step.is_changed:  # both the user and a program have changed the entry
                 self._conflicts.append(step.path)
             return
 
@@ -223,6 +224,7 @@ def _may_replace(step: Step, on_disk: str, parent: int, name: str) -> bool:
     """Return whether the entry on disk, which has the signature `on_disk`, is one that the step may overwrite."""
     if step.replaces is None or on_disk in step.replaces:
         return True
+    # Some signatures in `replaces` match only together with the entry's modification time.
     return on_disk != ABSENT and add_time(on_disk, os.lstat(name, dir_fd=parent).st_mtime_ns) in step.replaces
 
 

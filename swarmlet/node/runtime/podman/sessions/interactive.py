@@ -186,20 +186,22 @@ class InteractiveSessions:
         has_output = asyncio.Event()
 
         async def forward_input() -> None:
+            # Hold back the input briefly, or the engine often loses the output of a short program.
             with suppress(TimeoutError):
                 async with asyncio.timeout(INPUT_DELAY_S):
                     await has_output.wait()
             await self._forward_input(connection, resize, request, channel)
 
         async def send_output() -> None:
-            warning = TRUNCATED_OUTPUT_WARNING
+            has_start_failed = False
             async for descriptor, data in connection.read_output(request.tty):
                 has_output.set()
                 is_stdout = descriptor == 1
                 # Replace the engine's error about a broken stream with a warning. If the program never started, no
                 # output was lost, so the error is dropped instead.
                 if START_FAILURE_PATTERN.match(data):
-                    warning = b""
+                    has_start_failed = True
+                warning = b"" if has_start_failed else TRUNCATED_OUTPUT_WARNING
                 is_broken_stream_error = not is_stdout and BROKEN_STREAM_PATTERN.fullmatch(data)
                 output = warning if is_broken_stream_error else data
                 frame_type = FrameType.OUTPUT if is_stdout else FrameType.ERROR_OUTPUT

@@ -102,7 +102,8 @@ def list_pods(documents: Sequence[Object]) -> Iterator[tuple[Object, set[str]]]:
         if document["kind"] not in (*WORKLOAD_KINDS, "CronJob"):
             continue
         # A CronJob nests its Job's spec in `jobTemplate`. The other kinds have the pod template in their own spec.
-        spec = document["spec"].get("jobTemplate", document)["spec"]
+        workload = document["spec"].get("jobTemplate", document)
+        spec = workload["spec"]
         pod = spec["template"]["spec"]
         templates = spec.get("volumeClaimTemplates", ())
         claim_prefixes = [f"{template['metadata']['name']}-{document['metadata']['name']}" for template in templates]
