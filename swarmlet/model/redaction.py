@@ -171,7 +171,7 @@ class Redactor:
         self._placeholders_by_spelling = {value.replace("\n", ""): label for value, label in values.items()}
         for value, label in values.items():
             if "\n" in value and len(value) > WHOLE_FILE_CHARS_MAX:
-                continue  # encoding a long file is slow, and each of its lines is in `values` anyway
+                continue  # encoding a long file is slow, and its longer lines are in `values` anyway
             for spelling in _list_spellings(value):
                 self._placeholders_by_spelling.setdefault(spelling, label)
 
